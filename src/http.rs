@@ -35,7 +35,7 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The hosts that are never reached through a proxy, in the syntax of `NO_PROXY`. A name includes its
 /// subdomains.
-const LOOPBACK_HOSTS: &str = "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::1, ::ffff:127.0.0.0/104";
+const LOOPBACK_HOSTS: &str = "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::, ::1, ::ffff:127.0.0.0/104";
 
 /// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]

@@ -126,6 +126,7 @@ function inParentheses(text) {
 }
 
 function toml(value) {
+  if (value.constructor === Object) return `{ ${Object.entries(value).map(([key, item]) => `${key} = ${toml(item)}`).join(", ")} }`;
   return Array.isArray(value) ? `[${value.map(toml).join(", ")}]` : JSON.stringify(value);
 }
 

@@ -3,13 +3,17 @@
 //! TLS needs `ring` anyway. The cryptography backends that come with `jsonwebtoken` would add a second
 //! implementation of RSA and of the elliptic curves.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};
 use jsonwebtoken::signature::{self, Signer, Verifier};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Header, TokenData, Validation};
 use ring::hmac;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
+    RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PSS_2048_8192_SHA256,
+    RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512, RsaPublicKeyComponents, UnparsedPublicKey,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,8 +24,8 @@ pub(super) fn encode(claims: &impl Serialize, key: &EncodingKey) -> Result<Strin
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, key)
 }
 
-/// Verifies the signature with `algorithm` (HS256, RS256, ES256 or EdDSA) and decodes the claims. The caller
-/// must check the validity period and the audience.
+/// Verifies the signature with `algorithm` and decodes the claims. The caller must check the validity period
+/// and the audience.
 pub(super) fn decode<T: DeserializeOwned>(
     token: &str,
     key: &DecodingKey,
@@ -34,6 +38,29 @@ pub(super) fn decode<T: DeserializeOwned>(
     validation.validate_nbf = false;
     validation.validate_aud = false;
     jsonwebtoken::decode(token, key, &validation)
+}
+
+/// Returns true if the token is signed with `key` and `algorithm`, whatever its header says.
+pub(super) fn has_valid_signature(token: &str, key: &DecodingKey, algorithm: Algorithm) -> bool {
+    install_ring_provider();
+    token.rsplit_once('.').is_some_and(|(message, signature)| {
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), key, algorithm).unwrap_or(false)
+    })
+}
+
+/// Decodes a token's header without checking the signature. Returns `None` if the token is malformed.
+pub(super) fn unverified_header<T: DeserializeOwned>(token: &str) -> Option<T> {
+    decode_part(token, 0)
+}
+
+/// Decodes a token's claims without checking the signature. Returns `None` if the token is malformed.
+pub(super) fn unverified_claims<T: DeserializeOwned>(token: &str) -> Option<T> {
+    decode_part(token, 1)
+}
+
+fn decode_part<T: DeserializeOwned>(token: &str, index: usize) -> Option<T> {
+    let part = token.split('.').nth(index).filter(|_| token.split('.').count() == 3)?;
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
 /// Makes `jsonwebtoken` use this module's signer and verifier, for the whole process.
@@ -88,8 +115,20 @@ impl Verifier<Vec<u8>> for RingVerifier {
             (Algorithm::HS256, SecretOrDer(key)) => {
                 hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), message, signature_bytes)
             }
-            (Algorithm::RS256, RsaModulusExponent { n, e }) => {
-                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature_bytes)
+            (algorithm, RsaModulusExponent { n, e }) => {
+                let parameters = match algorithm {
+                    Algorithm::RS256 => &RSA_PKCS1_2048_8192_SHA256,
+                    Algorithm::RS384 => &RSA_PKCS1_2048_8192_SHA384,
+                    Algorithm::RS512 => &RSA_PKCS1_2048_8192_SHA512,
+                    Algorithm::PS256 => &RSA_PSS_2048_8192_SHA256,
+                    Algorithm::PS384 => &RSA_PSS_2048_8192_SHA384,
+                    Algorithm::PS512 => &RSA_PSS_2048_8192_SHA512,
+                    _ => return Err(signature::Error::new()),
+                };
+                RsaPublicKeyComponents { n, e }.verify(parameters, message, signature_bytes)
+            }
+            (Algorithm::ES384, SecretOrDer(key)) => {
+                UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, key).verify(message, signature_bytes)
             }
             (Algorithm::ES256, SecretOrDer(key)) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key).verify(message, signature_bytes)

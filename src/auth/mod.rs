@@ -10,6 +10,7 @@
 mod access_token;
 mod audience;
 mod continuation;
+mod issued_claims;
 mod issued_token;
 mod jwt;
 mod keys;
@@ -22,13 +23,16 @@ use axum::http::header::AUTHORIZATION;
 use hmac::Hmac;
 use sha2::Sha256;
 
-pub use access_token::{CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, all_claims};
+pub use access_token::{
+    CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, all_claims, expiry_of,
+};
 pub use audience::{ClientAudience, ExpectedAudience, RestAudience, url_from_authority};
 pub use continuation::ContinuationTokens;
-pub use issued_token::{IssuedClaims, IssuedToken};
+pub use issued_claims::IssuedClaims;
+pub use issued_token::IssuedToken;
 pub use keys::{ACCESS_KEY_BYTES_MIN, AccessKeyError, AccessKeys, DEVELOPMENT_KEY, KeyName};
 pub use public_keys::{PublicKey, PublicKeys};
-pub use reconnection::{RECONNECTION_TOKEN_VALIDITY_SECONDS, ReconnectionError, ReconnectionTokens};
+pub use reconnection::{ReconnectionError, ReconnectionTokens};
 pub use refusals::TokenRefusalReporter;
 
 /// Returns the token in the `Authorization` header, or `None` if the header is missing, uses a scheme other

@@ -2,14 +2,23 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::Algorithm::{ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512};
 use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The keys in a JSON web key set that can verify RS256, ES256 or EdDSA.
+use super::issued_claims::for_log;
+
+/// The minimum size of an RSA modulus: 2,048 bits (RFC 7518).
+const RSA_BYTES_MIN: usize = 256;
+/// The first byte of an elliptic curve point that has both coordinates (SEC 1).
+const UNCOMPRESSED_POINT: u8 = 4;
+
+/// The keys in a JSON web key set that can verify signatures. A key that suits several algorithms has one
+/// entry for each.
 pub struct PublicKeys(Vec<PublicKey>);
 
-/// A public key, bound to one algorithm regardless of what a token's header says.
+/// A public key, bound to one algorithm that suits its type and that the key set allows for it.
 #[derive(Clone)]
 pub struct PublicKey {
     id: Option<String>,
@@ -18,18 +27,28 @@ pub struct PublicKey {
 }
 
 impl PublicKeys {
-    /// Parses a JSON web key set, or returns `None` if `json` is not one. Skips keys that are malformed, of
-    /// an unsupported type, or not meant for verifying signatures.
+    /// Parses a JSON web key set, or returns `None` if `json` is not one. Skips keys that are malformed, too
+    /// short, of an unsupported type, or not meant for verifying signatures.
     pub fn parse(json: &[u8]) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
-        let keys = set.get("keys")?.as_array()?;
-        Some(Self(keys.iter().filter_map(|key| Jwk::deserialize(key).ok()?.into_public_key()).collect()))
+        let mut keys = Vec::new();
+        for key in set.get("keys")?.as_array()? {
+            match Jwk::deserialize(key).ok().and_then(Jwk::into_public_keys) {
+                Some(entries) => keys.extend(entries),
+                None => tracing::debug!(
+                    kid = %for_log(&key.get("kid")),
+                    "a key of an issuer is skipped: it is not for signatures, unsupported, too short or malformed"
+                ),
+            }
+        }
+        Some(Self(keys))
     }
 
-    /// Returns the `kid` of each key, sorted. A key without a `kid` yields an empty string.
+    /// Returns the distinct `kid`s of the keys, sorted. A key without a `kid` yields an empty string.
     pub fn ids(&self) -> Vec<&str> {
         let mut ids: Vec<_> = self.0.iter().map(|key| key.id.as_deref().unwrap_or_default()).collect();
         ids.sort_unstable();
+        ids.dedup();
         ids
     }
 
@@ -44,12 +63,30 @@ impl PublicKeys {
     }
 }
 
+/// Returns the public-key algorithm with this name, if it is supported. ES512 is not, because `ring` lacks
+/// its curve.
+pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
+    Some(match name {
+        "RS256" => RS256,
+        "RS384" => RS384,
+        "RS512" => RS512,
+        "PS256" => PS256,
+        "PS384" => PS384,
+        "PS512" => PS512,
+        "ES256" => ES256,
+        "ES384" => ES384,
+        // RFC 9864 names the algorithm after its curve.
+        "EdDSA" | "Ed25519" => EdDSA,
+        _ => return None,
+    })
+}
+
 /// One JSON web key, with the field names of RFC 7517 and RFC 7518.
 #[derive(Deserialize)]
 struct Jwk {
     kty: String,
     kid: Option<String>,
-    alg: Option<Algorithm>,
+    alg: Option<String>,
     r#use: Option<String>,
     key_ops: Option<Vec<String>>,
     crv: Option<String>,
@@ -60,22 +97,39 @@ struct Jwk {
 }
 
 impl Jwk {
-    fn into_public_key(self) -> Option<PublicKey> {
-        let (algorithm, key) = match (self.kty.as_str(), self.crv.as_deref()) {
-            ("RSA", _) => (
-                Algorithm::RS256,
-                DecodingKey::from_rsa_raw_components(&decode_integer(&self.n?)?, &decode_integer(&self.e?)?),
-            ),
-            ("EC", Some("P-256")) => {
-                (Algorithm::ES256, DecodingKey::from_ec_components(&self.x?, &self.y?).ok()?)
-            }
-            ("OKP", Some("Ed25519")) => (Algorithm::EdDSA, DecodingKey::from_ed_components(&self.x?).ok()?),
+    /// Returns one entry for each algorithm that the key may verify, or `None` if there is none. A key that
+    /// declares its algorithm may verify only that one.
+    fn into_public_keys(self) -> Option<Vec<PublicKey>> {
+        let (algorithms, key): (&[Algorithm], _) = match (self.kty.as_str(), self.crv.as_deref()) {
+            ("RSA", _) => (&[RS256, RS384, RS512, PS256, PS384, PS512], self.rsa_key()?),
+            ("EC", Some("P-256")) => (&[ES256], self.ec_key(32)?),
+            ("EC", Some("P-384")) => (&[ES384], self.ec_key(48)?),
+            ("OKP", Some("Ed25519")) => (&[EdDSA], DecodingKey::from_ed_components(self.x.as_deref()?).ok()?),
             _ => return None,
         };
-        let can_verify = self.alg.is_none_or(|declared| declared == algorithm)
-            && self.r#use.is_none_or(|key_use| key_use == "sig")
+        let can_verify = self.r#use.is_none_or(|key_use| key_use == "sig")
             && self.key_ops.is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
-        can_verify.then_some(PublicKey { id: self.kid, algorithm, key })
+        let is_allowed = |algorithm: &Algorithm| {
+            self.alg.as_deref().is_none_or(|declared| parse_algorithm(declared) == Some(*algorithm))
+        };
+        let entry = |algorithm| PublicKey { id: self.kid.clone(), algorithm, key: key.clone() };
+        let entries: Vec<_> = algorithms.iter().copied().filter(is_allowed).map(entry).collect();
+        (can_verify && !entries.is_empty()).then_some(entries)
+    }
+
+    fn rsa_key(&self) -> Option<DecodingKey> {
+        let (modulus, exponent) = (decode_integer(self.n.as_deref()?)?, decode_integer(self.e.as_deref()?)?);
+        (modulus.len() >= RSA_BYTES_MIN).then(|| DecodingKey::from_rsa_raw_components(&modulus, &exponent))
+    }
+
+    fn ec_key(&self, coordinate_bytes: usize) -> Option<DecodingKey> {
+        let mut point = vec![UNCOMPRESSED_POINT];
+        for coordinate in [&self.x, &self.y] {
+            let coordinate = decode_integer(coordinate.as_deref()?)?;
+            point.resize(point.len() + coordinate_bytes.checked_sub(coordinate.len())?, 0);
+            point.extend(coordinate);
+        }
+        Some(DecodingKey::from_ec_der(&point))
     }
 }
 

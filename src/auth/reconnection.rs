@@ -8,12 +8,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-/// The lifetime that is written into a reconnection token, in seconds: 365 days.
-///
-/// Only older releases enforce it. A token is useless once its session ends or the log's epoch changes, and a
-/// check would let a wrong wall clock end sessions.
-pub const RECONNECTION_TOKEN_VALIDITY_SECONDS: u64 = 365 * 24 * 60 * 60;
-
 /// The version of the token format.
 const VERSION: u8 = 1;
 /// Domain separator, to distinguish these MACs from others that use the same secret.
@@ -56,6 +50,9 @@ pub enum ReconnectionError {
     /// Forged, or issued for another hub, session or log epoch, or under another secret.
     #[error("the reconnection token does not belong to this session")]
     Mismatch,
+    /// The token is genuine, but it has expired with the session's access token.
+    #[error("the reconnection token has expired")]
+    Expired,
 }
 
 impl ReconnectionTokens {
@@ -84,8 +81,11 @@ impl ReconnectionTokens {
     }
 
     /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.
-    pub fn issue(&self, hub: &str, connection_id: &str, log_epoch: u128, now_unix_seconds: u64) -> String {
-        let expiry = now_unix_seconds.saturating_add(RECONNECTION_TOKEN_VALIDITY_SECONDS);
+    ///
+    /// The token is valid up to and including the Unix second `expiry`. Most tokens have none, so that a wrong
+    /// wall clock can't end sessions. They are useless once their session ends or the epoch changes.
+    pub fn issue(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: Option<u64>) -> String {
+        let expiry = expiry.unwrap_or(u64::MAX);
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(VERSION);
         token.extend_from_slice(&expiry.to_be_bytes());
@@ -96,13 +96,14 @@ impl ReconnectionTokens {
     /// Verifies that `token` was issued for this session. The MAC is compared in constant time.
     ///
     /// # Errors
-    /// Fails if the token is malformed or mismatched. See [`ReconnectionError`] for the response.
+    /// Fails if the token is malformed, mismatched or expired. See [`ReconnectionError`] for the response.
     pub fn verify(
         &self,
         token: &str,
         hub: &str,
         connection_id: &str,
         log_epoch: u128,
+        now_unix_seconds: u64,
     ) -> Result<(), ReconnectionError> {
         let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| ReconnectionError::Malformed)?;
         let Some((&VERSION, body)) = bytes.split_first() else { return Err(ReconnectionError::Malformed) };
@@ -115,7 +116,11 @@ impl ReconnectionTokens {
         let expiry = u64::from_be_bytes(*expiry);
         self.compute_mac(hub, connection_id, log_epoch, expiry)
             .verify_slice(mac)
-            .map_err(|_| ReconnectionError::Mismatch)
+            .map_err(|_| ReconnectionError::Mismatch)?;
+        if now_unix_seconds > expiry {
+            return Err(ReconnectionError::Expired);
+        }
+        Ok(())
     }
 
     fn compute_mac(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: u64) -> Hmac<Sha256> {
@@ -150,74 +155,75 @@ mod tests {
 
     #[test]
     fn a_token_verifies_for_its_session_any_number_of_times() {
-        let token = tokens().issue("chat", "c1", 5, NOW);
+        let token = tokens().issue("chat", "c1", 5, None);
         for _ in 0..3 {
-            assert_eq!(tokens().verify(&token, "chat", "c1", 5), Ok(()));
+            assert_eq!(tokens().verify(&token, "chat", "c1", 5, NOW), Ok(()));
         }
     }
 
     #[test]
     fn hub_names_are_case_insensitive_but_connection_ids_are_not() {
-        let token = tokens().issue("Chat", "c1", 5, NOW);
-        assert_eq!(tokens().verify(&token, "cHAT", "c1", 5), Ok(()));
-        assert_eq!(tokens().verify(&token, "chat", "C1", 5), Err(ReconnectionError::Mismatch));
+        let token = tokens().issue("Chat", "c1", 5, None);
+        assert_eq!(tokens().verify(&token, "cHAT", "c1", 5, NOW), Ok(()));
+        assert_eq!(tokens().verify(&token, "chat", "C1", 5, NOW), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
     fn a_token_of_another_session_hub_epoch_or_secret_is_refused() {
         let tokens = tokens();
-        let token = tokens.issue("chat", "c1", 5, NOW);
+        let token = tokens.issue("chat", "c1", 5, None);
         for (hub, id, epoch) in [("chat", "c2", 5), ("other", "c1", 5), ("chat", "c1", 6), ("chat", "", 5)] {
-            assert_eq!(tokens.verify(&token, hub, id, epoch), Err(ReconnectionError::Mismatch));
+            assert_eq!(tokens.verify(&token, hub, id, epoch, NOW), Err(ReconnectionError::Mismatch));
         }
         let foreign = ReconnectionTokens::new([8; 32]);
-        assert_eq!(foreign.verify(&token, "chat", "c1", 5), Err(ReconnectionError::Mismatch));
+        assert_eq!(foreign.verify(&token, "chat", "c1", 5, NOW), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
     fn the_boundary_between_hub_and_connection_id_is_authenticated() {
-        let token = tokens().issue("ab", "cd", 5, NOW);
-        assert_eq!(tokens().verify(&token, "abc", "d", 5), Err(ReconnectionError::Mismatch));
-        assert_eq!(tokens().verify(&token, "a", "bcd", 5), Err(ReconnectionError::Mismatch));
+        let token = tokens().issue("ab", "cd", 5, None);
+        assert_eq!(tokens().verify(&token, "abc", "d", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(tokens().verify(&token, "a", "bcd", 5, NOW), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
-    fn a_token_is_valid_whatever_the_clock_showed_when_it_was_issued() {
-        for now in [0, u64::MAX] {
-            assert_eq!(tokens().verify(&tokens().issue("chat", "c1", 5, now), "chat", "c1", 5), Ok(()));
-        }
+    fn only_a_token_with_an_expiry_depends_on_the_clock() {
+        let verify_at = |expiry, now| tokens().verify(&tokens().issue("chat", "c1", 5, expiry), "chat", "c1", 5, now);
+        assert_eq!(verify_at(None, u64::MAX), Ok(()));
+        assert_eq!(verify_at(Some(NOW), NOW), Ok(()));
+        assert_eq!(verify_at(Some(NOW), NOW + 1), Err(ReconnectionError::Expired));
     }
 
     #[test]
     fn every_flipped_bit_is_noticed() {
         let tokens = tokens();
-        let bytes = URL_SAFE_NO_PAD.decode(tokens.issue("chat", "c1", 5, NOW)).unwrap();
+        let bytes = URL_SAFE_NO_PAD.decode(tokens.issue("chat", "c1", 5, None)).unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut forged = bytes.clone();
             forged[bit / 8] ^= 1 << (bit % 8);
             let expected = if bit < 8 { ReconnectionError::Malformed } else { ReconnectionError::Mismatch };
             let forged = URL_SAFE_NO_PAD.encode(forged);
-            assert_eq!(tokens.verify(&forged, "chat", "c1", 5), Err(expected), "bit {bit}");
+            assert_eq!(tokens.verify(&forged, "chat", "c1", 5, NOW), Err(expected), "bit {bit}");
         }
     }
 
     #[test]
     fn malformed_tokens_are_refused() {
         let tokens = tokens();
-        let token = tokens.issue("chat", "c1", 5, NOW);
+        let token = tokens.issue("chat", "c1", 5, None);
         let longer = {
             let mut bytes = URL_SAFE_NO_PAD.decode(&token).unwrap();
             bytes.push(0);
             URL_SAFE_NO_PAD.encode(bytes)
         };
         for bad in ["", "x", "AQ", "not base64!", &token[..token.len() - 4], &longer, &format!("{token}=")] {
-            assert_eq!(tokens.verify(bad, "chat", "c1", 5), Err(ReconnectionError::Malformed), "{bad:?}");
+            assert_eq!(tokens.verify(bad, "chat", "c1", 5, NOW), Err(ReconnectionError::Malformed), "{bad:?}");
         }
     }
 
     #[test]
     fn a_token_is_url_safe() {
-        let token = tokens().issue("chat", "c1", u128::MAX, NOW);
+        let token = tokens().issue("chat", "c1", u128::MAX, None);
         assert!(token.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'), "{token}");
     }
 
@@ -226,7 +232,7 @@ mod tests {
     #[test]
     fn the_encoding_is_fixed() {
         let secret: [u8; 32] = std::array::from_fn(|i| i as u8);
-        let token = ReconnectionTokens::new(secret).issue("Chat", "c-1", 0x0102_0304, NOW);
+        let token = ReconnectionTokens::new(secret).issue("Chat", "c-1", 0x0102_0304, Some(1_931_536_000));
         assert_eq!(token, "AQAAAABzIOaAViWb8UFXw4TCGO_Kj3S7t9-jHq5B571i7xs036p5IkI");
     }
 

@@ -53,14 +53,19 @@ impl From<&TokenError> for TokenRefusal {
         match error {
             TokenError::Malformed => Self::Malformed,
             TokenError::UnsupportedAlgorithm | TokenError::UnsupportedIssuerAlgorithm => Self::Algorithm,
-            TokenError::BadSignature | TokenError::NotSignedByIssuer => Self::WrongKey,
+            TokenError::BadSignature | TokenError::NotSignedByIssuer | TokenError::BadIssuerSignature => {
+                Self::WrongKey
+            }
             TokenError::NoExpiry => Self::NoExpiry,
             TokenError::Expired => Self::Expired,
             TokenError::NotYetValid => Self::NotYetValid,
             TokenError::BadUser | TokenError::NoUser(_) => Self::BadUser,
-            TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_) | TokenError::HubNotAllowed => {
-                Self::WrongAudience
-            }
+            TokenError::WrongAudience(_)
+            | TokenError::WrongIssuerAudience(_)
+            | TokenError::NoAudience
+            | TokenError::UnexpectedAudience
+            | TokenError::RequiredClaim(_)
+            | TokenError::HubNotAllowed => Self::WrongAudience,
             TokenError::LocalAuthOff => Self::LocalAuthOff,
             TokenError::UnknownIssuer => Self::UnknownIssuer,
             TokenError::IssuerUnavailable => Self::IssuerUnavailable,

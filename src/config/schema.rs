@@ -81,6 +81,7 @@ mod tests {
     fn load(header: &str, key: &str, value: &Value) -> Result<Config, ConfigError> {
         let lines = header.lines().filter(|line| !line.starts_with(&format!("{key} = ")));
         let header = lines.collect::<Vec<_>>().join("\n");
+        let value = toml::Value::try_from(value).unwrap();
         Config::from_toml(&format!("{header}\n{key} = {value}"), Overrides::default())
     }
 

@@ -128,10 +128,15 @@ impl Caller {
     }
 
     pub(super) fn from_issued_claims(settings: &Oidc, claims: &IssuedClaims) -> Result<Self, TokenError> {
+        let (claim, prefix) = (settings.rights_claim.as_str(), settings.rights_prefix.as_deref());
+        let rights = claims.list_with_prefix(claim, prefix);
+        if rights.is_empty() {
+            tracing::debug!(rights_claim = claim, rights_prefix = prefix, %claims, "an issuer's token lists no rights");
+        }
         Ok(Self(Credential::IssuedToken {
             user: claims.user(&settings.user_claim)?,
             issuer: settings.issuer.clone(),
-            rights: claims.list(&settings.rights_claim),
+            rights,
             hubs: AllowedHubs::new(settings, claims),
         }))
     }
@@ -163,9 +168,15 @@ impl Caller {
         let grants_right = |claimed_right: &String| right.is_granted_by(claimed_right);
         match &self.0 {
             Credential::AccessKey(_) => Ok(()),
-            Credential::IssuedToken { hubs, .. } if !hubs.contains(hub) => Err(Forbidden::Hub),
+            Credential::IssuedToken { hubs, .. } if !hubs.contains(hub) => {
+                tracing::debug!(?hubs, "an issuer's token is not valid for the hub");
+                Err(Forbidden::Hub)
+            }
             Credential::IssuedToken { rights, .. } if rights.iter().any(grants_right) => Ok(()),
-            Credential::IssuedToken { .. } => Err(Forbidden::Right(right)),
+            Credential::IssuedToken { rights, .. } => {
+                tracing::debug!(needed = right.name(), ?rights, "an issuer's token lacks a right");
+                Err(Forbidden::Right(right))
+            }
         }
     }
 }

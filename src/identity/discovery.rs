@@ -1,5 +1,5 @@
-//! Fetches the public keys of a token issuer (an identity provider) through OpenID Connect discovery: first
-//! the discovery document, then the key set at its `jwks_uri`.
+//! Fetches the public keys of a token issuer (an identity provider) from a configured URL, or through OpenID
+//! Connect discovery: first the discovery document, then the key set at its `jwks_uri`.
 
 use std::time::Duration;
 
@@ -10,37 +10,34 @@ use serde::Deserialize;
 use url::Url;
 
 use crate::auth::PublicKeys;
-use crate::config::is_loopback;
+use crate::config::{KeySource, Oidc};
 use crate::http::{FetchError, HttpClient, Limits};
 
 /// Limits for each of the two requests.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 256 * 1024 };
 
 /// An error fetching an issuer's keys. In the messages, "its" refers to the issuer. The `&str` of a variant
-/// names the document that was requested.
+/// names the document that was requested, and the `String` is the origin that it was requested from.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiscoveryError {
-    #[error("its {0}: {1}")]
-    Fetch(&'static str, FetchError),
-    #[error("its {0}: status {1}")]
-    Status(&'static str, StatusCode),
+    #[error("its {0}: {1} (from {2})")]
+    Fetch(&'static str, FetchError, String),
+    #[error("its {0}: status {1} (from {2})")]
+    Status(&'static str, StatusCode, String),
     #[error("its discovery document is not JSON with issuer and jwks_uri")]
     BadDocument,
     #[error("its discovery document names the issuer {0:.256}: the configured issuer must match exactly")]
     IssuerMismatch(String),
-    #[error("its jwks_uri must be https")]
+    #[error("its jwks_uri must be https, without a user: set jwks_url, or allow_insecure_http")]
     InsecureJwksUri,
     #[error("its key set is not JSON with a list of keys")]
     BadKeySet,
 }
 
-/// The discovery endpoint of one issuer.
+/// Fetches the keys of one issuer.
 pub(super) struct Discovery {
     pub client: HttpClient,
-    /// The URL of the discovery document.
-    pub url: Url,
-    /// The configured issuer, which the discovery document must name exactly.
-    pub issuer: String,
+    pub source: KeySource,
 }
 
 /// The fields of a discovery document that the gateway uses.
@@ -52,22 +49,32 @@ struct Document {
 
 impl Discovery {
     /// Fetches the keys. The discovery document is read every time, because a provider may move its key set.
-    pub(super) async fn fetch(&self) -> Result<PublicKeys, DiscoveryError> {
-        let document = self.get("discovery document", &self.url).await?;
+    pub(super) async fn fetch(&self, settings: &Oidc) -> Result<PublicKeys, DiscoveryError> {
+        let url = match &self.source {
+            KeySource::KeySet(url) => url.clone(),
+            KeySource::Discovery(url) => self.discover(url, settings).await?,
+        };
+        PublicKeys::parse(&self.get("key set", &url).await?).ok_or(DiscoveryError::BadKeySet)
+    }
+
+    /// Returns the URL of the key set that the discovery document at `url` names.
+    async fn discover(&self, url: &Url, settings: &Oidc) -> Result<Url, DiscoveryError> {
+        let document = self.get("discovery document", url).await?;
         let Document { issuer, jwks_uri } =
             serde_json::from_slice(&document).map_err(|_| DiscoveryError::BadDocument)?;
-        if issuer != self.issuer {
+        if issuer != settings.issuer {
             return Err(DiscoveryError::IssuerMismatch(issuer.escape_debug().to_string()));
         }
-        let is_local = self.url.scheme() == "http" && is_loopback(&jwks_uri);
-        if jwks_uri.scheme() != "https" && !is_local {
+        let is_downgrade = url.scheme() == "https" && jwks_uri.scheme() != "https";
+        if !settings.may_fetch(&jwks_uri) || (is_downgrade && !settings.allow_insecure_http) {
             return Err(DiscoveryError::InsecureJwksUri);
         }
-        PublicKeys::parse(&self.get("key set", &jwks_uri).await?).ok_or(DiscoveryError::BadKeySet)
+        Ok(jwks_uri)
     }
 
     async fn get(&self, resource: &'static str, url: &Url) -> Result<Bytes, DiscoveryError> {
-        let fetch_error = |error| DiscoveryError::Fetch(resource, error);
+        let origin = || url.origin().ascii_serialization();
+        let fetch_error = |error| DiscoveryError::Fetch(resource, error, origin());
         let request = Request::get(url.as_str())
             .header(ACCEPT, "application/json, application/jwk-set+json")
             // Firewalls in front of providers often refuse requests without a `User-Agent`.
@@ -77,7 +84,7 @@ impl Discovery {
         let response = self.client.fetch(request, LIMITS).await.map_err(fetch_error)?;
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
-            status => Err(DiscoveryError::Status(resource, status)),
+            status => Err(DiscoveryError::Status(resource, status, origin())),
         }
     }
 }

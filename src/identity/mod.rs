@@ -6,6 +6,7 @@
 //! *Roles* are a client's permissions, and *rights* are a REST caller's. Signatures are verified by `auth`,
 //! and `rest` defines the right that each operation requires.
 
+mod audience;
 mod caller;
 mod discovery;
 mod key_cache;
@@ -57,7 +58,7 @@ pub struct Authenticator {
 /// A configured OpenID Connect provider, with its cached keys.
 struct Issuer {
     settings: Oidc,
-    /// Fetches the issuer's keys, which it finds through OpenID Connect Discovery.
+    /// Fetches the issuer's keys.
     discovery: Discovery,
     keys: KeyCache,
 }
@@ -88,12 +89,18 @@ impl Authenticator {
         let mut clients = ClientCache::default();
         let mut issuers = Vec::new();
         for (index, settings) in config.oidc.iter().enumerate() {
-            let url = settings.discovery_url().ok_or(AuthenticatorError::BadIssuer(index))?;
-            let client = clients.get_or_create(url.scheme() == "https", settings.tls_ca.as_deref());
+            let source = settings.key_source().ok_or(AuthenticatorError::BadIssuer(index))?;
+            // A discovery document that comes over http may name a key set on https.
+            let client = match clients.get_or_create(true, settings.tls_ca.as_deref()) {
+                Err(ClientError::NoSystemRoots) if source.url().scheme() == "http" => {
+                    clients.get_or_create(false, None)
+                }
+                client => client,
+            };
             let client = client.map_err(|error| AuthenticatorError::Client(index, error))?;
             issuers.push(Issuer {
                 settings: settings.clone(),
-                discovery: Discovery { client, url, issuer: settings.issuer.clone() },
+                discovery: Discovery { client, source },
                 keys: KeyCache::new(settings, KEY_WAITERS_MAX / config.oidc.len()),
             });
         }
@@ -104,8 +111,8 @@ impl Authenticator {
     /// Fetches and refreshes the keys of all issuers until dropped.
     pub async fn fetch_keys(self, counters: Arc<Counters>) {
         let mut refresh_loops = Vec::new();
-        for Issuer { discovery, keys, .. } in self.issuers.iter() {
-            refresh_loops.push(keys.refresh_loop(|| discovery.fetch(), &counters));
+        for Issuer { settings, discovery, keys } in self.issuers.iter() {
+            refresh_loops.push(keys.refresh_loop(|| discovery.fetch(settings), &counters));
         }
         join_all(refresh_loops).await;
     }
@@ -155,12 +162,14 @@ impl Authenticator {
             };
         };
         let user_id = Some(claims.user(&settings.user_claim)?);
-        if !AllowedHubs::new(settings, &claims).contains(audience.hub) {
+        let hubs = AllowedHubs::new(settings, &claims);
+        if !hubs.contains(audience.hub) {
+            tracing::debug!(?hubs, "an issuer's token is not valid for the hub");
             return Err(TokenError::HubNotAllowed);
         }
         Ok(ClientClaims {
             user_id,
-            roles: claims.list(&settings.roles_claim),
+            roles: claims.list_with_prefix(&settings.roles_claim, settings.roles_prefix.as_deref()),
             groups: claims.list(&settings.groups_claim),
         })
     }
@@ -177,11 +186,32 @@ impl Authenticator {
             return Ok(None);
         }
         let Some(token) = IssuedToken::parse(token)? else { return Ok(None) };
+        let (settings, claims) =
+            self.verify_signature(&token, token_use, now_unix_seconds).await.inspect_err(|error| {
+                tracing::debug!(%error, header = %token, "an issuer's token is refused");
+            })?;
+        audience::check(settings, &claims).and_then(|()| claims.user(&settings.user_claim)).inspect_err(
+            |error| {
+                tracing::debug!(%error, header = %token, %claims, "an issuer's token is refused");
+            },
+        )?;
+        Ok(Some((settings, claims)))
+    }
+
+    /// Finds the token's issuer and key, and checks the signature and the validity period.
+    async fn verify_signature(
+        &self,
+        token: &IssuedToken<'_>,
+        token_use: TokenUse,
+        now_unix_seconds: u64,
+    ) -> Result<(&Oidc, IssuedClaims), TokenError> {
+        // Check the algorithm first, so that an unsupported one does not trigger a fetch.
+        token.algorithm()?;
         let issuer = self.issuers.iter().find(|Issuer { settings, .. }| {
             settings.r#for.contains(&token_use) && token.has_issuer(&settings.issuer)
         });
         let Issuer { settings, keys, .. } = issuer.ok_or(TokenError::UnknownIssuer)?;
         let key = keys.find(|keys| token.find_key(keys)).await?;
-        Ok(Some((settings, token.verify(&key, &settings.audiences, now_unix_seconds)?)))
+        Ok((settings, token.verify(&key, now_unix_seconds)?))
     }
 }

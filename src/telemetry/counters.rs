@@ -188,6 +188,8 @@ label_values! {
         OutboxFull = "outbox_full",
         /// The client did not resume in time.
         Expired = "expired",
+        /// The session's access token expired, on a hub with `end_session_on_token_expiry`.
+        TokenExpired = "token_expired",
         /// The session was evicted to free memory.
         Evicted = "evicted",
         /// The application closed the session.

@@ -304,6 +304,7 @@ fn session(name: &str, group: Option<GroupName>) -> NewSession {
         reconnection_token: None,
         state: None,
         producer: None,
+        token_lifetime_ms: None,
     }
 }
 

@@ -528,6 +528,7 @@ impl World {
             reconnection_token: subprotocol.is_reliable().then(|| ReconnectionToken("token".to_owned())),
             state: (roles_left_out % 4 == 3).then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
             producer: self.producer.take(),
+            token_lifetime_ms: None,
         };
         let open = OpenId(self.id());
         self.pending_attaches.insert(open, PendingAttach::Open { name, subprotocol });

@@ -194,6 +194,14 @@ pub struct EndedSession {
     pub notifier: Option<BootId>,
 }
 
+impl EndedSession {
+    /// Returns true if the session was ended because its access token had expired.
+    pub fn is_for_token_expiry(&self) -> bool {
+        matches!(self.cause, EndCause::Decided { reason: EndReason::Expired, .. })
+            && self.session.is_token_expired(self.time)
+    }
+}
+
 /// The way in which a record ended a session. `notify` is true if the application is to be notified.
 #[derive(Debug)]
 pub enum EndCause {

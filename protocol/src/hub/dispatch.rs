@@ -3,7 +3,7 @@
 
 use super::features::{history, invocations, retry_guard};
 use super::proposals::Proposal;
-use super::sessions::{end, rate_limit, requests, sockets};
+use super::sessions::{end, rate_limit, requests, sockets, token_expiry};
 use super::timer::APPEND_RETRY_MS;
 use super::{
     AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext, OpenError,
@@ -96,7 +96,10 @@ impl Dispatcher<'_> {
         for change in changes.drain(..) {
             features.on_change(ctx, &change);
             match change {
-                Change::Added(key) => sockets::on_session_added(ctx, key),
+                Change::Added(key) => {
+                    sockets::on_session_added(ctx, key);
+                    token_expiry::on_session_added(ctx, key);
+                }
                 Change::Ended(ended) => {
                     expiry.remove(ended.key);
                     end::on_session_ended(ctx, *ended);
@@ -117,6 +120,7 @@ impl Dispatcher<'_> {
         while let Some(timer) = ctx.timers.pop_due(ctx.now) {
             match timer {
                 Timer::Expire(key) => expiry.on_timer(ctx, key),
+                Timer::TokenExpiry(key) => token_expiry::on_timer(ctx, key),
                 Timer::Retry(append) => retry(ctx, append),
                 Timer::Feature(timer) => features.on_timer(ctx, timer),
                 Timer::ResetBudget => eviction.reset_budget(ctx),

@@ -170,6 +170,9 @@ pub struct NewSession {
     /// The producer epoch under which the session publishes, if one of its roles names one. See
     /// [`ProducerEpoch::from_roles`].
     pub producer: Option<ProducerEpoch>,
+    /// The time until the access token expires, in milliseconds, if the session must end then. It is a
+    /// duration because hub time can differ from the wall clock.
+    pub token_lifetime_ms: Option<u64>,
 }
 
 /// A request to resume a session on a new socket. The reconnection token has already been verified.

@@ -306,6 +306,8 @@ pub struct SessionEnded {
     /// The reason for the end. `None` if a gateway's stop or restart ended the session: it was unreliable and
     /// its holder is gone, or the log was restored from a backup.
     pub reason: Option<EndReason>,
+    /// True if the reason is [`EndReason::Expired`] because the session's access token has expired.
+    pub is_token_expired: bool,
 }
 
 /// A client event to send to its handler.

@@ -24,6 +24,8 @@ pub enum Timer {
     Pause(SessionKey),
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
+    /// The access token of a session that may not outlive it has expired.
+    TokenExpiry(SessionKey),
 }
 
 /// The timers that belong to a feature, such as ack floors.

@@ -208,6 +208,10 @@ pub struct Opened {
     pub custom_subprotocol: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "10")]
     pub rewind: ::core::option::Option<RewindPlan>,
+    /// The time at which the session must end because its access token expires, or 0. Allowed in any record
+    /// version: a build that ignores it delivers the same messages, because only `Ended` ends the session.
+    #[prost(uint64, tag = "12")]
+    pub token_expiry: u64,
 }
 /// A session joins or leaves groups.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1477,6 +1481,9 @@ pub struct Session {
     /// subscriptions, and they don't affect how records are applied.
     #[prost(string, repeated, tag = "35")]
     pub subscription_roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in `Opened`. Allowed in any checkpoint version.
+    #[prost(uint64, tag = "36")]
+    pub token_expiry: u64,
 }
 /// The outcomes of a session's requests in groups with history. Those with an ack id come first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -42,7 +42,7 @@ pub use records::{
     RECORD_VERSION, Record, RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass,
     RewindPlan, RewindStart, Selection, Sent, SessionIdentity, Settlement, SettlementError, Stream,
     StreamChange, Streamed, SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart,
-    Transaction, TransactionItem, WorkerChange,
+    TokenExpiry, Transaction, TransactionItem, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

@@ -18,7 +18,7 @@ use super::{
 use crate::log::{
     AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
     HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record, Rewind,
-    SessionCheckpoint, SessionIdentity, Time, chunk_of,
+    SessionCheckpoint, SessionIdentity, Time, TokenExpiry, chunk_of,
 };
 use crate::wire::{AckError, Close, Downstream, Encoding, ErrorName, ReconnectionToken, Upstream};
 
@@ -51,6 +51,8 @@ pub struct Session {
     pub retention_seconds: u32,
     /// The expiry time. Set while the session has no socket and this boot is responsible for ending it (R5).
     pub expires_at: Option<Time>,
+    /// Set if the session must end when its access token expires.
+    pub token_expiry: Option<TokenExpiry>,
     /// True if this gateway tried to end the session for a reason other than expiry, and a resume cancelled
     /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
     /// gateways could escape eviction and hold any amount of memory.
@@ -145,6 +147,7 @@ impl Session {
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
+            token_expiry: opened.token_expiry,
             expires_at: None,
             was_end_cancelled: false,
             has_workers: false,
@@ -239,6 +242,7 @@ impl Session {
             ack_window_size: u32::try_from(self.ack_window.capacity()).unwrap_or(u32::MAX),
             executed_acks: self.ack_window.iter().collect(),
             retention_seconds: self.retention_seconds,
+            token_expiry: self.token_expiry,
             unacknowledged,
             sequence_ids: if is_reliable { outbox.sequence_ids() } else { Default::default() },
             end_reason: match self.phase {
@@ -300,6 +304,7 @@ impl Session {
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
+            token_expiry: stored.token_expiry,
             expires_at: None,
             was_end_cancelled: false,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
@@ -330,6 +335,11 @@ impl Session {
         if let (Some(users), Some(user_id)) = (&limits.per_user, &self.identity.user_id) {
             self.user_permit.get_or_insert_with(|| users.force_acquire(user_id));
         }
+    }
+
+    /// Returns true if the session must end with its access token, and that has expired by `time`.
+    pub fn is_token_expired(&self, time: Time) -> bool {
+        self.token_expiry.is_some_and(|expiry| expiry.time() <= time)
     }
 
     /// Returns the number of requests delayed by a rate limit.

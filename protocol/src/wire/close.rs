@@ -82,6 +82,8 @@ impl Close {
     /// The session was evicted because the process exceeded its memory budget.
     pub const MEMORY_EXHAUSTED: Self =
         Self::new(CloseCode::PolicyViolation, "The gateway is short of memory.");
+    /// The session's access token has expired, on a hub that ends sessions then.
+    pub const TOKEN_EXPIRED: Self = Self::new(CloseCode::PolicyViolation, "The access token has expired.");
     /// The client is so far above its rate limit that its requests can't be delayed any further.
     pub const RATE_LIMIT_EXCEEDED: Self =
         Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");

@@ -48,6 +48,7 @@ impl Fixture {
                 reconnection_token: None,
                 state: None,
                 producer: None,
+                token_lifetime_ms: None,
             };
             sockets.push(hub.open(session).await.unwrap());
         }

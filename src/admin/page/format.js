@@ -7,6 +7,7 @@ const INVISIBLE = /(?![\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 /** The label and badge tone of each reason for ending a session. */
 export const REASONS = {
   client_closed: ["Client closed", "plain"],
+  token_expired: ["Token expired", "plain"],
   closed_by_application: ["Closed on request", "plain"],
   expired: ["Expired", "warn"],
   outbox_full: ["Outbox full", "bad"],

@@ -70,15 +70,30 @@ pub enum TokenError {
     #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
     LocalAuthOff,
     /// Like [`Self::UnsupportedAlgorithm`], on an endpoint that also trusts identity providers.
-    #[error("the access token is not signed with RS256, ES256, EdDSA or HS256")]
+    #[error(
+        "the access token has a crit header, or is not signed with RS256, RS384, RS512, PS256, PS384, PS512, ES256, \
+         ES384, EdDSA or HS256"
+    )]
     UnsupportedIssuerAlgorithm,
     /// `iss` is absent, or names no issuer that is trusted for this kind of token (client or REST).
     #[error("the access token's iss is not an issuer that this gateway trusts for this endpoint")]
     UnknownIssuer,
-    /// The issuer does not publish the signing key, or the signature is wrong.
-    #[error("the access token is not signed with a current key of its issuer")]
+    /// The issuer publishes no usable key with the token's `kid` and algorithm.
+    #[error("the access token is not signed with a current key of its issuer: none has its kid and alg")]
     NotSignedByIssuer,
-    /// `aud` is absent, or matches none of the audiences configured for the issuer.
+    /// The issuer publishes the key that the token names, but the signature is wrong.
+    #[error("the access token is not signed with a current key of its issuer: the signature is wrong")]
+    BadIssuerSignature,
+    /// `aud` is absent, and the token's client is not among the `client_ids` configured for the issuer.
+    #[error("the access token has no aud, and was not issued to one of client_ids")]
+    NoAudience,
+    /// `aud` is present, but only tokens without it are accepted from the issuer.
+    #[error("the access token has an aud, as ID tokens do, but audiences is empty")]
+    UnexpectedAudience,
+    /// One of the issuer's `required_claims` is absent or has another value. Contains the name of the claim.
+    #[error("the access token lacks the required value in its claim {0}")]
+    RequiredClaim(Box<str>),
+    /// `aud` matches none of the audiences configured for the issuer.
     #[error("the access token is for another audience; expected: {0}")]
     WrongIssuerAudience(ExpectedAudience),
     /// The claim that is configured to hold the issuer's user ids is missing or holds no user id. Contains
@@ -289,6 +304,13 @@ pub(super) fn check_validity_period(
         return Err(TokenError::NotYetValid);
     }
     Ok(())
+}
+
+/// Returns the `exp` claim of a token that has been verified, in whole seconds since the Unix epoch.
+pub fn expiry_of(verified_token: &str) -> Option<u64> {
+    let claims: serde_json::Value = jwt::unverified_claims(verified_token)?;
+    // The conversion rounds down and saturates.
+    Some(claims.get("exp")?.as_f64()? as u64)
 }
 
 fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {

@@ -23,7 +23,7 @@ pub struct ExpectedAudience(Box<str>);
 
 impl ExpectedAudience {
     /// Joins, escapes and truncates `urls`. They must not contain a query or credentials.
-    pub(super) fn one_of(urls: impl Iterator<Item = String>) -> Self {
+    pub(crate) fn one_of(urls: impl Iterator<Item = String>) -> Self {
         let mut text = String::new();
         for url in urls {
             if !text.is_empty() {

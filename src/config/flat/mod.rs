@@ -104,7 +104,7 @@ impl FlatConfig {
             None => item.as_str().is_some_and(has_credentials),
         };
         match self.items().find(|(key, item)| is_needed(key) && shows_credentials(item)) {
-            Some((key, _)) => Err(ConfigError::MisplacedSecret { key: key.to_owned() }),
+            Some((key, _)) => Err(ConfigError::MisplacedSecret { key: redacted(key).to_owned() }),
             None => Ok(()),
         }
     }

@@ -45,7 +45,7 @@ pub use history::{History, LOG_RETENTION_DIVISOR};
 pub(super) use macros::Table;
 use macros::{config_tables, record_key_order, table};
 pub use memory::machine_memory_bytes;
-pub use oidc::{Oidc, TokenUse};
+pub use oidc::{KeySource, Oidc, TokenUse};
 pub use presence::Presence;
 pub(super) use rates::DEFAULT_BURST_SECONDS;
 pub use rates::Rates;
@@ -534,6 +534,12 @@ config_tables! {
         ///
         /// Danger: a client that closes without a code and resumes later than this has lost its session.
         session_retention_after_close_seconds: u64 = 10, range: 1..=WEEK_SECONDS;
+
+        /// Ends each session when the access token that opened it expires, with close code 1008. The client
+        /// needs a new token for its next session. A change applies to the sessions that open afterwards.
+        ///
+        /// Danger: a client misses the messages between two sessions, unless it rewinds a group's history.
+        end_session_on_token_expiry: bool = false, reloadable: true;
 
         /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until
         /// the client has caught up.

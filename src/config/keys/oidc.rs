@@ -1,5 +1,6 @@
 //! Settings for OpenID Connect providers.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
@@ -7,15 +8,31 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::macros::{Table, record_key_order, table};
-use crate::config::values::address::{is_base_url, is_loopback};
+use crate::config::values::address::{has_login, is_base_url, is_loopback};
 
 table! {
     /// An OpenID Connect provider whose tokens are accepted.
     #[schemars(extend("required" = ["issuer"]))]
     pub struct Oidc {
-        /// The provider's URL, exactly as in the `iss` claim of its tokens. It must use `https`, except on
-        /// loopback.
+        /// The provider's URL, exactly as in the `iss` claim of its tokens. Unless `discovery_url` or
+        /// `jwks_url` is set, the gateway finds the provider's keys under it.
         issuer: String = String::new(), example: "https://login.example.com/realms/main";
+
+        /// The URL of the provider's discovery document, if it is not under `issuer`. The document must still
+        /// name `issuer`, and the keys are fetched from its `jwks_uri`.
+        #[schemars(with = "Option<String>")]
+        discovery_url: Option<Url> = None,
+            example: "https://login.internal/realms/main/.well-known/openid-configuration";
+
+        /// The URL of the provider's key set. If it is set, no discovery document is read.
+        #[schemars(with = "Option<String>")]
+        jwks_url: Option<Url> = None, example: "https://login.internal/realms/main/protocol/openid-connect/certs";
+
+        /// Allows fetching the discovery document and the keys over plain `http` from other hosts than
+        /// loopback.
+        ///
+        /// Danger: whoever can alter that traffic can forge any token.
+        allow_insecure_http: bool = false;
 
         /// The accepted values of a token's `aud` claim. A trailing slash is ignored. The default is the
         /// audience that the server SDKs request.
@@ -24,14 +41,29 @@ table! {
         /// here.
         audiences: Vec<String> = vec!["https://webpubsub.azure.com".into()];
 
+        /// The OAuth clients whose tokens are accepted without an `aud` claim, as Amazon Cognito issues them.
+        /// A token names its client in `client_id`, `azp` or `cid`. A token that has an `aud` must match
+        /// `audiences` instead. It needs `required_claims`.
+        client_ids: Vec<String> = Vec::new();
+
+        /// Claims that every token must have, each with a value that it must equal or list. Use it to tell
+        /// access tokens from ID tokens. Write numbers and booleans in quotes.
+        #[schemars(extend("examples" = [{"token_use": "access"}]))]
+        required_claims: BTreeMap<String, String> = BTreeMap::new();
+
         /// The endpoints that accept this provider's tokens.
         ///
         /// Danger: with `clients`, anyone who can get a token for one of the audiences can connect.
         r#for: Vec<TokenUse> = vec![TokenUse::Rest];
 
         /// The claim that lists a REST caller's rights: `owner`, `reader` or individual rights. In this and
-        /// all other claim names, dots select nested claims.
+        /// all other claim names, dots select nested claims, whose own names may contain dots too. A name
+        /// that starts with `/` is a JSON Pointer.
         rights_claim: String = "roles".into();
+
+        /// A prefix of the rights in `rights_claim`, such as `ow/` for the scope `ow/owner`. Values without it
+        /// are ignored.
+        rights_prefix: Option<String> = None, example: "ow/";
 
         /// The hubs that this provider's tokens are valid for. `*` matches all hubs.
         ///
@@ -50,6 +82,9 @@ table! {
 
         /// The claim that lists a client's roles, such as `webpubsub.sendToGroup`.
         roles_claim: String = "role".into();
+
+        /// A prefix of the roles in `roles_claim`. Values without it are ignored.
+        roles_prefix: Option<String> = None, example: "ow/";
 
         /// The claim that lists the groups that a client joins when it connects.
         groups_claim: String = "webpubsub.group".into();
@@ -79,12 +114,48 @@ pub enum TokenUse {
     Clients,
 }
 
+/// The place where the gateway starts to look for a provider's keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeySource {
+    /// The URL of a discovery document, which names the key set.
+    Discovery(Url),
+    /// The URL of the key set.
+    KeySet(Url),
+}
+
+impl KeySource {
+    /// Returns the URL.
+    pub fn url(&self) -> &Url {
+        let (Self::Discovery(url) | Self::KeySet(url)) = self;
+        url
+    }
+}
+
 impl Oidc {
-    /// Returns the URL of the provider's discovery document. Returns `None` unless `issuer` is an `https` URL
-    /// (or `http` on loopback) without credentials, a query or a fragment.
-    pub fn discovery_url(&self) -> Option<Url> {
-        let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
-        let url = Url::parse(&url).ok()?;
-        (is_base_url(&url) && (url.scheme() == "https" || is_loopback(&url))).then_some(url)
+    /// Returns the source of the provider's keys. Returns `None` if that is `issuer`, and it is not a URL that
+    /// may be fetched, or has a query or a fragment.
+    pub fn key_source(&self) -> Option<KeySource> {
+        if let Some(url) = &self.jwks_url {
+            return Some(KeySource::KeySet(url.clone()));
+        }
+        let under_issuer = || {
+            let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
+            Url::parse(&url).ok().filter(|url| is_base_url(url) && self.may_fetch(url))
+        };
+        self.discovery_url.clone().or_else(under_issuer).map(KeySource::Discovery)
+    }
+
+    /// Returns true if `url` has no credentials, and uses `https`, or `http` where that is allowed.
+    pub fn may_fetch(&self, url: &Url) -> bool {
+        let allows_http = self.allow_insecure_http || is_loopback(url);
+        !has_login(url) && (url.scheme() == "https" || (url.scheme() == "http" && allows_http))
+    }
+
+    /// Returns true if `audience` is one of `audiences`, apart from a trailing slash.
+    pub fn has_audience(&self, audience: &str) -> bool {
+        fn trimmed(audience: &str) -> &str {
+            audience.strip_suffix('/').unwrap_or(audience)
+        }
+        self.audiences.iter().any(|accepted| trimmed(accepted) == trimmed(audience))
     }
 }

@@ -1,7 +1,9 @@
 //! Validation of the settings for identity providers and client certificates.
 
 use oncewire_protocol::wire::HubName;
+use url::Url;
 
+use crate::config::secrets::has_credentials;
 use crate::config::{ClientCertificates, Config, Oidc};
 
 /// An error in the settings for identity providers or client certificates.
@@ -57,15 +59,40 @@ impl Config {
 /// Returns the first invalid key of an `[[oidc]]` section and a description of the problem.
 /// `earlier_sections` are the sections before it in the file, which it must not duplicate.
 fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static str, &'static str)> {
-    let Oidc { issuer, audiences, r#for: uses, hubs, .. } = section;
+    let Oidc { issuer, audiences, client_ids, required_claims, r#for: uses, hubs, .. } = section;
     let overlaps =
         |other: &Oidc| other.issuer == *issuer && other.r#for.iter().any(|used| uses.contains(used));
-    Some(if section.discovery_url().is_none() {
-        ("issuer", "must be an https URL without a user, query or fragment (http works on loopback only)")
+    let is_refused = |url: &Option<Url>| url.as_ref().is_some_and(|url| !section.may_fetch(url));
+    let url_problem = "must be an https URL without a user (http needs loopback or allow_insecure_http)";
+    Some(if issuer.is_empty() || section.key_source().is_none() {
+        (
+            "issuer",
+            "must be an https URL without a user, query or fragment (http needs loopback or allow_insecure_http)",
+        )
+    } else if is_refused(&section.discovery_url) {
+        ("discovery_url", url_problem)
+    } else if is_refused(&section.jwks_url) {
+        ("jwks_url", url_problem)
     } else if earlier_sections.iter().any(overlaps) {
         ("issuer", "is in an earlier section too: use at most one section for rest and one for clients")
-    } else if audiences.is_empty() || audiences.iter().any(String::is_empty) {
-        ("audiences", "needs at least one audience, and none may be empty")
+    } else if (audiences.is_empty() && client_ids.is_empty()) || audiences.iter().any(String::is_empty) {
+        (
+            "audiences",
+            "needs at least one audience, and none may be empty (for tokens without aud, set client_ids)",
+        )
+    } else if client_ids.iter().any(|id| id.is_empty() || id == "*") {
+        ("client_ids", "needs complete client ids")
+    } else if client_ids.iter().any(|id| section.has_audience(id)) {
+        ("client_ids", "has an id that is in audiences too, which would accept that client's ID tokens")
+    } else if !client_ids.is_empty() && required_claims.is_empty() {
+        (
+            "client_ids",
+            "needs required_claims that only access tokens have, such as { token_use = \"access\" }",
+        )
+    } else if required_claims.iter().any(|(name, value)| name.is_empty() || value.is_empty()) {
+        ("required_claims", "may have no empty name or value")
+    } else if required_claims.keys().any(|name| has_credentials(name)) {
+        ("required_claims", "has a name that looks like a secret")
     } else if uses.is_empty() {
         ("for", "needs \"rest\", \"clients\" or both")
     } else if hubs.is_empty() || hubs.iter().any(|hub| hub != "*" && HubName::new(hub).is_err()) {
@@ -103,6 +130,17 @@ mod tests {
             (section("https://a?b", ""), "oidc[0].issuer must be"),
             (sections(1).repeat(2), "oidc[1].issuer is in an earlier"),
             (section("https://a", "audiences = []"), "oidc[0].audiences"),
+            (section("", "jwks_url = 'https://a/keys'"), "oidc[0].issuer must be"),
+            (section("https://a", "jwks_url = 'http://a/keys'"), "oidc[0].jwks_url must be"),
+            (
+                section("https://a", "discovery_url = 'file:///a'\nallow_insecure_http = true"),
+                "oidc[0].discovery_url must be",
+            ),
+            (section("https://a", "client_ids = ['*']"), "client_ids needs complete"),
+            (section("https://a", "client_ids = ['app']"), "client_ids needs required_claims"),
+            (section("https://a", "client_ids = ['app']\naudiences = ['app/']"), "ID tokens"),
+            (section("https://a", "audiences = []\nrequired_claims = { a = 'b' }"), "oidc[0].audiences"),
+            (section("https://a", "required_claims = { a = '' }"), "oidc[0].required_claims"),
             (section("https://a", "audience = 'a'"), "did you mean audiences"),
             (section("https://a", "for = []"), "oidc[0].for"),
             (section("https://a", "hubs = []"), "oidc[0].hubs"),

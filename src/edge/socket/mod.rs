@@ -250,6 +250,7 @@ mod tests {
             reconnection_token: None,
             state: None,
             producer: None,
+            token_lifetime_ms: None,
         };
         let socket = engine.get_or_create_hub(&hub).await.unwrap().open(new_session).await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

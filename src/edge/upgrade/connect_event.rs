@@ -115,6 +115,7 @@ mod tests {
             groups: vec![GroupName::new("g").unwrap()],
             rewind: None,
             raw_target: None,
+            token_expiry: None,
         };
         build_connect_event(&request.body(()).unwrap().into_parts().0, &params, ConnectionId::new("c"))
     }

@@ -26,6 +26,7 @@ use super::AttachedClient;
 use super::connect_event::{build_connect_event, select_subprotocol};
 use super::refusal::Refusal;
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
+use crate::auth::TokenError;
 use crate::edge::Shared;
 use crate::edge::admission::SocketSlot;
 use crate::engine::{self, ConnectResponse, NewSession, Principal, client_network};
@@ -174,7 +175,7 @@ impl PendingSession {
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
         let identity = self.identity();
         let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;
-        let NewSessionParams { hub, user_id, roles, groups, rewind, raw_target } = params;
+        let NewSessionParams { hub, user_id, roles, groups, rewind, raw_target, token_expiry } = params;
         let has_handler_groups = acceptance.as_ref().is_some_and(|acceptance| acceptance.has_handler_groups);
         let too_many_groups =
             if has_handler_groups { Refusal::HandlerFailed } else { Refusal::TooManyGroups };
@@ -195,13 +196,22 @@ impl PendingSession {
             Ok(())
         };
         let handle = shared.edge.engine.open_hub_for(&hub, principal, reserve_descriptors).await?;
+        let now = engine::wall_clock();
+        let token_lifetime_ms = token_expiry.map(|expiry| expiry.saturating_mul(1000).saturating_sub(now.0));
+        if token_lifetime_ms == Some(0) {
+            // The token has expired while the handler was called or the hub was opened.
+            return Err(TokenError::Expired.into());
+        }
         let reconnection_token = selection.subprotocol.is_reliable().then(|| {
-            let (tokens, now) = (&shared.edge.reconnection_tokens, engine::wall_clock().unix_seconds());
-            ReconnectionToken(tokens.issue(hub.as_str(), connection_id.as_str(), handle.epoch().0, now))
+            // The hub refuses a late resume too, but its time may have stood still while it was not running.
+            let last_second = token_expiry.map(|expiry| expiry.saturating_sub(1));
+            let tokens = &shared.edge.reconnection_tokens;
+            ReconnectionToken(tokens.issue(hub.as_str(), connection_id.as_str(), handle.epoch().0, last_second))
         });
         let state = acceptance.as_ref().and_then(|acceptance| acceptance.state.clone());
         let producer = ProducerEpoch::from_roles(&roles, handle.epoch());
-        let new_session = NewSession { identity, roles, groups, reconnection_token, state, producer };
+        let new_session =
+            NewSession { identity, roles, groups, reconnection_token, state, producer, token_lifetime_ms };
         let result = match acceptance {
             None => handle.open_with_rewind(new_session, rewind).await,
             Some(Acceptance { disconnect_guard, .. }) => {

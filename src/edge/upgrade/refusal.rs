@@ -282,7 +282,7 @@ impl RefusalReporter {
 fn refusal_text(refusal: RecoveryRefusal) -> &'static str {
     match refusal {
         RecoveryRefusal::Malformed => "the resume request is malformed",
-        RecoveryRefusal::Token => "the reconnection token is malformed, or is for another session or epoch",
+        RecoveryRefusal::Token => "the reconnection token is malformed, expired, or for another session or epoch",
         RecoveryRefusal::UnknownSession => "the session does not exist or has ended",
     }
 }

@@ -17,7 +17,7 @@ use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
 use super::refusal::Refusal;
-use crate::auth::{ClientAudience, bearer_token};
+use crate::auth::{ClientAudience, TokenError, bearer_token, expiry_of};
 use crate::config::Config;
 use crate::edge::origin::may_upgrade;
 use crate::edge::query::{InvalidMode, InvalidParameter, NotUtf8, Query};
@@ -75,6 +75,8 @@ pub(super) struct NewSessionParams {
     /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
     /// every client, because the `connect` handler may still change the subprotocol.
     pub raw_target: Option<RawTarget>,
+    /// The Unix second at which the access token expires, if the session must end then.
+    pub token_expiry: Option<u64>,
 }
 
 /// The parameters of a resume. The reconnection token has yet to be verified against the epoch of the hub's
@@ -200,11 +202,25 @@ async fn authenticate(
         None if !may_upgrade(&request.headers, config, false) => return Err(Refusal::ForeignOrigin),
         None => Default::default(),
     };
+    let ends_with_token = |_: &&str| config.hub(hub.as_str()).end_session_on_token_expiry;
+    let token_expiry = access_token(request, query).filter(ends_with_token).and_then(expiry_of);
+    // Allow no clock skew here. The session would end at once, and its client would reconnect in a loop.
+    if token_expiry.is_some_and(|expiry| expiry <= now_unix_seconds) {
+        return Err(TokenError::Expired.into());
+    }
     let groups: Result<Vec<_>, _> = claims.groups.iter().map(|group| GroupName::new(group)).collect();
     let groups = groups.map_err(|_| Refusal::BadGroup)?;
     let raw_target = query.raw_target().map_err(|InvalidMode| Refusal::BadMode)?;
     let user_id = claims.user_id.as_deref().map(UserId::new);
-    Ok(NewSessionParams { hub, user_id, roles: claims.roles, groups, rewind: query.rewind()?, raw_target })
+    Ok(NewSessionParams {
+        hub,
+        user_id,
+        roles: claims.roles,
+        groups,
+        rewind: query.rewind()?,
+        raw_target,
+        token_expiry,
+    })
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::refusal::Refusal;
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::{AttachedClient, Handshake, Outcome};
 use crate::auth::ReconnectionError;
-use crate::engine::Principal;
+use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
 /// Resumes a session and counts the result. A client in a *reconnect loop*, which keeps resuming without
@@ -82,7 +82,8 @@ async fn try_resume(
     };
     let handle = edge.engine.hub_for_resume(hub).await.map_err(|_| Refusal::Unavailable)?;
     let Some(handle) = handle else { return refuse(RecoveryRefusal::UnknownSession) };
-    match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0) {
+    let now = engine::wall_clock().unix_seconds();
+    match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {
         Ok(()) => {}
         // The token may be valid on another gateway of the cluster, which signs tokens with a different
         // secret.

@@ -91,8 +91,9 @@ impl SessionEndReporter {
 
     /// Counts and logs an ended session, and adds it to the recently ended sessions.
     pub(crate) fn report(&self, ended: &SessionEnded) {
-        let SessionEnded { connection_id, user_id, reason } = ended;
-        let (label, closed_by) = classify_end(*reason);
+        let SessionEnded { connection_id, user_id, reason, is_token_expired } = ended;
+        let (label, closed_by) =
+            if *is_token_expired { (SessionEnd::TokenExpired, "gateway") } else { classify_end(*reason) };
         self.counters.sessions_ended.inc(label);
         self.recent_ends.add(&self.hub, ended, label);
         let (hub, reason) = (&self.hub, label.as_str());

@@ -166,6 +166,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
         reconnection_token: Some(ReconnectionToken("proof".to_owned())),
         state: None,
         producer: None,
+        token_lifetime_ms: None,
     }
 }
 

@@ -151,7 +151,7 @@ impl KeyCache {
             _ if is_unchanged && previous_status != FetchStatus::Failed => {}
             0 => tracing::warn!(
                 issuer,
-                "an issuer has no key for RS256, ES256 or EdDSA: its tokens are refused"
+                "an issuer has no signing key of a supported type: its tokens are refused"
             ),
             keys => tracing::info!(issuer, keys, "the keys of an issuer were fetched"),
         }

@@ -80,6 +80,7 @@ impl World {
                     reconnection_token,
                     state,
                     producer,
+                    token_lifetime_ms: None,
                 };
                 self.send(at, shard, OpenRequest { open_id: open, session, rewind }.into(), None);
             }

@@ -70,6 +70,7 @@ impl Fixture {
             reconnection_token: Some(ReconnectionToken("token".to_owned())),
             state: None,
             producer: None,
+            token_lifetime_ms: None,
         };
         self.driver
             .handle(NOW, OpenRequest { open_id: OpenId(self.open_count), session, rewind: None }.into());

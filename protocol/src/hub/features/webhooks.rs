@@ -259,6 +259,9 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
     // its own range of numbers, so take the last number of the current range.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
+        EndCause::Decided { event_number, .. } if ended.is_for_token_expiry() => {
+            ((*event_number)?, Close::TOKEN_EXPIRED.reason)
+        }
         EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),
         EndCause::Closed { message, notify } => (notify.then_some(last_number)?, message.as_str()),
         EndCause::BootGone { notify } => (notify.then_some(last_number)?, "The gateway was restarted."),

@@ -75,6 +75,9 @@ fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Opt
     if !Condition::ResumableWith(request.subprotocol).holds_for(session) {
         return Err(OpenError::Refused);
     }
+    if session.is_token_expired(ctx.now) {
+        return Err(OpenError::Refused);
+    }
     if let Phase::Finishing(reason) | Phase::Ending(reason) = session.phase {
         // If the client itself ended the session, refuse for good, even before the `Ended` record is stored.
         // Otherwise let the client retry.

@@ -102,6 +102,7 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 /// Also reports the end to logs and metrics if this boot was the session's holder. The leader reports it
 /// instead if the session had no holder, or ended because its holder is gone.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
+    let is_token_expired = ended.is_for_token_expiry();
     let EndedSession { key, session, cause, notifier, .. } = ended;
     let mut outbox = session.outbox.lock();
     let (reason, should_report) = match cause {
@@ -119,11 +120,19 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     ctx.wakers.extend(outbox.end());
     if should_report {
         let (connection_id, user_id) = (session.identity.connection_id, session.identity.user_id);
-        ctx.outputs.push_back(Output::Ended(Box::new(SessionEnded { connection_id, user_id, reason })));
+        ctx.outputs.push_back(Output::Ended(Box::new(SessionEnded {
+            connection_id,
+            user_id,
+            reason,
+            is_token_expired,
+        })));
     }
     ctx.handoffs.on_session_removed(key);
     if let Some(deadline) = session.expires_at {
         ctx.timers.cancel(deadline, Timer::Expire(key));
+    }
+    if let Some(expiry) = session.token_expiry {
+        ctx.timers.cancel(expiry.time(), Timer::TokenExpiry(key));
     }
     session.requests.unresolved_records().for_each(|record| ctx.proposer.resolve(record.key.append.counter));
 }

@@ -8,6 +8,7 @@ pub mod rate_limit;
 pub mod requests;
 pub mod sockets;
 pub mod table;
+pub mod token_expiry;
 
 slotmap::new_key_type! {
     /// Identifies a session within its shard. The key of a removed session never matches a later session.

@@ -11,7 +11,7 @@ use crate::hub::{
     Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
     ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
 };
-use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity};
+use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, TokenExpiry};
 use crate::session::{AttachId, CloseRequest, Phase, Session, SessionCharge, is_within_group_limits};
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
@@ -21,7 +21,8 @@ use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken}
 /// rewind can't be delivered.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest { open_id, session, rewind } = request;
-    let NewSession { identity, roles, groups, reconnection_token: token, state, producer } = session;
+    let NewSession { identity, roles, groups, reconnection_token: token, state, producer, token_lifetime_ms } =
+        session;
     if !ctx.role.is_live() || (producer.is_some() && !ctx.state.rules().has_exactly_once_features()) {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
     }
@@ -36,7 +37,10 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     };
     let ack_window_size = ctx.config.ack_window_ids;
     let retention_seconds = ctx.config.session_retention_seconds;
-    let opened = Opened { identity, roles, groups, ack_window_size, retention_seconds, state, rewind };
+    let token_expiry = token_lifetime_ms.and_then(|lifetime| TokenExpiry::new(ctx.now.plus_ms(lifetime)));
+    let roles = roles.into();
+    let opened =
+        Opened { identity, roles, groups, ack_window_size, retention_seconds, state, rewind, token_expiry };
     let user_limit = ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref());
     match reserve(ctx, &opened) {
         Some(_reservation) => {

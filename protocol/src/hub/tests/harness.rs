@@ -592,6 +592,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
         reconnection_token: Some(ReconnectionToken("secret".to_owned())),
         state: None,
         producer: None,
+        token_lifetime_ms: None,
     }
 }
 

@@ -45,6 +45,7 @@ mod sockets;
 mod streams;
 mod subscriptions;
 mod takeovers;
+mod token_expiry;
 mod transactions;
 mod user_limit;
 mod webhooks;

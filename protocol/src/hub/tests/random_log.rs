@@ -263,12 +263,13 @@ impl LogWriter {
                             subprotocol: *subprotocol,
                             custom_subprotocol: n.is_multiple_of(5).then(|| "chat".to_owned()),
                         },
-                        roles: vec!["webpubsub.joinLeaveGroups.x*".to_owned()],
+                        roles: ["webpubsub.joinLeaveGroups.x*".to_owned()].into(),
                         groups: groups(names),
                         ack_window_size: self.ack_window_ids,
                         retention_seconds: 60,
                         state: None,
                         rewind: None,
+                        token_expiry: None,
                     }),
                 )
             }

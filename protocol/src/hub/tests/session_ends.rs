@@ -50,7 +50,12 @@ fn a_boot_reports_the_sessions_that_it_ends_with_their_users() {
     world.open("reliable");
     world.restart();
     let user_id = Some(UserId::new("ada"));
-    let expected = SessionEnded { connection_id: ConnectionId::new("plain"), user_id, reason: None };
+    let expected = SessionEnded {
+        connection_id: ConnectionId::new("plain"),
+        user_id,
+        reason: None,
+        is_token_expired: false,
+    };
     assert_eq!(std::mem::take(&mut world.ended), [expected]);
     world.restart();
     assert_eq!(take_ended(&mut world), []);

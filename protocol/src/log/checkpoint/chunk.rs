@@ -10,7 +10,7 @@ use super::{CheckpointError, MessageRef, ReceiptsCheckpoint, decode_part, encode
 use crate::log::records::fields::{StoredEnum, decode_groups, delta_decode, delta_encode, encode_names};
 use crate::log::{
     AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
-    HandlerState, Offset, Ownership, PresenceNotification, ProducerEpoch, SessionIdentity, Time,
+    HandlerState, Offset, Ownership, PresenceNotification, ProducerEpoch, SessionIdentity, Time, TokenExpiry,
     generated as stored,
 };
 use crate::wire::{GroupName, SequenceId};
@@ -49,6 +49,8 @@ pub struct SessionCheckpoint {
     pub executed_acks: Vec<AckKey>,
     /// The time that the session waits for its client while detached, in seconds.
     pub retention_seconds: u32,
+    /// Set if the session must end when its access token expires.
+    pub token_expiry: Option<TokenExpiry>,
     /// The state that determines the next sequence id.
     pub sequence_ids: SequenceIdsCheckpoint,
     /// The sequence id and the location in the log of each unacknowledged message, oldest first.
@@ -196,6 +198,7 @@ impl stored::Session {
             executed_ack_ids: executed_ids.into_iter().map(|delta| delta as i64).collect(),
             executed_fingerprints: fingerprints.collect(),
             retention_seconds: session.retention_seconds,
+            token_expiry: session.token_expiry.map_or(0, |expiry| expiry.time().0),
             last_sequence_id: session.sequence_ids.last,
             deliveries_since_jump: session.sequence_ids.deliveries,
             payload_bytes_since_jump: session.sequence_ids.payload_bytes,
@@ -255,6 +258,7 @@ impl stored::Session {
             ack_window_size: self.ack_window_size,
             executed_acks,
             retention_seconds: self.retention_seconds,
+            token_expiry: TokenExpiry::new(Time(self.token_expiry)),
             sequence_ids: SequenceIdsCheckpoint {
                 last: self.last_sequence_id,
                 deliveries: self.deliveries_since_jump,

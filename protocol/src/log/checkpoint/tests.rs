@@ -168,6 +168,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     responses: Default::default(),
                     unconfirmed: Default::default(),
                     ended_streams: Vec::new(),
+                    token_expiry: None,
                 }
             },
         )
@@ -292,6 +293,7 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
 fn session_encoding_is_stable() {
     let group = |name: &str| GroupName::new(name).unwrap();
     let session = SessionCheckpoint {
+        token_expiry: None,
         has_revision: Vec::new(),
         receipts: ReceiptsCheckpoint::default(),
         identity: SessionIdentity {

@@ -49,7 +49,7 @@ pub use presence::{NotificationKey, NotificationsSent, PresenceKind, PresenceMes
 pub use producer::ProducerName;
 pub use rewind::{RewindPlan, RewindStart};
 pub use selection::{Audience, Selection};
-pub use session::{EndReason, Opened, Permission};
+pub use session::{EndReason, Opened, Permission, TokenExpiry};
 pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
 pub use subscription::{
     Advanced, Assigned, BacklogPolicy, DELAY_SECONDS_MAX, DeliveryId, QueuedMessage, Settlement,

@@ -1,9 +1,11 @@
 //! Records that start and end sessions, and change their groups and permissions.
 
+use std::num::NonZeroU64;
+
 use super::fields::{StoredEnum, decode_group, decode_groups, encode_names, stored_enum};
 use super::size::Size;
 use super::{Body, HandlerState, RecordError, RewindPlan, Selection, SessionIdentity};
-use crate::log::{Offset, generated as stored};
+use crate::log::{Offset, Time, generated as stored};
 use crate::wire::{ConnectionId, GroupName, UserId};
 
 /// The initial state of a session. It includes the limits that the fold depends on, so that a configuration
@@ -14,7 +16,7 @@ pub struct Opened {
     pub identity: SessionIdentity,
     /// The *roles*, strings that grant permissions, as written in the access token or returned by the
     /// `connect` handler.
-    pub roles: Vec<String>,
+    pub roles: Box<[String]>,
     /// The session's initial groups.
     pub groups: Vec<GroupName>,
     /// The maximum number of executed ack ids that the session remembers.
@@ -25,6 +27,24 @@ pub struct Opened {
     pub state: Option<HandlerState>,
     /// Selects the messages from the initial groups' history that the session receives as it opens.
     pub rewind: Option<Box<RewindPlan>>,
+    /// Set if the session must end when its access token expires.
+    pub token_expiry: Option<TokenExpiry>,
+}
+
+/// The hub time at which a session's access token expires. An `Option` of it takes only 8 bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TokenExpiry(NonZeroU64);
+
+impl TokenExpiry {
+    /// Returns `None` for time 0, which is stored for a session that may outlive its token.
+    pub fn new(time: Time) -> Option<Self> {
+        NonZeroU64::new(time.0).map(Self)
+    }
+
+    /// Returns the first time at which the token is no longer valid.
+    pub fn time(self) -> Time {
+        Time(self.0.get())
+    }
 }
 
 /// An operation that a session may be allowed to perform on a group.
@@ -48,7 +68,7 @@ pub enum EndReason {
     /// The outbox exceeded its limits.
     OutboxFull,
     /// The client did not resume within the retention period, or the session had no socket and was ended
-    /// early to make room for a new session of the same user.
+    /// early to make room for a new session of the same user, or its [`TokenExpiry`] has passed.
     Expired,
     /// The session was evicted because the process was over its memory budget (R9).
     Evicted,
@@ -71,7 +91,7 @@ impl Opened {
             .add_text(user_id.as_ref().map_or("", UserId::as_str))
             .add_text(custom_subprotocol.as_deref().unwrap_or_default())
             .add_groups(&self.groups)
-            .add_memory(size_of_val(self.roles.as_slice()));
+            .add_memory(size_of_val(&*self.roles));
         let size = self.roles.iter().fold(size, |size, role| size.add_text(role));
         self.state.iter().fold(size, |size, state| size.add_field(state.0.len()))
     }
@@ -84,12 +104,13 @@ impl From<&Opened> for stored::Opened {
             user_id: opened.identity.user_id.as_ref().map(ToString::to_string),
             subprotocol: opened.identity.subprotocol.to_stored(),
             custom_subprotocol: opened.identity.custom_subprotocol.clone(),
-            roles: opened.roles.clone(),
+            roles: opened.roles.to_vec(),
             groups: encode_names(&opened.groups),
             ack_window_size: opened.ack_window_size,
             retention_seconds: opened.retention_seconds,
             state: opened.state.as_ref().map(|state| state.0.clone()),
             rewind: opened.rewind.as_deref().map(stored::RewindPlan::new),
+            token_expiry: opened.token_expiry.map_or(0, |expiry| expiry.time().0),
         }
     }
 }
@@ -105,12 +126,13 @@ impl TryFrom<stored::Opened> for Opened {
                 opened.subprotocol,
                 opened.custom_subprotocol,
             )?,
-            roles: opened.roles,
+            roles: opened.roles.into(),
             groups: decode_groups(&opened.groups)?,
             ack_window_size: opened.ack_window_size,
             retention_seconds: opened.retention_seconds,
             state: opened.state.map(HandlerState),
             rewind: opened.rewind.map(stored::RewindPlan::into_plan),
+            token_expiry: TokenExpiry::new(Time(opened.token_expiry)),
         })
     }
 }

@@ -43,7 +43,7 @@ pub struct TokenArgs {
     #[arg(long = "group", value_name = "GROUP", env = "ONCEWIRE_GROUP")]
     groups: Vec<String>,
 
-    /// Lifetime of the token. Open connections stay open after it expires
+    /// Lifetime of the token. By default, open connections stay open after it expires
     #[arg(
         long,
         value_name = "MINUTES",

@@ -307,6 +307,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         groups: Vec::new(),
         rewind: None,
         raw_target: None,
+        token_expiry: None,
     };
     let selected = SubprotocolSelection { subprotocol: Subprotocol::JsonReliable, offered_name: None };
     PendingSession::new(shared, params, selected, None).await.unwrap()

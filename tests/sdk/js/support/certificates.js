@@ -9,12 +9,13 @@ import path from "node:path";
 const folder = mkdtempSync(path.join(os.tmpdir(), "oncewire-certificates-"));
 process.on("exit", () => rmSync(folder, { recursive: true, force: true }));
 
-/** A certificate for 127.0.0.1 and its key, as `node:tls` takes them. `by` signs it; without that it signs itself. */
-export function certificate(name, { by, isAuthority = false, usage = "clientAuth" } = {}) {
+/** A certificate for 127.0.0.1 and `host`, and its key, as `node:tls` takes them. `by` signs it; without that it signs itself. */
+export function certificate(name, { by, isAuthority = false, usage = "clientAuth", host } = {}) {
   const own = mkdtempSync(path.join(folder, name));
   const [file, keyFile] = [path.join(own, "cert.pem"), path.join(own, "key.pem")];
   const openssl = (words, ...more) => execFileSync("openssl", [...words.split(" "), ...more], { cwd: own, stdio: "pipe" });
-  const extensions = isAuthority ? "basicConstraints=critical,CA:true" : `subjectAltName=IP:127.0.0.1\nextendedKeyUsage=${usage}`;
+  const names = host ? `IP:127.0.0.1,DNS:${host}` : "IP:127.0.0.1";
+  const extensions = isAuthority ? "basicConstraints=critical,CA:true" : `subjectAltName=${names}\nextendedKeyUsage=${usage}`;
   writeFileSync(path.join(own, "extensions"), extensions);
   // The curve's encoding and the digest are named for LibreSSL, which macOS has.
   const key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:named_curve";

@@ -20,10 +20,11 @@ export const now = () => Math.floor(Date.now() / 1000);
 
 /** A new private key as a JWK. */
 export function newKey(alg = "ES256", modulusLength = 2048) {
-  const type = { RS256: "rsa", ES256: "ec", EdDSA: "ed25519" }[alg];
+  const type = { RS: "rsa", PS: "rsa", ES: "ec", Ed: "ed25519" }[alg.slice(0, 2)];
+  const namedCurve = { ES384: "P-384", ES512: "P-521" }[alg] ?? "P-256";
   // By way of PEM, because Node 20 can deadlock when it exports a key object that it has just generated.
   const privateKeyEncoding = { type: "pkcs8", format: "pem" };
-  const { privateKey } = generateKeyPairSync(type, { modulusLength, namedCurve: "P-256", privateKeyEncoding });
+  const { privateKey } = generateKeyPairSync(type, { modulusLength, namedCurve, privateKeyEncoding });
   return { ...createPrivateKey(privateKey).export({ format: "jwk" }), alg, kid: randomUUID() };
 }
 
@@ -33,7 +34,7 @@ export const publicPart = (key) => ({ ...createPublicKey({ key, format: "jwk" })
 /** All issuers of a test file share one process, which ends with it. */
 async function startServer() {
   const authority = certificate("authority", { isAuthority: true });
-  const { file, keyFile } = certificate("issuer", { by: authority, usage: "serverAuth" });
+  const { file, keyFile } = certificate("issuer", { by: authority, usage: "serverAuth", host: "login.test" });
   const lines = [];
   const script = repositoryFile("tests/sdk/js/support/issuer_process.js");
   const { child } = startCommand(process.execPath, [script, file, keyFile], { onLine: (_, line) => lines.push(line) });
@@ -76,9 +77,15 @@ export class Issuer {
   }
 
   /** A token from its token endpoint, for the client "owner" or "reader". */
-  async token(client = "owner", scope = "") {
-    const options = { method: "POST", auth: `${client}:secret`, headers: { "content-type": "application/x-www-form-urlencoded" } };
+  async token(client = "owner", scope = "", claims = {}) {
+    const headers = { "content-type": "application/x-www-form-urlencoded", "x-claims": JSON.stringify(claims) };
+    const options = { method: "POST", auth: `${client}:secret`, headers };
     return (await this.#ask("/token", options, `${new URLSearchParams({ grant_type: "client_credentials", scope })}`)).access_token;
+  }
+
+  /** A token from its token endpoint, without `roles` and with these claims. Null removes a claim. */
+  tokenWith(claims) {
+    return this.token("reader", "", { roles: null, ...claims });
   }
 
   /** The same as a `TokenCredential` of the Azure SDKs. */

@@ -2,7 +2,8 @@
  * OpenID providers (npm's `oidc-provider`) behind one https port, each under its own path. See issuer.js.
  *
  * `PUT /NAME` sets a provider's `keys`, of which the first signs, or the `faults` of its paths. It answers how often each
- * path was asked for. A client's id is its role, and its secret is "secret".
+ * path was asked for. A client's id is its role, and its secret is "secret". The header `x-claims` of a token request holds
+ * claims that replace those of the token; null removes one.
  */
 import { readFileSync } from "node:fs";
 import https from "node:https";
@@ -28,10 +29,16 @@ function provider(name, keys) {
     jwks: { keys },
     clients: ["owner", "reader"].map((client_id) => ({ client_id, client_secret: "secret", redirect_uris: [] })),
     clientDefaults: { grant_types: ["client_credentials"], response_types: [], id_token_signed_response_alg: alg },
-    features: { clientCredentials: { enabled: true }, devInteractions: { enabled: false }, resourceIndicators },
+    features: { clientCredentials: { enabled: true }, devInteractions: { enabled: false }, encryption: { enabled: true }, resourceIndicators },
     extraTokenClaims: (_, { clientId }) => ({ roles: [clientId] }),
+    formats: { customizers: { jwt: replaceClaims } },
+    enabledJWA: { idTokenSigningAlgValues: [alg] },
     ttl: { ClientCredentials: 3600 },
   }).callback();
+}
+
+function replaceClaims(context, _, { payload }) {
+  for (const [name, value] of Object.entries(JSON.parse(context.get("x-claims") || "{}"))) payload[name] = value ?? undefined;
 }
 
 function misbehave({ hangs, isEndless, status = 200, headers, body }, response) {

@@ -49,12 +49,13 @@ fn client_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
         },
-        roles: vec!["webpubsub.sendToGroup".to_owned(), "webpubsub.joinLeaveGroups.a.*".to_owned()],
+        roles: ["webpubsub.sendToGroup".to_owned(), "webpubsub.joinLeaveGroups.a.*".to_owned()].into(),
         groups: vec![lobby(), group_name("grün")],
         ack_window_size: 10_000,
         retention_seconds: 60,
         state: None,
         rewind: None,
+        token_expiry: None,
     };
     let mut opened = fixture_record(300, 299, None, None, Body::Opened(opened));
     opened.key.append.shard = 3;
@@ -65,12 +66,13 @@ fn client_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::Raw,
             custom_subprotocol: None,
         },
-        roles: vec![],
+        roles: Box::default(),
         groups: vec![],
         ack_window_size: 0,
         retention_seconds: 0,
         state: None,
         rewind: None,
+        token_expiry: None,
     };
     let published = Published {
         publisher: Some(c1()),
@@ -234,12 +236,13 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::Raw,
             custom_subprotocol: Some("chat.v1".to_owned()),
         },
-        roles: vec![],
+        roles: Box::default(),
         groups: vec![],
         ack_window_size: 10_000,
         retention_seconds: 60,
         state: state(),
         rewind: None,
+        token_expiry: None,
     };
     let reply = HandlerReply {
         payload: Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"{\"n\": 1.0}") },
@@ -472,12 +475,13 @@ fn history_records() -> Vec<(&'static str, Record)> {
     };
     let opened = Opened {
         identity,
-        roles: Vec::new(),
+        roles: Box::default(),
         groups: groups(),
         ack_window_size: 0,
         retention_seconds: 0,
         state: None,
         rewind: plan(None),
+        token_expiry: None,
     };
     vec![
         ("joined-rewind-last", joined(RewindStart::Last(20))),

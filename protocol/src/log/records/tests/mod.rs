@@ -641,12 +641,13 @@ fn opened() -> impl Strategy<Value = Opened> {
                 subprotocol,
                 custom_subprotocol,
             },
-            roles,
+            roles: roles.into(),
             groups,
             ack_window_size,
             retention_seconds,
             state,
             rewind: None,
+            token_expiry: crate::log::TokenExpiry::new(Time(u64::from(retention_seconds % 2) << 40)),
         },
     )
 }

@@ -213,7 +213,9 @@ fn status_style(status: &str) -> Style {
     match status {
         "ready" | "connected" => Style::new().green(),
         "starting" | "stopping" | "disconnected" | "expired" => Style::new().yellow(),
-        "client_closed" | "closed_by_application" | "stopped" | "restarted" | "ending" => Style::new(),
+        "client_closed" | "token_expired" | "closed_by_application" | "stopped" | "restarted" | "ending" => {
+            Style::new()
+        }
         _ => Style::new().red(),
     }
 }

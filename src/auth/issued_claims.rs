@@ -1,0 +1,129 @@
+//! Reads the claims of an identity provider's token by the names in the settings.
+//!
+//! A name is looked up in three ways, and the first that finds a claim counts:
+//!
+//! 1. As the name of a top-level claim, such as `https://example.com/roles`.
+//! 2. If it starts with `/`, as a JSON Pointer (RFC 6901), such as `/resource_access/chat/roles`.
+//! 3. As keys joined by dots. The keys may contain dots themselves, as in
+//!    `resource_access.chat.example.com.roles`.
+
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::access_token::{TokenError, has_control_chars};
+use crate::telemetry::truncate_with_ellipsis;
+
+/// The claims that name the OAuth client to which a token was issued, in the order of precedence.
+const CLIENT_ID_CLAIMS: [&str; 3] = ["client_id", "azp", "cid"];
+/// The maximum length of a value from a token in the log, in bytes.
+const LOGGED_BYTES_MAX: usize = 512;
+
+/// The claims of a verified token. Displays its audience, its client and the names of its claims, for the
+/// log.
+pub struct IssuedClaims(Value);
+
+impl IssuedClaims {
+    pub(super) fn new(claims: Value) -> Self {
+        Self(claims)
+    }
+
+    /// Returns the values that a claim lists: a string, the strings of an array, or those keys of an object
+    /// whose values are objects or `true`. A string under the key `scope` or `scp` is split at whitespace.
+    pub fn list(&self, name: &str) -> Vec<String> {
+        let is_scope = matches!(name.rsplit(['.', '/']).next(), Some("scope" | "scp"));
+        match self.get(name) {
+            // Only scopes are split. Otherwise a role named "product owner" would count as "owner".
+            Some(Value::String(scopes)) if is_scope => {
+                scopes.split_ascii_whitespace().map(str::to_owned).collect()
+            }
+            // Zitadel maps each role to the organizations that grant it. `{"owner": false}` grants nothing.
+            Some(Value::Object(roles)) => {
+                let is_granted = |grant: &Value| {
+                    grant.as_bool() == Some(true) || grant.as_object().is_some_and(|grant| !grant.is_empty())
+                };
+                roles.iter().filter(|(_, grant)| is_granted(grant)).map(|(role, _)| role.clone()).collect()
+            }
+            Some(claim) => strings(claim).map(str::to_owned).collect(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Like [`Self::list`], but returns only the values that start with `prefix`, without it.
+    pub fn list_with_prefix(&self, name: &str, prefix: Option<&str>) -> Vec<String> {
+        let values = self.list(name);
+        let Some(prefix) = prefix else { return values };
+        values.iter().filter_map(|value| value.strip_prefix(prefix)).map(str::to_owned).collect()
+    }
+
+    /// Returns true if the claim lists `expected`, or is a number or a boolean with that text.
+    pub fn contains(&self, name: &str, expected: &str) -> bool {
+        match self.get(name) {
+            Some(claim @ (Value::Bool(_) | Value::Number(_))) => {
+                expected.parse::<Value>().is_ok_and(|expected| expected == *claim)
+            }
+            _ => self.list(name).iter().any(|value| value == expected),
+        }
+    }
+
+    /// Returns the values of `aud`, or `None` if that claim is absent, null or an empty array.
+    pub fn audiences(&self) -> Option<impl Iterator<Item = &str>> {
+        let is_empty = |aud: &Value| aud.is_null() || aud.as_array().is_some_and(Vec::is_empty);
+        self.0.get("aud").filter(|aud| !is_empty(aud)).map(strings)
+    }
+
+    /// Returns the id of the OAuth client to which the token was issued, if the token names it.
+    pub fn client_id(&self) -> Option<&str> {
+        CLIENT_ID_CLAIMS.iter().find_map(|name| self.0.get(*name))?.as_str()
+    }
+
+    /// Returns the user id in the claim `name`, which may be a string or an integer.
+    ///
+    /// # Errors
+    /// Fails if the claim is missing, empty or of another type, or contains control characters.
+    pub fn user(&self, name: &str) -> Result<String, TokenError> {
+        match self.get(name) {
+            Some(Value::String(user)) if has_control_chars(user) => Err(TokenError::BadUser),
+            Some(Value::String(user)) if !user.is_empty() => Ok(user.clone()),
+            // Floats are refused, because rounding could give two users the same id.
+            Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),
+            _ => Err(TokenError::NoUser(name.into())),
+        }
+    }
+
+    /// Returns a claim that holds a time in seconds since the Unix epoch, if it is present.
+    pub(super) fn time(&self, name: &str) -> Result<Option<f64>, TokenError> {
+        self.0.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose()
+    }
+
+    fn get(&self, name: &str) -> Option<&Value> {
+        let by_pointer = || name.starts_with('/').then(|| self.0.pointer(name)).flatten();
+        self.0.get(name).or_else(by_pointer).or_else(|| find_nested(&self.0, name))
+    }
+}
+
+impl fmt::Display for IssuedClaims {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> = self.0.as_object().into_iter().flat_map(|claims| claims.keys()).collect();
+        let (aud, client_id) = (for_log(&self.0.get("aud")), for_log(&self.client_id()));
+        write!(f, "aud={aud} client_id={client_id} names={}", for_log(&names))
+    }
+}
+
+/// Follows `path`, which consists of keys joined by dots. Tries shorter keys first.
+fn find_nested<'a>(outer: &'a Value, path: &str) -> Option<&'a Value> {
+    let split_at = |(dot, _): (usize, &str)| find_nested(outer.get(&path[..dot])?, &path[dot + 1..]);
+    path.match_indices('.').find_map(split_at).or_else(|| outer.get(path))
+}
+
+/// Iterates over a string, or over the strings of an array.
+fn strings(claim: &Value) -> impl Iterator<Item = &str> {
+    claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice).iter().filter_map(Value::as_str)
+}
+
+/// Formats an untrusted value as JSON of a limited length, without control characters.
+pub(super) fn for_log(value: &impl Serialize) -> String {
+    let json = serde_json::to_string(value).unwrap_or_default();
+    truncate_with_ellipsis(&json, LOGGED_BYTES_MAX).replace(char::is_control, "?")
+}
