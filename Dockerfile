@@ -32,8 +32,9 @@ USER 10001:10001
 EXPOSE 7080 8443
 # Sessions and messages. The gateway writes nowhere else, so the root can be read-only.
 VOLUME /data
+# These are only defaults: a configuration file overrides them.
 # With TLS on, plain http is served only if ONCEWIRE_LISTEN asks for it.
-ENV ONCEWIRE_DEFAULT_LISTEN=0.0.0.0:7080 ONCEWIRE_TLS_LISTEN=0.0.0.0:8443 ONCEWIRE_ADMIN_LISTEN=0.0.0.0:7081 ONCEWIRE_DATA_DIR=/data
+ENV ONCEWIRE_DEFAULT_LISTEN=0.0.0.0:7080 ONCEWIRE_DEFAULT_TLS_LISTEN=0.0.0.0:8443 ONCEWIRE_DEFAULT_ADMIN_LISTEN=0.0.0.0:7081 ONCEWIRE_DEFAULT_DATA_DIR=/data
 # A start that has much to read from the disk takes its time.
 HEALTHCHECK --start-period=10m --interval=10s CMD ["/usr/bin/oncewire", "health"]
 ENTRYPOINT ["/usr/bin/oncewire"]

@@ -16,6 +16,13 @@ nats:
   monitorUrls: []
   # Start without that check.
   allowUncheckedSync: false
+  # The names of Secrets that you create. A gateway reads renewed ones when it reconnects.
+  # With the entry nats.creds, a user's credentials file.
+  credentialsSecret: ""
+  # With the entry ca.crt, the authority of the servers' certificates.
+  caSecret: ""
+  # With the entries tls.crt and tls.key, a client certificate.
+  certificateSecret: ""
 replicas: 1
 
 # In a cluster, a stopping gateway waits delaySeconds for the ingress to notice, then closes its sockets gradually.
@@ -31,8 +38,14 @@ storage:
 # More lines for oncewire.toml. For example:
 #   trusted_proxies = ["10.244.0.0/16"]
 #   client_address_from = "x-forwarded-for"
-#   nats_credentials = "/run/secrets/oncewire/nats.creds"
 config: ""
+
+# More variables and volumes for the gateway's container, written as in a pod. For example:
+#   env: [{ name: HTTPS_PROXY, value: "http://proxy:3128" }]
+env: []
+envFrom: []
+extraVolumes: []
+extraVolumeMounts: []
 
 # See docs/operations/sizing.md before you set a memory limit.
 resources:

@@ -34,6 +34,7 @@ metadata:
   name: oncewire
   labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
   ports:
     - { name: http, port: 7080, targetPort: http }
@@ -97,7 +98,14 @@ spec:
       containers:
         - name: oncewire
           image: "registry.example.com/oncewire:0.1.0"
-          args: [serve, --config, /etc/oncewire/oncewire.toml]
+          args: [serve]
+          env:
+            # [::] accepts IPv4 and IPv6, whichever the cluster has.
+            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
+            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
+            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+            # A variable, so that commands in `kubectl exec` find the file too.
+            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }

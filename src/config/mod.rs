@@ -32,7 +32,7 @@ pub use keys::{
     SystemEvent, TokenUse, UserEventPattern, describe_rule_changes, machine_memory_bytes,
 };
 pub use listeners::{Listener, Scheme};
-pub use load::{ClusterOverrides, Overrides, variable_advice};
+pub use load::{ClusterOverrides, Defaults, Overrides, variable_advice};
 pub use secrets::{
     BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var, read_secret_file,
 };

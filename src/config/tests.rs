@@ -223,7 +223,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         "#;
     let overrides = Overrides {
         listen: Some("127.0.0.1:2".parse().unwrap()),
-        default_listen: Some("127.0.0.1:5".parse().unwrap()),
+        defaults: Defaults::default(),
         admin_listen: Some("127.0.0.1:5".parse().unwrap()),
         admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),
         tls_cert: None,

@@ -210,6 +210,11 @@ impl Engine {
         &self.0.current_config
     }
 
+    /// Returns the size of the largest message that the store can take now, in bytes.
+    pub fn message_bytes_max(&self) -> usize {
+        self.0.store.message_bytes_max()
+    }
+
     /// Returns the metric counters, which the whole gateway shares.
     pub fn counters(&self) -> &Arc<Counters> {
         &self.0.counters

@@ -77,12 +77,12 @@ impl Storage {
 
 /// Extracts the settings of the NATS store from a configuration.
 pub fn nats_settings(config: &Config) -> NatsSettings {
-    let password = config.nats_password.as_ref().map(|password| password.expose().to_owned());
     NatsSettings {
         urls: config.nats_urls.clone(),
         credentials: config.nats_credentials.clone(),
-        user_and_password: config.nats_user.clone().zip(password),
+        user_and_password: config.nats_user.clone().zip(config.nats_password.clone()),
         tls_ca: config.nats_tls_ca.clone(),
+        tls_cert_and_key: config.nats_tls_cert.clone().zip(config.nats_tls_key.clone()),
         replicas: config.nats_replicas,
         allow_single_replica: config.allow_single_replica,
         prefix: config.nats_prefix.clone(),

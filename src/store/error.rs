@@ -175,7 +175,9 @@ pub enum StoreErrorCause {
     Misconfigured(String),
     /// A shared log has reached its size limit. Nothing has changed. Appends succeed again once a trim frees
     /// enough.
-    #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
+    #[error(
+        "the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max, and any max_bytes of its stream"
+    )]
     LogFull {
         /// The limit, in bytes.
         bytes_max: u64,

@@ -85,6 +85,10 @@ impl Store for FaultyStore {
         self.inner.check_space()
     }
 
+    fn message_bytes_max(&self) -> usize {
+        self.inner.message_bytes_max()
+    }
+
     fn capacity_bytes(&self) -> u64 {
         self.inner.capacity_bytes()
     }

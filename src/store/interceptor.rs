@@ -62,6 +62,10 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.fetch_end()
     }
 
+    fn bytes_max(&self) -> u64 {
+        self.log.bytes_max()
+    }
+
     fn is_shared(&self) -> bool {
         self.log.is_shared()
     }

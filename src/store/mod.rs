@@ -95,6 +95,12 @@ pub trait Store: Send + Sync + 'static {
         u64::MAX
     }
 
+    /// Returns the size of the largest message of a client or the application that can be stored now, in bytes.
+    /// It is below the configured limits only if the store's own limit was lowered after the start.
+    fn message_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Closes all persistent logs cleanly. Earlier appends are resolved first, and later ones are refused.
     ///
     /// Appended records survive without this call, even if the store is dropped or the process is killed.
@@ -141,6 +147,11 @@ pub trait Log: Send + Sync + 'static {
 
     /// Returns true if other processes also append to this log.
     fn is_shared(&self) -> bool;
+
+    /// Returns the size in bytes at which the log refuses publishes until it is trimmed, or `u64::MAX`.
+    fn bytes_max(&self) -> u64 {
+        u64::MAX
+    }
 
     /// Returns a receiver for the log's current health and its changes.
     fn health(&self) -> watch::Receiver<LogHealth>;

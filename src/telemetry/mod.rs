@@ -160,12 +160,12 @@ pub fn dropped_log_lines() -> u64 {
 
 /// Limits libraries to INFO and more severe levels, regardless of the filter. At DEBUG and TRACE, HTTP and
 /// WebSocket libraries log whole frames and headers, including payloads and tokens. The NATS client is
-/// limited to WARN, because it logs every connection attempt at INFO and the store already reports connection
-/// changes.
+/// silenced, because it logs every failed connection attempt as an error. The store reports those itself, and
+/// throttles them.
 fn library_level_caps() -> Targets {
     Targets::new()
         .with_target("oncewire", Level::TRACE)
-        .with_target("async_nats", Level::WARN)
+        .with_target("async_nats", LevelFilter::OFF)
         .with_default(Level::INFO)
 }
 

@@ -242,3 +242,32 @@ fn a_file_with_one_mistake_changes_nothing() {
     gateway.wait_for_log(&["configuration reloaded"]);
     assert_eq!(gateway.upgrade(KEY), "403");
 }
+
+#[test]
+fn the_variables_of_the_image_yield_to_the_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |file: &str, arguments: &[&str]| {
+        std::fs::write(directory.path().join("image.toml"), file).unwrap();
+        let mut command = oncewire(arguments);
+        command.current_dir(&directory).envs([
+            ("ONCEWIRE_CONFIG", "image.toml"),
+            ("ONCEWIRE_DEFAULT_LISTEN", "0.0.0.0:1001"),
+            ("ONCEWIRE_DEFAULT_TLS_LISTEN", "0.0.0.0:1002"),
+            ("ONCEWIRE_DEFAULT_ADMIN_LISTEN", "0.0.0.0:1003"),
+            ("ONCEWIRE_DEFAULT_DATA_DIR", "of-the-image"),
+        ]);
+        let output = command.output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let file = "default_listen = '[::]:1'\ntls_listen = '[::]:2'\nadmin_listen = '[::1]:3'\ndata_dir = 'of-the-file'";
+    for (file, expected, unexpected) in [
+        ("", [":1001", ":1002", ":1003", "of-the-image"], "[::"),
+        (file, ["[::]:1", "[::]:2", "[::1]:3", "of-the-file"], "0.0.0.0"),
+    ] {
+        let shown = run(file, &["config", "show"]);
+        assert!(expected.iter().all(|value| shown.contains(value)) && !shown.contains(unexpected), "{shown}");
+        assert!(run(file, &["health"]).contains(expected[2]));
+        assert!(run(file, &["log", "inspect"]).contains(expected[3]));
+        assert!(run(file, &["log", "backup", "--to", "copy"]).contains(expected[3]));
+    }
+}

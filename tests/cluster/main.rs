@@ -10,14 +10,17 @@
 #[allow(dead_code, unused_imports, reason = "shared with tests/gateway, which uses the rest")]
 mod support;
 
+mod accounts;
 mod clocks;
 mod events;
 mod failures;
 mod full_storage;
 mod handoff;
 mod log;
+mod logins;
 mod lost_history;
 mod nodes;
+mod operator;
 mod rest;
 mod rules;
 mod startup;

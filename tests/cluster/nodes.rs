@@ -177,6 +177,11 @@ impl Node {
         fs::read_to_string(self.log.path()).unwrap()
     }
 
+    /// Waits until the gateway's standard error contains `text`.
+    pub async fn wait_for_log(&self, text: &str) {
+        wait_until(async || self.log().contains(text)).await;
+    }
+
     /// Sends a signal to the gateway.
     pub fn signal(&self, signal: Signal) {
         kill_process(self.pid(), signal).unwrap();
@@ -241,6 +246,11 @@ pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Outpu
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
+}
+
+/// Publishes to `room` with `noEcho` set, and retries until that succeeds.
+pub async fn publish_until_stored(socket: &mut Socket, ack_id: u64, text: &str) {
+    wait_until(async || socket.request_ack(publish_no_echo(ack_id, text)).await == success(ack_id)).await;
 }
 
 /// Returns a publish to `room` with `noEcho` set.

@@ -5,6 +5,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ include "oncewire.labels" . }}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {{ include "oncewire.labels" . }}
   ports:
     - { name: http, port: 7080, targetPort: http }

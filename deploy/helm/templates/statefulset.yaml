@@ -51,11 +51,23 @@ spec:
       containers:
         - name: oncewire
           image: {{ required "set image to where you pushed it, such as registry.example.com/oncewire:0.1.0" .Values.image | quote }}
-          args: [serve, --config, /etc/oncewire/oncewire.toml]
-          {{- if not $isCluster }}
+          args: [serve]
           env:
+            # [::] accepts IPv4 and IPv6, whichever the cluster has.
+            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
+            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
+            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+            # A variable, so that commands in `kubectl exec` find the file too.
+            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
+            {{- if not $isCluster }}
             # A subdirectory, because the volume's top level belongs to root and can also hold backups.
-            - { name: ONCEWIRE_DATA_DIR, value: /data/oncewire }
+            - { name: ONCEWIRE_DEFAULT_DATA_DIR, value: /data/oncewire }
+            {{- end }}
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- with .Values.envFrom }}
+          envFrom: {{ toJson . }}
           {{- end }}
           ports:
             - { name: http, containerPort: 7080 }
@@ -81,11 +93,24 @@ spec:
             {{- if not $isCluster }}
             - { name: data, mountPath: /data }
             {{- end }}
+            {{- range $name, $secret := include "oncewire.natsSecrets" . | fromYaml }}
+            - { name: {{ $name }}, mountPath: /run/secrets/{{ $name }}, readOnly: true }
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: { name: {{ .Release.Name }} }
         - name: keys
           secret: { secretName: {{ .Values.secretName }} }
+        {{- range $name, $secret := include "oncewire.natsSecrets" . | fromYaml }}
+        - name: {{ $name }}
+          secret: { secretName: {{ quote $secret }} }
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   {{- if not $isCluster }}
   volumeClaimTemplates:
     - metadata: { name: data }

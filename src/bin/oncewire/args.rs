@@ -3,14 +3,48 @@
 //! Values that can also come from the configuration file are validated in `oncewire::config`, not here.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::config::{
-    ClusterOverrides, Config, ConfigError, Durability, Overrides, RETRY_GUARD_FLAG_SECONDS, Secret, Store,
+    ClusterOverrides, Config, ConfigError, Defaults, Durability, Overrides, RETRY_GUARD_FLAG_SECONDS, Secret,
+    Store, parse_listen_address,
 };
 use oncewire::telemetry::LogFormat;
+
+/// The variables with which a container image changes defaults. Every command that reads the keys takes them.
+#[derive(Debug, Args)]
+pub struct DefaultArgs {
+    /// Address and port for plain HTTP if nothing else sets one and TLS is off
+    #[arg(long, env = "ONCEWIRE_DEFAULT_LISTEN", value_parser = parse_listen_address, hide = true)]
+    default_listen: Option<SocketAddr>,
+
+    /// Address and port for HTTPS if nothing else sets one
+    #[arg(long, env = "ONCEWIRE_DEFAULT_TLS_LISTEN", value_parser = parse_listen_address, hide = true)]
+    default_tls_listen: Option<SocketAddr>,
+
+    /// Address and port of the admin listener if nothing else sets one
+    #[arg(long, env = "ONCEWIRE_DEFAULT_ADMIN_LISTEN", value_parser = parse_listen_address, hide = true)]
+    default_admin_listen: Option<SocketAddr>,
+
+    /// Directory of the disk store if nothing else sets one
+    #[arg(long, env = "ONCEWIRE_DEFAULT_DATA_DIR", hide = true)]
+    default_data_dir: Option<PathBuf>,
+}
+
+impl DefaultArgs {
+    /// Returns the settings that the configuration file overrides.
+    pub fn defaults(&self) -> Defaults {
+        Defaults {
+            listen: self.default_listen,
+            tls_listen: self.default_tls_listen,
+            admin_listen: self.default_admin_listen,
+            data_dir: self.default_data_dir.clone(),
+        }
+    }
+}
 
 /// The flags that select and configure the store.
 #[derive(Debug, Args)]
@@ -26,6 +60,9 @@ pub struct StorageArgs {
     /// How durable a message must be before it is acknowledged, with the disk store [default: sync]
     #[arg(long, value_enum, value_name = "LEVEL", env = "ONCEWIRE_DURABILITY")]
     durability: Option<Durability>,
+
+    #[command(flatten)]
+    defaults: DefaultArgs,
 }
 
 impl StorageArgs {
@@ -35,6 +72,7 @@ impl StorageArgs {
             store: self.store,
             data_dir: self.data_dir.clone(),
             durability: self.durability,
+            defaults: self.defaults.defaults(),
             ..Overrides::default()
         }
     }
@@ -129,6 +167,14 @@ pub struct NatsArgs {
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
     nats_tls_ca: Option<PathBuf>,
 
+    /// Client certificate chain for NATS, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CERT")]
+    nats_tls_cert: Option<PathBuf>,
+
+    /// Private key for --nats-tls-cert, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_KEY")]
+    nats_tls_key: Option<PathBuf>,
+
     /// Number of NATS servers that store each stream [default: 3]
     #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
     nats_replicas: Option<u8>,
@@ -161,6 +207,8 @@ impl NatsArgs {
             nats_user: self.nats_user.clone(),
             nats_password: self.nats_password.clone(),
             nats_tls_ca: self.nats_tls_ca.clone(),
+            nats_tls_cert: self.nats_tls_cert.clone(),
+            nats_tls_key: self.nats_tls_key.clone(),
             nats_replicas: self.nats_replicas,
             allow_single_replica: self.allow_single_replica.then_some(true),
             nats_prefix: self.nats_prefix.clone(),

@@ -192,7 +192,7 @@ config_tables! {
         /// Danger: the gateway never uses a server that is not listed here.
         nats_urls: Vec<String> = Vec::new();
 
-        /// The credentials file for logging in to NATS.
+        /// The credentials file for logging in to NATS. Each reconnect reads it again.
         ///
         /// Danger: anyone who can log in can read and change every hub.
         nats_credentials: Option<PathBuf> = None, example: "/etc/oncewire/nats.creds";
@@ -205,6 +205,13 @@ config_tables! {
 
         /// PEM file with the certificate authority of the NATS servers. Defaults to the system's authorities.
         nats_tls_ca: Option<PathBuf> = None, example: "/etc/oncewire/nats-tls-ca.pem";
+
+        /// PEM file with a client certificate chain, for NATS servers with `verify` or `verify_and_map`. Each
+        /// reconnect reads it again, and also `nats_tls_key` and `nats_tls_ca`.
+        nats_tls_cert: Option<PathBuf> = None, example: "/etc/oncewire/nats-tls-cert.pem";
+
+        /// PEM file with the private key of `nats_tls_cert`.
+        nats_tls_key: Option<PathBuf> = None, example: "/etc/oncewire/nats-tls-key.pem";
 
         /// The number of NATS servers that store each new stream: 3 or 5, or 1 with `allow_single_replica`.
         /// The cluster works while more than half of them are up.

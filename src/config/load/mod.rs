@@ -5,11 +5,12 @@ mod parse;
 mod unknown_key;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use super::keys::DEFAULT_BURST_SECONDS;
 use super::{Config, ConfigError, HubOverrides, Store};
-pub use overrides::{ClusterOverrides, Overrides};
+pub use overrides::{ClusterOverrides, Defaults, Overrides};
 use parse::parse;
 pub use unknown_key::variable_advice;
 
@@ -66,9 +67,20 @@ impl Config {
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
-    pub fn load_data_dir(file: &Path) -> Result<Option<std::path::PathBuf>, ConfigError> {
-        let config = load_unchecked(Some(file), Overrides::default())?;
+    pub fn load_data_dir(file: &Path, defaults: Defaults) -> Result<Option<std::path::PathBuf>, ConfigError> {
+        let config = load_unchecked(Some(file), Overrides { defaults, ..Overrides::default() })?;
         Ok((config.store == super::Store::Disk).then_some(config.data_dir))
+    }
+
+    /// Returns the address of the admin listener, if there is one. No secret needs to be readable.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or parsed.
+    pub fn load_admin_address(
+        file: Option<&Path>,
+        defaults: Defaults,
+    ) -> Result<Option<SocketAddr>, ConfigError> {
+        Ok(load_unchecked(file, Overrides { defaults, ..Overrides::default() })?.admin_listen)
     }
 
     /// Fills in the unset keys whose defaults depend on other keys, so that the values in effect can be
@@ -104,7 +116,7 @@ impl Config {
     pub fn from_toml(text: &str, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(text)?;
         config.hubs = lowercase_hub_names(config.hubs)?;
-        overrides.apply(&mut config);
+        overrides.apply(&mut config, text);
         let flat = config.flatten()?;
         flat.check_secrets(|_| true)?;
         config.check()?;
@@ -121,8 +133,9 @@ fn read_optional_file(file: Option<&Path>) -> Result<String, ConfigError> {
 
 /// Reads the file and applies `overrides`, without validating the result.
 fn load_unchecked(file: Option<&Path>, overrides: Overrides) -> Result<Config, ConfigError> {
-    let mut config = parse(&read_optional_file(file)?)?;
-    overrides.apply(&mut config);
+    let text = read_optional_file(file)?;
+    let mut config = parse(&text)?;
+    overrides.apply(&mut config, &text);
     Ok(config)
 }
 

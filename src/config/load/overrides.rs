@@ -12,8 +12,8 @@ use crate::config::{AllowedOrigin, Config, Durability, Secret, Store};
 pub struct Overrides {
     /// See [`Config::listen`].
     pub listen: Option<SocketAddr>,
-    /// See [`Config::default_listen`].
-    pub default_listen: Option<SocketAddr>,
+    /// The values for keys that neither these overrides nor the file set.
+    pub defaults: Defaults,
     /// See [`Config::admin_listen`].
     pub admin_listen: Option<SocketAddr>,
     /// See [`Config::admin_key`].
@@ -56,6 +56,32 @@ pub struct Overrides {
     pub cluster: ClusterOverrides,
 }
 
+/// Replacements for built-in defaults, with which a container image fits its environment. Unlike overrides, they
+/// yield to the file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Defaults {
+    /// See [`Config::default_listen`].
+    pub listen: Option<SocketAddr>,
+    /// See [`Config::tls_listen`].
+    pub tls_listen: Option<SocketAddr>,
+    /// See [`Config::admin_listen`].
+    pub admin_listen: Option<SocketAddr>,
+    /// See [`Config::data_dir`].
+    pub data_dir: Option<PathBuf>,
+}
+
+impl Defaults {
+    /// Sets the keys of `config` that are missing from `text`, the file that it was parsed from.
+    fn apply(self, config: &mut Config, text: &str) {
+        let file: toml::Table = text.parse().unwrap_or_default();
+        let lacks = |key: &str| !file.contains_key(key);
+        replace(&mut config.default_listen, self.listen.filter(|_| lacks("default_listen")));
+        replace(&mut config.tls_listen, self.tls_listen.filter(|_| lacks("tls_listen")));
+        replace(&mut config.admin_listen, self.admin_listen.filter(|_| lacks("admin_listen")));
+        replace(&mut config.data_dir, self.data_dir.filter(|_| lacks("data_dir")));
+    }
+}
+
 /// Cluster settings from the command line and the environment. A non-empty list replaces the list in the
 /// file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -72,6 +98,10 @@ pub struct ClusterOverrides {
     pub nats_password: Option<Secret>,
     /// See [`Config::nats_tls_ca`].
     pub nats_tls_ca: Option<PathBuf>,
+    /// See [`Config::nats_tls_cert`].
+    pub nats_tls_cert: Option<PathBuf>,
+    /// See [`Config::nats_tls_key`].
+    pub nats_tls_key: Option<PathBuf>,
     /// See [`Config::nats_replicas`].
     pub nats_replicas: Option<u8>,
     /// See [`Config::allow_single_replica`].
@@ -102,10 +132,11 @@ impl Overrides {
         self
     }
 
-    /// Replaces the values in `config` with the overrides that are set.
-    pub(super) fn apply(self, config: &mut Config) {
+    /// Replaces the values in `config` with the overrides that are set. `text` is the file that `config`
+    /// was parsed from.
+    pub(super) fn apply(self, config: &mut Config, text: &str) {
+        self.defaults.apply(config, text);
         replace(&mut config.listen, self.listen);
-        replace(&mut config.default_listen, self.default_listen);
         replace(&mut config.admin_listen, self.admin_listen);
         replace(&mut config.admin_key, self.admin_key);
         replace(&mut config.tls_cert, self.tls_cert);
@@ -131,6 +162,8 @@ impl Overrides {
         replace(&mut config.nats_user, self.cluster.nats_user);
         replace(&mut config.nats_password, self.cluster.nats_password);
         replace(&mut config.nats_tls_ca, self.cluster.nats_tls_ca);
+        replace(&mut config.nats_tls_cert, self.cluster.nats_tls_cert);
+        replace(&mut config.nats_tls_key, self.cluster.nats_tls_key);
         replace(&mut config.nats_replicas, self.cluster.nats_replicas);
         replace(&mut config.allow_single_replica, self.cluster.allow_single_replica);
         replace(&mut config.nats_prefix, self.cluster.nats_prefix);

@@ -67,7 +67,7 @@ impl Secret {
     }
 
     /// Reads the secret again if it comes from a reference.
-    pub(super) fn reload(&mut self) {
+    pub fn reload(&mut self) {
         if let Some((reference, _)) = &self.source {
             self.text = reference.read();
         }

@@ -35,6 +35,9 @@ pub enum ClusterConfigError {
     /// A credentials file is combined with a user or password, or only one of user and password is set.
     #[error("log in to NATS either with nats_credentials, or with both nats_user and nats_password")]
     BadLogin,
+    /// Only one of `nats_tls_cert` and `nats_tls_key` is set.
+    #[error("a client certificate for NATS needs both nats_tls_cert and nats_tls_key")]
+    IncompleteCertificate,
     /// `nats_replicas` is not 1, 3 or 5.
     #[error("nats_replicas must be 3 or 5, or 1 with allow_single_replica")]
     BadReplicas,
@@ -88,6 +91,7 @@ impl Config {
         require(are_server_urls(&self.nats_monitor_urls, &["http"]), Error::BadMonitorUrl)?;
         let login = (&self.nats_credentials, &self.nats_user, &self.nats_password);
         require(matches!(login, (_, None, None) | (None, Some(_), Some(_))), Error::BadLogin)?;
+        require(self.nats_tls_cert.is_some() == self.nats_tls_key.is_some(), Error::IncompleteCertificate)?;
         require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
         require(self.nats_replicas > 1 || self.allow_single_replica, Error::SingleReplica)?;
         require(is_valid_prefix(&self.nats_prefix), Error::BadPrefix)?;
@@ -133,6 +137,7 @@ mod tests {
             (with("nats_monitor_urls = ['n1:8222']"), "http://host:8222"),
             (with("nats_password = 'hush'"), "both nats_user"),
             (with("nats_credentials = 'f'\nnats_user = 'ann'\nnats_password = 'hush'"), "either"),
+            (with("nats_tls_cert = 'f'"), "nats_tls_key"),
             (with("nats_replicas = 2"), "3 or 5"),
             (with("nats_replicas = 1"), "--allow-single-replica"),
             (with("nats_prefix = 'a.b'"), "nats_prefix"),

@@ -36,12 +36,20 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// would hit clients whose requests have already arrived.
 const ACCEPT_BATCH: usize = 8;
 
-/// Binds a listener with a backlog large enough for a burst of reconnecting clients.
+/// Binds a listener with a backlog large enough for a burst of reconnecting clients. The address `[::]` accepts
+/// IPv4 too, and only IPv4 if the kernel has no IPv6.
 ///
 /// # Errors
 /// Fails if the socket can't be created, bound to `address` or set to listen.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified();
+    let socket = match Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)) {
+        Err(_) if is_dual_stack => return listen((std::net::Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        socket => socket?,
+    };
+    if is_dual_stack {
+        socket.set_only_v6(false)?;
+    }
     // Allow binding the port again right after a restart.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;

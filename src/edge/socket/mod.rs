@@ -72,6 +72,8 @@ pub(super) struct SocketInfo {
     pub counters: Arc<Counters>,
     /// The memory accounting for messages that have only partly arrived.
     pub partial_messages: Arc<PartialMessages>,
+    /// The engine, whose store may limit the size of messages. `None` in unit tests.
+    pub engine: Option<engine::Engine>,
 }
 
 /// An upgraded connection.
@@ -275,6 +277,7 @@ mod tests {
             peer: None,
             counters: Arc::default(),
             partial_messages,
+            engine: None,
         });
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
         let (reader_bytes, writer_bytes) = (size_of_val(&reader.run()), size_of_val(&writer.run(slot)));

@@ -66,6 +66,7 @@ mod tests {
             peer: None,
             counters: Arc::default(),
             partial_messages: Arc::clone(partial_messages),
+            engine: None,
         };
         partial_messages.new_charge(&info, None, link)
     }

@@ -30,6 +30,8 @@ use crate::engine;
 
 /// The maximum number of messages to take from a socket before yielding to other tasks.
 const MESSAGES_PER_YIELD_MAX: usize = 64;
+/// Only a message of more bytes is compared with the store's limit, which keeps that off the hot path.
+const STORE_CHECK_BYTES: usize = 16 << 10;
 
 /// Reads frames, has a `SocketReader` decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
@@ -116,6 +118,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Returns true if the store's limit has fallen below `bytes` since the gateway started.
+    fn exceeds_store_limit(&self, bytes: usize) -> bool {
+        self.info.engine.as_ref().is_some_and(|engine| bytes > engine.message_bytes_max())
+    }
+
     /// Returns the reason why reading was interrupted: `Aborted` if the memory budget aborted the partial
     /// message, or `Lost` if the writer task ended.
     fn interruption_reason(&self) -> ReadEnd {
@@ -155,6 +162,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
             message_count += 1;
             match self.websocket.read() {
+                Ok(message)
+                    if message.len() > STORE_CHECK_BYTES && self.exceeds_store_limit(message.len()) =>
+                {
+                    batch.end = Some(ReadEnd::Violation(Close::MESSAGE_TOO_LARGE));
+                }
                 Ok(message) => {
                     self.boundary.record_message(message.len());
                     self.handle_message(message, &mut batch);

@@ -251,7 +251,9 @@ impl Handshake {
         };
         let counters = Arc::clone(shared.edge.engine.counters());
         let partial_messages = Arc::clone(&shared.partial_messages);
-        let info = Box::new(socket::SocketInfo { hub, connection_id, peer, counters, partial_messages });
+        let engine = Some(shared.edge.engine.clone());
+        let info =
+            Box::new(socket::SocketInfo { hub, connection_id, peer, counters, partial_messages, engine });
         let (tasks, read_ahead) = (&shared.tasks, &read_ahead[..]);
         socket::SocketSetup { tasks, read_ahead, socket, slot, info, settings }.start(stream);
     }

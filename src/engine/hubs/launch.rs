@@ -161,7 +161,7 @@ impl Engine {
         let EngineState { config, budget, checkpoint_config, .. } = &*self.0;
         let mut limits = *checkpoint_config;
         if log.is_shared() {
-            limits.log_bytes_max = config.hub_log_bytes_max;
+            limits.log_bytes_max = config.hub_log_bytes_max.min(log.bytes_max());
         }
         let shard_count = config.hub_shards;
         let budget = &budget.for_hub(HubId::of(name));

@@ -16,7 +16,7 @@ use super::client::connection::Connection;
 use super::client::space::Priority;
 use super::client::stream::{Stream, StreamInfo, is_active};
 use super::errors::transient;
-use super::layout::StreamKind;
+use super::layout::{LogLimit, StreamKind};
 use super::log::NatsLog;
 use super::losses::LossTracker;
 use super::validation;
@@ -186,9 +186,11 @@ fn add_stream(
             problems.push(problem);
         }
     }
-    let bytes_max = kind.bytes_max(&connection.settings);
+    let bytes_max = kind
+        .bytes_max(&connection.settings)
+        .map(|bytes| LogLimit::new(bytes, info.config.max_bytes).bytes_max);
     if bytes_max.is_some_and(|bytes_max| info.state.bytes >= bytes_max) {
-        problems.push(format!("stream {name} is full: raise hub_log_bytes_max, or look for failed checkpoints in the leader's log"));
+        problems.push(format!("stream {name} is full: raise hub_log_bytes_max and any max_bytes of the stream, or look for failed checkpoints in the leader's log"));
     }
     let replicas = info.cluster.replicas.into_iter().map(|replica| ReplicaReport {
         is_current: replica.current,

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::stream::{Config, Republish, RetentionPolicy, StorageType};
+use async_nats::jetstream::stream::{Config, DiscardPolicy, Republish, RetentionPolicy, StorageType};
 use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 
 use super::client::connection::Connection;
+use super::client::space::StreamBudget;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::misconfigured;
 use super::settings::{NatsSettings, hub_token};
@@ -20,6 +21,34 @@ pub const NATS_LAYOUT_VERSION: u64 = 1;
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.
 const UNLIMITED: i64 = -1;
+const MIB: u64 = 1 << 20;
+/// The number of bytes by which essential records, such as those that move or end sessions, may exceed the
+/// size limit of a log or of the append queue. The records of subscription workers may exceed it by half as
+/// much.
+pub const RESERVE_BYTES: u64 = 64 * MIB;
+/// The storage that is divided among the streams if NATS states no limit, in bytes.
+const ASSUMED_CAPACITY_BYTES: u64 = 8192 * MIB;
+/// While NATS can't reserve a new stream's `max_bytes`, that is halved, but not below this.
+const STREAM_BYTES_MIN: i64 = 2 << 20;
+
+/// The size limit of a hub's log.
+#[derive(Clone, Copy)]
+pub struct LogLimit {
+    /// The size at which ordinary appends are refused, in bytes.
+    pub bytes_max: u64,
+    /// The number of bytes by which essential records may exceed `bytes_max`.
+    pub reserve_bytes: u64,
+}
+
+impl LogLimit {
+    /// Returns the limit for a stream whose `max_bytes` is given, or negative if it has none. Twice the reserve
+    /// stays free in such a stream, because gateways can't see each other's writes in flight.
+    pub fn new(hub_log_bytes_max: u64, max_bytes: i64) -> Self {
+        let max_bytes = u64::try_from(max_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+        let reserve_bytes = RESERVE_BYTES.min(max_bytes.div_ceil(4));
+        Self { bytes_max: hub_log_bytes_max.min(max_bytes.saturating_sub(2 * reserve_bytes)), reserve_bytes }
+    }
+}
 
 /// The role of a stream.
 #[derive(Clone)]
@@ -44,7 +73,7 @@ impl StreamKind {
         match self {
             Self::Hub(hub) => settings.hub_stream(hub),
             Self::Heartbeats => settings.stream("CLUSTER"),
-            Self::Checkpoints => settings.stream("CHECKPOINTS"),
+            Self::Checkpoints => settings.checkpoint_stream(),
             Self::Keys => settings.stream("KEYS"),
         }
     }
@@ -60,8 +89,8 @@ impl StreamKind {
         })
     }
 
-    /// Returns the stream's configuration. A hub's stream has no `max_bytes`, because NATS would reserve that
-    /// much disk space for each hub.
+    /// Returns the stream's configuration. It has no `max_bytes`, because NATS would reserve that much disk
+    /// space for each hub. `create` adds one if the account requires it.
     fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Config {
         let subject = self.subject(settings, epoch);
         let destination = live_subject(settings, epoch);
@@ -93,8 +122,8 @@ impl StreamKind {
         settings.subject(&format!("cp.{token}"))
     }
 
-    /// Returns the size in bytes at which the stream counts as full, and ordinary appends are refused. Only
-    /// hub streams have a limit.
+    /// Returns the configured size in bytes at which the stream counts as full. Only hub streams have one.
+    /// [`LogLimit`] lowers it to fit a stream with a `max_bytes`.
     pub fn bytes_max(&self, settings: &NatsSettings) -> Option<u64> {
         matches!(self, Self::Hub(_)).then_some(settings.hub_log_bytes_max)
     }
@@ -120,10 +149,35 @@ impl StreamKind {
                 if generation > 0 {
                     config.metadata.insert("generation".to_owned(), generation.to_string());
                 }
-                stream.create(config).await?
+                self.create(&stream, config).await?
             }
         };
         self.check(&connection.settings, &info).map(|()| info)
+    }
+
+    /// Creates the stream, with a `max_bytes` if the account requires one.
+    async fn create(&self, stream: &Stream, mut config: Config) -> Result<StreamInfo> {
+        let Connection { space, settings, .. } = &*stream.connection;
+        space.measure_account().await;
+        let Some(budget) = space.stream_budget() else { return stream.create(config).await };
+        config.max_bytes = match self {
+            Self::Hub(_) => hub_max_bytes(settings, budget),
+            Self::Heartbeats => share(budget, 16, 2 * MIB, 256 * MIB),
+            Self::Checkpoints => share(budget, 4, 4 * MIB, 16_384 * MIB),
+            Self::Keys => share(budget, 256, MIB, 16 * MIB),
+        };
+        // Heartbeats expire anyway, and refusing new ones would isolate every gateway.
+        if !matches!(self, Self::Heartbeats) {
+            config.discard = DiscardPolicy::New;
+        }
+        loop {
+            match stream.create(config.clone()).await {
+                Err(error) if error.is_full() && config.max_bytes / 2 >= STREAM_BYTES_MIN => {
+                    config.max_bytes /= 2
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Checks that a stream has the settings that no operator may change, and at least the configured number
@@ -142,8 +196,12 @@ impl StreamKind {
 
     /// Like `check`, but ignores the number of replicas.
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
-        let (config, actual_settings) =
+        let (mut config, actual_settings) =
             (self.config(settings, epoch_of(info)?), fixed_settings(&info.config));
+        // A size limit is safe unless NATS deletes old messages to keep it.
+        if info.config.discard == DiscardPolicy::New || matches!(self, Self::Heartbeats) {
+            config.max_bytes = info.config.max_bytes;
+        }
         for (key, expected) in fixed_settings(&config).as_object().into_iter().flatten() {
             let (name, actual) = (&config.name, &actual_settings[key]);
             // A null `expected` accepts any value. It occurs only for the setting `republish`, on streams
@@ -156,6 +214,24 @@ impl StreamKind {
         }
         Ok(())
     }
+}
+
+/// Returns a `max_bytes` of 1/`divisor` of the budget, but between `bytes_min` and `bytes_max`, and no more than
+/// the account allows.
+fn share(budget: StreamBudget, divisor: u64, bytes_min: u64, bytes_max: u64) -> i64 {
+    let bytes = budget.capacity.unwrap_or(ASSUMED_CAPACITY_BYTES) / divisor;
+    bytes.max(bytes_min).min(bytes_max).min(budget.stream_bytes_max).cast_signed()
+}
+
+/// Returns the `max_bytes` of a new hub's stream.
+fn hub_max_bytes(settings: &NatsSettings, budget: StreamBudget) -> i64 {
+    let log_bytes = settings.hub_log_bytes_max;
+    share(budget, 32, 8 * MIB, log_bytes + log_bytes.min(2 * RESERVE_BYTES))
+}
+
+/// Returns the size in bytes at which a new hub's log counts as full.
+pub fn hub_bytes_max(settings: &NatsSettings, budget: StreamBudget) -> u64 {
+    LogLimit::new(settings.hub_log_bytes_max, hub_max_bytes(settings, budget)).bytes_max
 }
 
 /// Returns the settings that no operator may change, under their names in the JetStream API.

@@ -157,6 +157,10 @@ impl Log for NatsLog {
         true
     }
 
+    fn bytes_max(&self) -> u64 {
+        self.batcher.limit().map_or(u64::MAX, |limit| limit.bytes_max)
+    }
+
     fn health(&self) -> watch::Receiver<LogHealth> {
         self.fetcher.health.subscribe()
     }

@@ -43,15 +43,15 @@ use parking_lot::Mutex;
 use super::error::{Result, definite};
 use super::{Cluster, Log, ProbeResult, Store, StoreError, StoreErrorCause};
 use client::connection::Connection;
-use client::failover;
 use client::stream::{Stream, StreamInfo};
+use client::{failover, payload_limit};
 use cluster::NatsCluster;
 use errors::{misconfigured, transient};
 use key_value::KeyValueStore;
 use layout::StreamKind;
 use log::NatsLog;
 use losses::LossTracker;
-use settings::Timeouts;
+use settings::{RECORD_OVERHEAD_BYTES, Timeouts};
 
 /// The maximum number of concurrent checks for a hub's existence; further ones wait. Unauthenticated clients
 /// can trigger these checks.
@@ -100,9 +100,11 @@ impl NatsStore {
         let no_stream_error = || {
             misconfigured(format!("NATS has no stream {name}: start a gateway first, or check nats_prefix"))
         };
-        let heartbeats = connection.with_retries(|| stream.info()).await?.ok_or_else(no_stream_error)?;
-        let losses = LossTracker::new(&connection, false);
-        Self::new(connection, &heartbeats, losses, false).await
+        let open = async {
+            let heartbeats = connection.with_retries(|| stream.info()).await?.ok_or_else(no_stream_error)?;
+            Self::new(Arc::clone(&connection), &heartbeats, LossTracker::new(&connection, false), false).await
+        };
+        connection.unless_denied(open).await
     }
 
     /// Returns true if a gateway answers a probe, or if the probe is inconclusive.
@@ -120,11 +122,18 @@ impl NatsStore {
         validation::check_replicas(&settings)?;
         let connection = Arc::new(Connection::open(settings, timeouts).await?);
         failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
+        connection.unless_denied(Self::join(Arc::clone(&connection), boot)).await
+    }
+
+    /// Does the part of [`NatsStore::connect`] that follows the login.
+    async fn join(connection: Arc<Connection>, boot: BootId) -> Result<Self> {
         connection.with_retries(|| validation::check_servers(&connection)).await?;
         tokio::try_join!(
             connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
             connection.with_retries(|| StreamKind::Checkpoints.ensure(&connection)),
         )?;
+        validation::check_max_payload(&connection)?;
+        payload_limit::spawn(&connection);
         let losses = LossTracker::new(&connection, true);
         connection.with_retries(|| losses.check_cluster()).await?;
         let heartbeats = connection.with_retries(|| StreamKind::Heartbeats.ensure(&connection)).await?;
@@ -290,7 +299,15 @@ impl Store for NatsStore {
     }
 
     fn capacity_bytes(&self) -> u64 {
-        self.connection.space.capacity()
+        let Connection { space, settings, .. } = &*self.connection;
+        // What a hub may retain must also fit its own stream.
+        let hub_bytes_max = space.stream_budget().map(|budget| layout::hub_bytes_max(settings, budget));
+        space.capacity().min(hub_bytes_max.unwrap_or(u64::MAX))
+    }
+
+    fn message_bytes_max(&self) -> usize {
+        let max_payload = self.connection.client.max_payload();
+        max_payload.saturating_sub(RECORD_OVERHEAD_BYTES).max(max_payload / 4)
     }
 
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {

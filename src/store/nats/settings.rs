@@ -4,7 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use oncewire_protocol::wire::HubName;
+use url::{Position, Url};
 
+use crate::config::Secret;
+
+/// The number of bytes by which a log record may be larger than the published message that it contains.
+pub const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 /// The punctuation allowed in hub names, and its replacement in NATS names. Each replacement is one
 /// character, so that the longest hub name still fits in a stream name.
 const PUNCTUATION: [(char, char); 5] = [('.', '-'), ('`', '~'), (',', '+'), ('[', '('), (']', ')')];
@@ -17,9 +22,11 @@ pub struct NatsSettings {
     /// A credentials file with a user's JWT and seed.
     pub credentials: Option<PathBuf>,
     /// A user name and password.
-    pub user_and_password: Option<(String, String)>,
+    pub user_and_password: Option<(String, Secret)>,
     /// A PEM file of trusted certificate authorities. Setting it makes TLS mandatory.
     pub tls_ca: Option<PathBuf>,
+    /// The PEM files of a client certificate and its key. Setting them makes TLS mandatory.
+    pub tls_cert_and_key: Option<(PathBuf, PathBuf)>,
     /// The number of replicas of each stream.
     pub replicas: u8,
     /// Allows `replicas` to be 1.
@@ -40,6 +47,21 @@ pub struct NatsSettings {
 }
 
 impl NatsSettings {
+    pub(super) fn requires_tls(&self) -> bool {
+        let is_tls = |url: &String| Url::parse(url).is_ok_and(|url| url.scheme() == "tls");
+        self.tls_ca.is_some() || self.tls_cert_and_key.is_some() || self.urls.iter().any(is_tls)
+    }
+
+    /// Lists the servers for a message.
+    pub(super) fn server_names(&self) -> String {
+        Vec::from_iter(self.urls.iter().map(|url| server_name(url))).join(", ")
+    }
+
+    /// Returns the smallest `max_payload` of NATS that fits every record, in bytes.
+    pub(super) fn max_payload_min(&self) -> usize {
+        self.message_bytes_max + RECORD_OVERHEAD_BYTES
+    }
+
     /// Returns the subject `<prefix>.<suffix>`.
     pub(super) fn subject(&self, suffix: &str) -> String {
         format!("{}.{suffix}", self.prefix)
@@ -50,6 +72,10 @@ impl NatsSettings {
         format!("{}_{suffix}", self.prefix.to_ascii_uppercase())
     }
 
+    pub(super) fn checkpoint_stream(&self) -> String {
+        self.stream("CHECKPOINTS")
+    }
+
     pub(super) fn hub_stream(&self, hub: &HubName) -> String {
         self.stream(&format!("H_{}", hub_token(hub)))
     }
@@ -58,6 +84,12 @@ impl NatsSettings {
     pub(super) fn hub_of(&self, stream: &str) -> Option<HubName> {
         hub_of_token(stream.strip_prefix(&self.stream("H_"))?)
     }
+}
+
+/// Returns a server's URL with only its scheme, host and port, because the rest may hold a password.
+pub fn server_name(url: &str) -> String {
+    let name = |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..Position::AfterPort]);
+    Url::parse(url).map(name).unwrap_or_default()
 }
 
 /// Decodes a hub's name. This is the inverse of [`hub_token`].

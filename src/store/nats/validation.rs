@@ -5,15 +5,13 @@ use futures_util::future::join_all;
 
 use super::client::connection::Connection;
 use super::errors::{misconfigured, transient};
-use super::settings::NatsSettings;
+use super::settings::{NatsSettings, RECORD_OVERHEAD_BYTES};
 use crate::store::StoreError;
 use crate::store::error::Result;
 
 /// The minimum NATS server version (major, minor). Earlier versions are too slow with replicated streams that
 /// sync every write.
 pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
-/// The number of bytes by which a log record may be larger than the published message that it contains.
-const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Checks that a single replica is used only if the settings explicitly allow it.
 pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
@@ -53,12 +51,31 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
 /// monitoring port that does not respond is a transient problem, and a wrong setting a permanent one.
 pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
-    let connected_result = check_server(settings, &server.server_name, &server.version, server.max_payload);
     let monitored_results =
         join_all(settings.monitor_urls.iter().map(|url| check_monitored_server(connection, url))).await;
+    // The greeting of the connected server may hold the account's `max_payload`, so don't blame the server for it.
+    let connected_result = check_server(settings, &server.server_name, &server.version, usize::MAX)
+        .and_then(|()| check_max_payload(connection));
     // The connected server is usually monitored too. Report its problem only once.
-    let connected_result = Some(connected_result).filter(|outcome| !monitored_results.contains(outcome));
+    let is_reported =
+        monitored_results.iter().any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_transient()));
+    let connected_result = Some(connected_result).filter(|_| !is_reported);
     connected_result.into_iter().chain(monitored_results).filter_map(Result::err).collect()
+}
+
+/// Checks that the `max_payload` in effect, which the account or the user may lower, fits the largest record.
+/// NATS sends that limit after the login, so it is certain to be known only once a request has been answered.
+pub fn check_max_payload(connection: &Connection) -> Result<()> {
+    let (max_payload, required_bytes) =
+        (connection.client.max_payload(), connection.settings.max_payload_min());
+    if max_payload < required_bytes {
+        return Err(misconfigured(format!(
+            "the NATS server, account or user has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, \
+             or lower websocket_message_bytes_max and http_body_bytes_max to {}",
+            max_payload.saturating_sub(RECORD_OVERHEAD_BYTES)
+        )));
+    }
+    Ok(())
 }
 
 /// Checks a server's version, and that its `max_payload` fits the largest record.
@@ -69,7 +86,7 @@ pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payl
             "NATS server {name} has version {version}: upgrade it to {major}.{minor} or later"
         )));
     }
-    let required_bytes = settings.message_bytes_max + RECORD_OVERHEAD_BYTES;
+    let required_bytes = settings.max_payload_min();
     if max_payload < required_bytes {
         return Err(misconfigured(format!(
             "NATS server {name} has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, or lower \

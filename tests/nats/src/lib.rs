@@ -128,12 +128,35 @@ impl Nats {
     /// # Errors
     /// Fails if the server is not running.
     pub fn cut_routes(&mut self, index: usize) -> io::Result<()> {
-        let path = self.path(index, "conf");
-        fs::write(
-            &path,
-            fs::read_to_string(&path)?.replace("routes:", "authorization { user: a, password: b } #"),
-        )?;
+        self.edit_configuration(index, "routes:", "authorization { user: a, password: b } #")?;
         self.signal(index, Signal::HUP)
+    }
+
+    /// Replaces `from` with `to` in a server's configuration file. A reload or a restart applies it.
+    ///
+    /// # Errors
+    /// The file can't be read or written.
+    pub fn edit_configuration(&self, index: usize, from: &str, to: &str) -> io::Result<()> {
+        let path = self.path(index, "conf");
+        fs::write(&path, fs::read_to_string(&path)?.replace(from, to))
+    }
+
+    /// Makes a server reload its configuration, and waits until it has.
+    ///
+    /// # Errors
+    /// Fails if the server is not running, or has not reloaded after three minutes.
+    pub fn reload(&mut self, index: usize) -> io::Result<()> {
+        let reloads = |nats: &Self| nats.log(index).matches("Reloaded server configuration").count();
+        let reloads_before = reloads(self);
+        self.signal(index, Signal::HUP)?;
+        eventually(|| {
+            if reloads(self) > reloads_before { Ok(()) } else { Err(io::Error::other(self.log(index))) }
+        })
+    }
+
+    /// Returns what a server has logged in all its runs.
+    pub fn log(&self, index: usize) -> String {
+        fs::read_to_string(self.path(index, "log")).unwrap_or_default()
     }
 
     /// Kills a server if it runs, and starts it again. Does not wait for it.
@@ -196,7 +219,7 @@ impl Nats {
     pub fn wait_until_healthy(&self) -> io::Result<()> {
         self.running_servers().try_for_each(|index| {
             eventually(|| self.check_health(index)).map_err(|error| {
-                let log = fs::read_to_string(self.path(index, "log")).unwrap_or_default();
+                let log = self.log(index);
                 io::Error::other(format!("NATS server {index} is not healthy: {error}\n{log}"))
             })
         })

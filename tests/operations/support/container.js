@@ -32,6 +32,7 @@ export class Container {
     const mounted = new RegExp(`(?<![\\w/])(${[...Object.keys(files), ...volumes].join("|") || "(?!)"})\\b`, "g");
     const local = (text) => text
       .replace(mounted, `${root}$&`)
+      .replaceAll("[::]:", "0.0.0.0:")
       .replace(/[\w.-]+(?=:\d{4}\b)/g, (host) => ({ "0.0.0.0": address, "127.0.0.1": address, ...hosts })[host] ?? host);
     for (const folder of [...volumes, ...Object.keys(files).map(path.dirname)]) await mkdir(root + folder, { recursive: true });
     for (const [file, text] of Object.entries(files)) await writeFile(root + file, local(text));

@@ -115,3 +115,22 @@ test("an API server accepts all objects as restricted, and the pods get ready", 
   assert.equal(cluster.StatefulSet.spec.template.spec.terminationGracePeriodSeconds, 145);
   await runPod(t, cluster);
 });
+
+test("the chart sets variables and mounts the Secrets for NATS where its configuration expects them", needs("helm"), async () => {
+  const input = JSON.stringify({
+    nats: { urls: ["tls://[fd00::1]:4222"], allowUncheckedSync: true, credentialsSecret: "login", caSecret: "trust", certificateSecret: "client" },
+    env: [{ name: "HTTPS_PROXY", value: "http://proxy:3128" }],
+    envFrom: [{ secretRef: { name: "more" } }],
+    extraVolumes: [{ name: "scratch", emptyDir: {} }],
+    extraVolumeMounts: [{ name: "scratch", mountPath: "/scratch" }],
+  });
+  const { stdout } = await run("helm", ["template", CHART, ...REQUIRED, "--values", "-"], { input });
+  for (const [key, secret] of Object.entries({ credentials: "login", tls_ca: "trust", tls_cert: "client", tls_key: "client" })) {
+    const folder = path.dirname(new RegExp(`nats_${key} = "(.*)"`).exec(stdout)[1]);
+    const [, volume] = new RegExp(`name: (\\S+), mountPath: ${folder},`).exec(stdout);
+    assert.match(stdout, new RegExp(`name: ${volume}\\s+secret: { secretName: "${secret}" }`));
+  }
+  for (const text of ["name: HTTPS_PROXY", '"secretRef":{"name":"more"}', "emptyDir: {}", "mountPath: /scratch", "[::]:7081"]) {
+    assert.ok(stdout.includes(text), text);
+  }
+});

@@ -15,7 +15,7 @@ use oncewire::http::{HttpClient, Limits};
 use serde::de::DeserializeOwned;
 use url::Url;
 
-use crate::args::parse_secret;
+use crate::args::{DefaultArgs, parse_secret};
 use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
@@ -47,13 +47,17 @@ pub struct AdminArgs {
     /// Certificates to trust, in PEM, if a proxy serves the admin listener over HTTPS
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
+
+    #[command(flatten)]
+    defaults: DefaultArgs,
 }
 
 impl AdminArgs {
     /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
         let (admin_key, admin_listen) = (self.admin_key.clone(), self.admin_listen);
-        let overrides = Overrides { admin_key, admin_listen, ..Overrides::default() };
+        let overrides =
+            Overrides { admin_key, admin_listen, defaults: self.defaults.defaults(), ..Overrides::default() };
         Config::load_for_admin(self.config.as_deref(), overrides).map_err(usage_failure)
     }
 }

@@ -72,8 +72,12 @@ pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
 async fn check(args: &ConfigArgs) -> Result<(), Failure> {
     let (config, _) = serve::load_config(args.file(), &args.serve)?;
     LogFilter::parse(&config.log).map_err(usage_failure)?;
-    for (key, path) in [("nats_credentials", &config.nats_credentials), ("nats_tls_ca", &config.nats_tls_ca)]
-    {
+    for (key, path) in [
+        ("nats_credentials", &config.nats_credentials),
+        ("nats_tls_ca", &config.nats_tls_ca),
+        ("nats_tls_cert", &config.nats_tls_cert),
+        ("nats_tls_key", &config.nats_tls_key),
+    ] {
         let Some(path) = path.as_ref().filter(|_| config.store == Store::Nats) else { continue };
         File::open(path)
             .map_err(|error| Failure::Usage(format!("{key}: can't read {}: {error}", path.display())))?;
@@ -128,6 +132,10 @@ fn override_sources() -> BTreeMap<String, String> {
         let key = argument.get_id().as_str();
         // A boolean flag that is off does not override the file.
         if matches!(matches.try_get_one::<bool>(key), Ok(Some(false))) {
+            return None;
+        }
+        // The file overrides the container image's defaults.
+        if key.starts_with("default_") {
             return None;
         }
         let source = match matches.value_source(key)? {

@@ -1,26 +1,40 @@
 //! `oncewire health`: a health check for container images that have no curl.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use oncewire::admin::{HEALTH_PATH, LIVE_PATH};
-use oncewire::config::{parse_listen_address, reachable_ip};
+use oncewire::config::{Config, parse_listen_address};
 use oncewire::http::{HttpClient, Limits};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-use crate::failure::{Failure, print};
+use crate::args::DefaultArgs;
+use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
 /// Limits for the health request. The timeout is below the 30 s that Docker allows a health check by default.
 /// The body limit fits a response that names 100 damaged hubs.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const DEFAULT_PORT: u16 = 7081;
 
 /// Arguments of `health`.
 #[derive(Debug, clap::Args)]
 pub struct HealthArgs {
-    /// Address and port of the gateway's admin listener or plain HTTP listener
-    #[arg(env = "ONCEWIRE_ADMIN_LISTEN", default_value = "127.0.0.1:7081", value_parser = parse_listen_address)]
-    address: SocketAddr,
+    /// Address and port of the gateway's admin listener or plain HTTP listener [default: admin_listen from
+    /// --config, else port 7081 on loopback]
+    #[arg(env = "ONCEWIRE_ADMIN_LISTEN", value_parser = parse_listen_address)]
+    address: Option<SocketAddr>,
+
+    /// Configuration file of the gateway, to read admin_listen from
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    #[command(flatten)]
+    defaults: DefaultArgs,
 
     /// Only check that the process is alive
     #[arg(long)]
@@ -30,13 +44,31 @@ pub struct HealthArgs {
 /// Runs the health check. Fails with the gateway's reason unless the response has a success status.
 pub fn run(args: &HealthArgs) -> Result<(), Failure> {
     let (path, state) = if args.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
-    // If given a wildcard listen address, such as 0.0.0.0, connect to loopback.
-    let address = SocketAddr::new(reachable_ip(args.address.ip()), args.address.port());
+    let address = match args.address {
+        Some(address) => address,
+        None => Config::load_admin_address(args.config.as_deref(), args.defaults.defaults())
+            .map_err(usage_failure)?
+            .unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into()),
+    };
     block_on(probe(address, path)).with_context(|| format!("not {state}"))?;
     print(state)
 }
 
-async fn probe(address: SocketAddr, path: &str) -> anyhow::Result<()> {
+/// Returns the address at which to reach a listener. For a wildcard address that is loopback, in the family that
+/// accepts a connection: a container may have only one, and its health check can't see the gateway's flags.
+async fn reachable_address(listen: SocketAddr) -> SocketAddr {
+    if !listen.ip().is_unspecified() {
+        return listen;
+    }
+    let [ipv4, ipv6] = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]
+        .map(|ip| SocketAddr::new(ip, listen.port()));
+    let accepts =
+        async |address| matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+    if !accepts(ipv4).await && accepts(ipv6).await { ipv6 } else { ipv4 }
+}
+
+async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<()> {
+    let address = reachable_address(listen).await;
     let url = format!("http://{address}{path}").parse()?;
     let response = HttpClient::new(false, None)?.get(&url, LIMITS).await;
     let response = response

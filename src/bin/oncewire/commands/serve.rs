@@ -29,16 +29,6 @@ pub struct ServeArgs {
     #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
 
-    /// Address and port for plain HTTP if --listen is not set and TLS is off
-    #[arg(
-        long,
-        value_name = "ADDRESS:PORT",
-        env = "ONCEWIRE_DEFAULT_LISTEN",
-        value_parser = parse_listen_address,
-        hide = true
-    )]
-    default_listen: Option<SocketAddr>,
-
     /// Certificate chain for HTTPS, in PEM. It is reloaded when the file changes
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_CERT")]
     tls_cert: Option<PathBuf>,
@@ -132,7 +122,6 @@ impl ServeArgs {
     pub fn overrides(&self) -> Overrides {
         Overrides {
             listen: self.listen,
-            default_listen: self.default_listen,
             admin_listen: self.admin_listen,
             admin_key: self.admin_key.clone(),
             tls_cert: self.tls_cert.clone(),

@@ -56,7 +56,21 @@ pub fn encode_pieces(
             put_length_prefixed(&mut write, &bytes);
         }
     }
-    let (hash, piece_count) = (xxh3_64(&write), write.len().div_ceil(piece_bytes) as u32);
+    split(write_number, &write, piece_bytes)
+}
+
+/// Splits the write in `pieces` again, into pieces of another size. It also appends a change without effect.
+/// That gives the write another hash, so that readers don't mix its old and new pieces.
+pub fn split_again(write_number: u64, pieces: &[Bytes], piece_bytes: usize) -> Vec<Bytes> {
+    let mut write = Vec::from_iter(pieces.iter().map(|piece| &piece[PIECE_HEADER_BYTES..])).concat();
+    // Delete the empty key, which no part has.
+    put_length_prefixed(&mut write, b"");
+    write.put_u8(0);
+    split(write_number, &write, piece_bytes)
+}
+
+fn split(write_number: u64, write: &[u8], piece_bytes: usize) -> Vec<Bytes> {
+    let (hash, piece_count) = (xxh3_64(write), write.len().div_ceil(piece_bytes) as u32);
     let header = [&write_number.to_le_bytes()[..], &hash.to_le_bytes()].concat();
     let encode_piece = |(bytes, index): (&[u8], u32)| {
         [&header[..], &index.to_le_bytes(), &piece_count.to_le_bytes(), bytes].concat().into()

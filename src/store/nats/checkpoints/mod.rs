@@ -22,7 +22,7 @@ use super::client::stream::{READ_BYTES, Stream};
 use super::errors::damaged;
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
-use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces};
+use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces, split_again};
 
 /// The most bytes by which a set may exceed twice its live size before it is compacted.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
@@ -188,18 +188,28 @@ impl CheckpointSets {
         is_base: bool,
         changes: impl IntoIterator<Item = CheckpointChange>,
     ) {
-        let piece_capacity = self.stream.connection.payload_bytes_max().saturating_sub(PIECE_HEADER_BYTES);
         writer.write_number += 1;
-        writer.unsent_pieces =
-            encode_pieces(writer.write_number, is_base, changes, piece_capacity.clamp(1, PIECE_BYTES));
+        writer.unsent_pieces = encode_pieces(writer.write_number, is_base, changes, self.piece_bytes());
         writer.unsent_is_base = is_base;
         writer.stored_bytes += writer.unsent_pieces.iter().map(Bytes::len).sum::<usize>();
         writer.messages += writer.unsent_pieces.len() as u64;
     }
 
+    /// Returns how many of a write's bytes fit in one piece.
+    fn piece_bytes(&self) -> usize {
+        self.stream.connection.payload_bytes_max().saturating_sub(PIECE_HEADER_BYTES).clamp(1, PIECE_BYTES)
+    }
+
     /// Stores the writer's unsent pieces, if any. After a base, purges the messages before it.
     async fn finish_write(&self, writer: &mut SetWriter) -> Result<()> {
         let (connection, subject) = (&self.stream.connection, self.subject_of(writer.term));
+        let piece_bytes = self.piece_bytes();
+        if writer.unsent_pieces.first().is_some_and(|piece| piece.len() > PIECE_HEADER_BYTES + piece_bytes) {
+            // `max_payload` has been lowered.
+            let pieces = split_again(writer.write_number, &writer.unsent_pieces, piece_bytes);
+            writer.messages = writer.messages - writer.unsent_pieces.len() as u64 + pieces.len() as u64;
+            writer.unsent_pieces = pieces;
+        }
         let mut sequences = Vec::new();
         for pieces in writer.unsent_pieces.chunks(PIECES_IN_FLIGHT) {
             let publishes = pieces.iter().map(|piece| {

@@ -100,10 +100,27 @@ impl From<ApiError> for StoreError {
     /// indefinite.
     fn from(ApiError { code, text }: ApiError) -> Self {
         let needs_change = |advice| misconfigured(format!("{text}: {advice}"));
+        let is_unreservable = code == Some(ErrorCode::STORAGE_RESOURCES_EXCEEDED)
+            || (code == Some(ErrorCode::CLUSTER_NO_PEERS)
+                && text.contains("insufficient storage")
+                && !text.contains("offline"));
         match code.unwrap_or_default() {
             ErrorCode::ACCOUNT_RESOURCES_EXCEEDED | ErrorCode::INSUFFICIENT_RESOURCES => {
                 definite(StoreErrorCause::Full(format!("{text}: give JetStream more file storage")))
             }
+            // A stream with `discard: new` checks its size before it replicates a message.
+            ErrorCode::STREAM_STORE_FAILED if text.contains("maximum bytes exceeded") => {
+                definite(StoreErrorCause::Full(format!(
+                    "{text}: raise the stream's max_bytes with `nats stream edit`"
+                )))
+            }
+            _ if is_unreservable => definite(StoreErrorCause::Full(format!(
+                "{text}: NATS can't reserve a new stream's max_bytes. Give the account or the servers more \
+                 file storage, or remove a hub"
+            ))),
+            // The next attempt knows the account's limits.
+            ErrorCode::STREAM_MAX_BYTES_REQUIRED => transient(text),
+            ErrorCode::NO_LIMITS => needs_change("set nats_replicas to a tier that the NATS account has"),
             ErrorCode::CLUSTER_NO_PEERS => {
                 transient(format!("{text}: a new stream needs nats_replicas running servers"))
             }

@@ -5,14 +5,15 @@
 //! *standbys*, idle connections to each configured URL.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{
-    Client, ConnectErrorKind, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request,
-    RequestErrorKind, ServerAddr, Subscriber,
+    Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request, RequestErrorKind,
+    ServerAddr, Subscriber,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,26 +24,28 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::api::{ApiError, NO_RESPONDERS_ADVICE};
+use super::login::Login;
 use super::monitor::Monitor;
 use super::space::SpaceTracker;
-use crate::store::StoreError;
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::nats::errors::{misconfigured, transient};
-use crate::store::nats::settings::{NatsSettings, Timeouts};
+use crate::store::nats::settings::{NatsSettings, Timeouts, server_name};
+use crate::store::{StoreError, StoreErrorCause};
+use crate::telemetry::KeyedLogThrottle;
 
 /// The capacity of a subscription, in messages. The NATS client drops further messages, so they must be read
 /// from the stream instead.
 pub const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
-/// The timeout of a request or a connection attempt.
+/// The timeout of a request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed operation is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(40);
-/// The client disconnects from a server that is silent for three ping intervals.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a standby dials its server again.
 const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The part of the server's message size limit (`max_payload`) that is reserved for headers, in bytes.
 const HEADERS_BYTES: usize = 1024;
+const SERVER_ERROR: &str = "NATS reports an error";
+const RECONNECT_FAILURE: &str = "a NATS server can't be connected to";
 
 /// An idle connection to one configured URL. It shows whether that server reaches a stream's leader when the
 /// main connection does not.
@@ -61,10 +64,18 @@ impl NextServer {
         *self.0.lock() = Some(address);
     }
 
-    /// Makes the client that `options` creates dial this server when it next reconnects.
+    /// Makes the client that `options` creates dial this server when it next reconnects, and log why
+    /// its attempts fail.
     fn install(&self, options: ConnectOptions) -> ConnectOptions {
-        let next = self.clone();
+        let (next, throttle) = (self.clone(), KeyedLogThrottle::new(RECONNECT_FAILURE));
         options.reconnect_to_server_callback(move |pool, _| {
+            for failed in &pool {
+                let Some(error) = &failed.last_error else { continue };
+                let server = server_name(failed.addr.as_url_str());
+                if throttle.should_log(&format!("{server}: {error}"), Instant::now()) {
+                    tracing::warn!(%server, %error, "{RECONNECT_FAILURE}");
+                }
+            }
             let address = next.0.lock().take().and_then(|next| {
                 let mut addresses = pool.into_iter().map(|server| server.addr);
                 addresses.find(|address| (address.host(), address.port()) == (next.host(), next.port()))
@@ -95,17 +106,29 @@ pub struct Connection {
     /// Notifies the failover task of the transient failures passed to `report_failure`. The value is the name
     /// of the stream that the latest such request concerned, if any.
     pub leader_failures: watch::Sender<Option<String>>,
+    /// Creates the options for further connections.
+    pub login: Login,
+    /// Set by [`Connection::too_large`], and cleared by the task in `payload_limit.rs`.
+    pub has_refused_payload: AtomicBool,
+    /// The latest operation that the user's permissions did not allow.
+    denial: watch::Receiver<Option<StoreError>>,
 }
 
 impl Connection {
     /// Connects to NATS, starts to connect the standbys, and measures the free space. Afterwards the client
     /// reconnects automatically, without a limit on attempts.
     pub async fn open(settings: NatsSettings, timeouts: Timeouts) -> Result<Self> {
-        let (state_sender, state_changes) = watch::channel(());
+        let ((state_sender, state_changes), (denial_sender, denial)) =
+            (watch::channel(()), watch::channel(None));
+        let events = Events {
+            state_changes: state_sender,
+            denial: denial_sender,
+            prefix: settings.prefix.clone(),
+            error_throttle: Arc::new(KeyedLogThrottle::new(SERVER_ERROR)),
+        };
         let next_server = NextServer::default();
-        let client =
-            retry(timeouts.operation, || dial(&settings, &next_server, state_sender.clone())).await?;
-        let (standbys, leader_failures) = (dial_standbys(&settings).await?, watch::Sender::default());
+        let (client, login) = retry(timeouts.operation, || dial(&settings, &next_server, &events)).await?;
+        let (standbys, leader_failures) = (dial_standbys(&settings, &login).await, watch::Sender::default());
         let (jetstream, monitor) = (jetstream::new(client.clone()), Monitor::new()?);
         let space = Arc::new(SpaceTracker::new(client.clone(), monitor.clone(), &settings));
         space.measure().await;
@@ -120,7 +143,28 @@ impl Connection {
             space,
             next_server,
             leader_failures,
+            login,
+            has_refused_payload: AtomicBool::new(false),
+            denial,
         })
+    }
+
+    /// Runs `operation`, but fails with advice as soon as the user's permissions deny something. NATS does not
+    /// answer a denied request, so the operation itself could only time out.
+    pub async fn unless_denied<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut denial = self.denial.clone();
+        let denied = async { denial.wait_for(Option::is_some).await.ok()?.clone() };
+        tokio::select! {
+            biased;
+            Some(error) = denied => Err(error),
+            outcome = operation => outcome,
+        }
+    }
+
+    /// Returns the error for a message of `bytes` that exceeds `max_payload`, and has that limit checked again.
+    pub fn too_large(&self, bytes: usize) -> StoreError {
+        self.has_refused_payload.store(true, Ordering::Relaxed);
+        definite(StoreErrorCause::TooLarge { bytes })
     }
 
     pub fn is_connected(&self) -> bool {
@@ -130,7 +174,7 @@ impl Connection {
     /// Returns how many times the main client has connected. The count changes before anything is received
     /// after a reconnect.
     pub fn connect_count(&self) -> u64 {
-        self.client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed)
+        self.client.statistics().connects.load(Ordering::Relaxed)
     }
 
     /// Returns the maximum payload of one message, in bytes.
@@ -161,12 +205,13 @@ impl Connection {
         time_limit: Duration,
     ) -> Result<Option<Message>> {
         self.check_connected()?;
+        let bytes = request.payload.as_ref().map_or(0, Bytes::len);
         // The client's own timeout does not cover waiting for space in its queue.
         match timeout(time_limit, self.client.send_request(subject.to_owned(), request.timeout(None))).await {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(error)) => match error.kind() {
                 RequestErrorKind::NoResponders => Ok(None),
-                RequestErrorKind::MaxPayloadExceeded => Err(transient(error)),
+                RequestErrorKind::MaxPayloadExceeded => Err(self.too_large(bytes)),
                 _ => Err(in_doubt(transient(error))),
             },
             Err(_) => Err(in_doubt(transient(format!("no response to {subject}")))),
@@ -274,39 +319,15 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     }
 }
 
-/// Returns the options that the main connection and the standbys share.
-async fn common_options(settings: &NatsSettings) -> Result<ConnectOptions> {
-    let mut options = ConnectOptions::new()
-        .name("oncewire")
-        // Use only the configured URLs. Addresses that the servers advertise may bypass a proxy or be
-        // unreachable.
-        .ignore_discovered_servers()
-        .ping_interval(PING_INTERVAL)
-        .connection_timeout(REQUEST_TIMEOUT)
-        .max_reconnects(None);
-    if let Some(path) = &settings.credentials {
-        let credentials_error =
-            |error| misconfigured(format!("nats_credentials {} can't be used: {error}", path.display()));
-        options = options.credentials_file(path).await.map_err(credentials_error)?;
-    }
-    if let Some((user, password)) = settings.user_and_password.clone() {
-        options = options.user_and_password(user, password);
-    }
-    if let Some(path) = settings.tls_ca.clone() {
-        options = options.add_root_certificates(path).require_tls(true);
-    }
-    Ok(options)
-}
-
 /// Starts to connect to each URL in the background, unless there is one URL and one replica.
-async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
+async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
     let mut standbys = Vec::new();
     if settings.replicas == 1 && settings.urls.len() == 1 {
-        return Ok(standbys);
+        return standbys;
     }
     for address in settings.urls.iter().filter_map(|url| url.parse::<ServerAddr>().ok()) {
-        let options = common_options(settings)
-            .await?
+        let options = login
+            .options()
             .name("oncewire standby")
             .retry_on_initial_connect()
             .reconnect_delay_callback(|attempts| STANDBY_RETRY_PAUSE * u32::from(attempts > 1));
@@ -316,41 +337,67 @@ async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
             standbys.push(Standby { address, client });
         }
     }
-    Ok(standbys)
+    standbys
 }
 
-/// Makes one attempt to open the main connection. `state_sender` is notified of each connect and disconnect.
-async fn dial(
-    settings: &NatsSettings,
-    next_server: &NextServer,
-    state_sender: watch::Sender<()>,
-) -> Result<Client> {
-    let options = next_server
-        .install(common_options(settings).await?)
-        .reconnect_delay_callback(|attempts| RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32)
-        .subscription_capacity(SUBSCRIPTION_MESSAGES_MAX)
-        .event_callback(move |event| {
-            match &event {
-                Event::Connected => tracing::info!("connected to NATS"),
-                Event::Disconnected => tracing::warn!("the connection to NATS is lost; reconnecting"),
-                Event::ServerError(error) => tracing::warn!(%error, "NATS reports an error"),
-                event => tracing::debug!(%event, "NATS client event"),
-            }
-            state_sender.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
-            std::future::ready(())
-        });
-    options.connect(&settings.urls).await.map_err(|error| match error.kind() {
-        ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
-            misconfigured("NATS rejected the login: check nats_credentials, or nats_user and nats_password")
+/// Makes one attempt to open the main connection. Returns it with the login that worked.
+///
+/// With TLS, tries to start with the handshake first. A server that does not expect that sends its greeting,
+/// which fails the attempt at once. The other order would have to wait for a timeout.
+async fn dial(settings: &NatsSettings, next_server: &NextServer, events: &Events) -> Result<(Client, Login)> {
+    let mut login = Login::new(settings)?;
+    login.is_tls_first = settings.requires_tls();
+    loop {
+        let events = events.clone();
+        let options = next_server
+            .install(login.options())
+            .name("oncewire")
+            .reconnect_delay_callback(|attempts| RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32)
+            .subscription_capacity(SUBSCRIPTION_MESSAGES_MAX)
+            .event_callback(move |event| {
+                events.report(&event);
+                std::future::ready(())
+            });
+        match options.connect(&settings.urls).await.map_err(|error| login.explain(&error)) {
+            Err(error) if error.is_transient() && login.is_tls_first => login.is_tls_first = false,
+            outcome => return outcome.map(|client| (client, login)),
         }
-        // The client reports an untrusted certificate as an I/O error.
-        kind if kind == ConnectErrorKind::Tls || error.to_string().contains("certificate") => {
-            misconfigured(format!("{error}: check nats_tls_ca and the certificates of the NATS servers"))
+    }
+}
+
+/// Logs the events of the main connection, and passes them on.
+#[derive(Clone)]
+struct Events {
+    state_changes: watch::Sender<()>,
+    denial: watch::Sender<Option<StoreError>>,
+    prefix: String,
+    error_throttle: Arc<KeyedLogThrottle<String>>,
+}
+
+impl Events {
+    fn report(&self, event: &Event) {
+        match event {
+            Event::Connected => tracing::info!("connected to NATS"),
+            Event::Disconnected => tracing::warn!("the connection to NATS is lost; reconnecting"),
+            Event::ServerError(error) => self.report_error(error.to_string()),
+            event => tracing::debug!(%event, "NATS client event"),
         }
-        // Omit the error's text, which may quote a URL with a password.
-        ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
-            misconfigured("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
+        self.state_changes.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
+    }
+
+    fn report_error(&self, mut error: String) {
+        // Throttle without the quoted subject, because each request may have its own inbox.
+        let kind = error.split('"').next().unwrap_or_default().to_owned();
+        if kind.to_ascii_lowercase().contains("permissions violation") {
+            let prefix = &self.prefix;
+            error += &format!(
+                ": allow the NATS user to publish to {prefix}.>, $JS.API.> and _INBOX.>, and to subscribe to \
+                 {prefix}.> and _INBOX.>"
+            );
+            self.denial.send_replace(Some(misconfigured(&error)));
         }
-        _ => transient(format!("{error}: check nats_urls, and that the servers are running")),
-    })
+        if self.error_throttle.should_log(&kind, Instant::now()) {
+            tracing::warn!(%error, "{SERVER_ERROR}");
+        }
+    }
 }

@@ -3,6 +3,8 @@
 pub mod api;
 pub mod connection;
 pub mod failover;
+pub mod login;
 pub mod monitor;
+pub mod payload_limit;
 pub mod space;
 pub mod stream;

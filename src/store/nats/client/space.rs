@@ -6,7 +6,8 @@
 //! the records of a gateway's start or end, are never refused here.
 //!
 //! The limits and their usage come from the JetStream API (`$JS.API.INFO`) for the NATS account, and from
-//! each server's monitoring page `/jsz`. Between two measurements, this gateway adds the writes that it sees.
+//! each server's monitoring page `/jsz`. A `max_bytes` on the checkpoint stream is a limit too.
+//! Between two measurements, this gateway adds the writes that it sees.
 //! All sizes are in bytes of one replica.
 
 use std::collections::BTreeMap;
@@ -15,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use async_nats::Client;
 use async_nats::connection::State as ConnectionState;
-use async_nats::jetstream::account::Account;
-use futures_util::future::{join, join_all};
+use async_nats::jetstream::account::{Account, Limits};
+use futures_util::future::{join_all, join3};
 use oncewire_protocol::hub::StoragePressure;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -66,12 +67,22 @@ pub enum Priority {
     Checkpoint,
 }
 
+/// The storage from which streams get their `max_bytes`, if the account requires one.
+#[derive(Debug, Clone, Copy)]
+pub struct StreamBudget {
+    /// The smallest known limit of the account and the servers, in bytes.
+    pub capacity: Option<u64>,
+    /// The largest `max_bytes` that the account allows for a stream.
+    pub stream_bytes_max: u64,
+}
+
 /// One gateway's estimate of the free space in NATS.
 pub struct SpaceTracker {
     client: Client,
     monitor: Monitor,
     monitor_urls: Vec<String>,
     replicas: u8,
+    checkpoint_stream: String,
     state: Mutex<State>,
     /// Held by the writer that waits for a measurement. Other writers queue on this lock.
     measure_lock: tokio::sync::Mutex<()>,
@@ -80,6 +91,8 @@ pub struct SpaceTracker {
 #[derive(Default)]
 struct State {
     limits: BTreeMap<Scope, Limit>,
+    /// The account's limits for streams with the configured number of replicas.
+    account_limits: Limits,
     /// The total size of the existing `Claim`s, that is, of this gateway's writes in flight.
     in_flight_bytes: u64,
     /// Bytes claimed since the last measurement began.
@@ -88,12 +101,14 @@ struct State {
     is_rejecting: bool,
 }
 
-/// What a storage limit applies to: the NATS account, or one server.
+/// What a storage limit applies to: the NATS account, one server, or one stream.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Account,
     /// A server, identified by the host and port of its monitoring URL.
     Server(String),
+    /// The checkpoint stream, identified by its name.
+    Checkpoints(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +141,8 @@ impl SpaceTracker {
     pub fn new(client: Client, monitor: Monitor, settings: &NatsSettings) -> Self {
         let (monitor_urls, replicas) = (settings.monitor_urls.clone(), settings.replicas);
         let (state, measure_lock) = Default::default();
-        Self { client, monitor, monitor_urls, replicas, state, measure_lock }
+        let checkpoint_stream = settings.checkpoint_stream();
+        Self { client, monitor, monitor_urls, replicas, checkpoint_stream, state, measure_lock }
     }
 
     /// Asks NATS for all limits. Responses that arrive after [`WRITER_TIMEOUT`] are recorded in the
@@ -139,9 +155,14 @@ impl SpaceTracker {
     /// Asks NATS for all limits, and waits for each response or its timeout.
     pub async fn measure_all(&self) {
         self.state.lock().unmeasured_bytes = 0;
-        let account = async {
-            if let Some(account) = query(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await {
-                self.record(Scope::Account, account_usage(&account, self.replicas));
+        let checkpoints = async {
+            let subject = format!("$JS.API.STREAM.INFO.{}", self.checkpoint_stream);
+            if self.stream_budget().is_some()
+                && let Some(info) = query::<Value>(&self.client, subject, MEASURE_TIMEOUT).await
+            {
+                let usage = info["state"]["bytes"].as_u64().zip(info["config"]["max_bytes"].as_u64());
+                let usage = usage.map(|(used, capacity)| Usage { used, capacity });
+                self.record(Scope::Checkpoints(self.checkpoint_stream.clone()), usage);
             }
         };
         let servers = self.monitor_urls.iter().map(|url| async move {
@@ -150,8 +171,19 @@ impl SpaceTracker {
             let address = url.rsplit(['@', '/']).find(|part| !part.is_empty()).unwrap_or_default();
             self.record(Scope::Server(address.to_owned()), server_usage(&page));
         });
-        join(account, join_all(servers)).await;
+        join3(self.measure_account(), checkpoints, join_all(servers)).await;
         self.state.lock().limits.retain(|_, limit| limit.measured_at.elapsed() < LIMIT_EXPIRY);
+    }
+
+    /// Asks NATS for the account's limits, and waits for the response or its timeout.
+    pub async fn measure_account(&self) {
+        if let Some(account) =
+            query::<Account>(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await
+        {
+            self.record(Scope::Account, account_usage(&account, self.replicas));
+            let tier = account.tiers.get(&format!("R{}", self.replicas));
+            self.state.lock().account_limits = tier.map_or(account.limits, |tier| tier.limits);
+        }
     }
 
     /// Measures again if this gateway has written enough since the last measurement. Call it before a write.
@@ -184,6 +216,11 @@ impl SpaceTracker {
     /// Counts a write, by any gateway, that NATS has stored.
     pub fn record_stored(&self, priority: Priority, bytes: usize) {
         for (scope, limit) in &mut self.state.lock().limits {
+            if matches!(scope, Scope::Checkpoints(_))
+                && !matches!(priority, Priority::MessageCopy | Priority::Checkpoint)
+            {
+                continue;
+            }
             // Gateways can't see each other's checkpoint writes, and NATS reports an account's usage late. So
             // assume that the other gateways are copying as many message bytes as this one.
             let is_hidden_from_peers = priority == Priority::MessageCopy && *scope == Scope::Account;
@@ -200,6 +237,19 @@ impl SpaceTracker {
     /// Returns the size of the smallest storage limit, used or free, or `u64::MAX` if no limit is known.
     pub fn capacity(&self) -> u64 {
         self.state.lock().limits.values().map(|limit| limit.reported_usage.capacity).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the storage that streams can reserve, or `None` if the account does not require `max_bytes`.
+    pub fn stream_budget(&self) -> Option<StreamBudget> {
+        let state = self.state.lock();
+        let Limits { max_bytes_required, storage_max_stream_bytes, .. } = state.account_limits;
+        let shared_limits = state.limits.iter().filter(|(scope, _)| !matches!(scope, Scope::Checkpoints(_)));
+        max_bytes_required.then(|| StreamBudget {
+            capacity: shared_limits.map(|(_, limit)| limit.reported_usage.capacity).min(),
+            stream_bytes_max: storage_max_stream_bytes
+                .filter(|bytes| *bytes > 0)
+                .map_or(u64::MAX, i64::cast_unsigned),
+        })
     }
 
     /// Returns `Full` if publishes are refused or storage is exhausted, `Low` if some limit has less than
@@ -337,6 +387,7 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
     let (owner, setting) = match scope {
         Scope::Account => ("the NATS account".to_owned(), "max_file"),
         Scope::Server(address) => (format!("the NATS server at {address}"), "max_file_store"),
+        Scope::Checkpoints(name) => (format!("the NATS stream {name}"), "max_bytes"),
     };
     let reserve_note = if percent < 100 { ", and the rest is reserved" } else { "" };
     format!("{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts")
@@ -369,7 +420,7 @@ fn zero_if_negative(bytes: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use async_nats::jetstream::account::{Limits, Tier};
+    use async_nats::jetstream::account::Tier;
 
     use super::*;
 

@@ -8,6 +8,10 @@
 //! * NATS refuses the batch. The batcher forms a new one from the appends that are still queued.
 //! * The outcome is unknown. The batcher resends the same bytes, without a time limit.
 //!
+//! If `max_payload` is lowered, a batch with an unknown outcome may no longer fit. The batcher then *withdraws*
+//! it: it publishes a *placeholder* under the same message id, and NATS stores only the first of the two. The
+//! placeholder is a copy of an earlier batch, which readers ignore like any other duplicate.
+//!
 //! An append fails only if no part of it can have been stored, unless the log itself is closed or fails.
 
 use std::collections::VecDeque;
@@ -15,6 +19,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use async_nats::{HeaderMap, header};
 use bytes::Bytes;
 use oncewire_protocol::log::{Body, FailureCertainty, Record, ReserveClass};
 use parking_lot::Mutex;
@@ -27,16 +32,17 @@ use crate::store::error::{Result, definite, in_doubt};
 use crate::store::nats::client::connection::{Connection, RETRY_PAUSE};
 use crate::store::nats::client::space::{Priority, SpaceTracker};
 use crate::store::nats::errors::{history_lost, transient};
+use crate::store::nats::layout::{LogLimit, RESERVE_BYTES};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The memory limit of the append queue, in bytes.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a record batch, in bytes. A larger record is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// The number of bytes by which essential records, such as those that move or end sessions, may exceed the
-/// size limit of a log or of the append queue. The records of subscription workers may exceed it by half as
-/// much.
-pub const RESERVE_BYTES: u64 = 64 << 20;
+/// A larger record batch can be withdrawn. A NATS server with a lower `max_payload` is of no use anyway.
+const WITHDRAWABLE_BYTES_MIN: usize = 32 << 10;
+/// The size limit of the stored batch that is kept as a placeholder, in bytes.
+const PLACEHOLDER_BYTES_MAX: usize = 4 << 10;
 
 /// A subscription copies a message into a new record, for a worker or as a dead letter. That record is at
 /// most this many bytes larger than the one that published the message.
@@ -201,7 +207,7 @@ impl Batcher {
         let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
         for (bytes, record) in encoded.sizes_from(0).zip(&records) {
             if bytes + copy_overhead(&record.body) > bytes_max {
-                return Err(definite(StoreErrorCause::TooLarge { bytes }));
+                return Err(self.connection().too_large(bytes));
             }
         }
         let bytes =
@@ -243,6 +249,7 @@ impl Batcher {
     async fn send_all(&self) -> Result<Infallible> {
         let mut header = BatchHeader { batcher_id: rand::random(), number: 1, previous_sequence: 0 };
         let mut claim = self.connection().space.claim(0);
+        let mut placeholder = None;
         loop {
             claim.resize(self.queue.lock().irrevocable_bytes());
             let (records, message) = self.next_batch(header).await?;
@@ -253,13 +260,41 @@ impl Batcher {
                 sequence = self.fetcher.wait_for(|state| state.in_flight_sequence) => {
                     header = BatchHeader { number: header.number + 1, previous_sequence: sequence?, ..header };
                     self.queue.lock().resolve_stored();
+                    if message.len() <= PLACEHOLDER_BYTES_MAX {
+                        placeholder = Some(message);
+                    }
                     continue;
                 }
-                refusal = self.publish(message) => refusal?,
+                refusal = self.publish(message.clone(), placeholder.clone()) => refusal?,
             };
             self.queue.lock().appends.iter_mut().for_each(|append| append.sent_end = append.stored_end);
+            if matches!(refusal.cause, StoreErrorCause::TooLarge { .. }) {
+                self.refuse_too_large(&refusal)?;
+            }
             self.back_off(&refusal).await;
         }
+    }
+
+    /// Fails the queued appends with a record that no longer fits in a message. Returns a fatal error if such an
+    /// append is partly stored: it can be neither completed nor refused, and would block the log.
+    fn refuse_too_large(&self, error: &StoreError) -> Result<()> {
+        let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
+        let is_too_large = |append: &Append| {
+            append.encoded.sizes_from(append.stored_end.bytes).any(|bytes| bytes > bytes_max)
+        };
+        let mut queue = self.queue.lock();
+        if queue.appends.front().is_some_and(|append| !append.is_unsent() && is_too_large(append)) {
+            let advice = "the max_payload of NATS was lowered during a write: raise it again, or lower \
+                          websocket_message_bytes_max and http_body_bytes_max";
+            return Err(definite(StoreErrorCause::Fatal(advice.to_owned())));
+        }
+        queue.fail(error, is_too_large);
+        Ok(())
+    }
+
+    /// Returns the log's size limit, if it has one.
+    pub fn limit(&self) -> Option<LogLimit> {
+        self.bytes_max.map(|bytes_max| LogLimit::new(bytes_max, self.fetcher.state.lock().max_bytes))
     }
 
     /// Waits for queued records, refuses the appends that there is no space for, and builds the next record
@@ -291,12 +326,14 @@ impl Batcher {
     /// size limit, also fails the unsent appends that `fits_reserve` does not allow. Does nothing for a log
     /// without a size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
-        let Some(bytes_max) = self.bytes_max else { return };
+        let Some(LogLimit { bytes_max, reserve_bytes }) = self.limit() else { return };
         let space = &self.connection().space;
         if let Err(error) = space.check(Priority::Publish, queue.bytes) {
             queue.fail(&error, |append| append.check_space(space).is_err());
         }
         let Some(excess) = self.fetcher.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
+        // A smaller reserve is divided in the same proportions.
+        let excess = excess.saturating_mul(RESERVE_BYTES) / reserve_bytes;
         queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
             append.is_unsent() && !append.fits_reserve(excess)
         });
@@ -307,17 +344,31 @@ impl Batcher {
     ///
     /// `Ok` holds the reason why the batch was definitely not stored. `Err` means that the stream lost the
     /// batch or the fetcher has stopped.
-    async fn publish(&self, batch: Bytes) -> Result<StoreError> {
+    async fn publish(&self, mut batch: Bytes, mut placeholder: Option<Bytes>) -> Result<StoreError> {
         let (connection, source) = (self.connection(), &self.fetcher.source);
-        let mut is_in_doubt = false;
+        let headers = (batch.len() > WITHDRAWABLE_BYTES_MIN).then(|| {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::NATS_MESSAGE_ID, format!("{:032x}", rand::random::<u128>()));
+            headers
+        });
+        let (mut is_in_doubt, mut withdrawal) = (false, None);
         let sequence = loop {
-            match connection.publish(&source.subject, None, batch.clone(), connection.timeouts.resend).await {
+            match connection
+                .publish(&source.subject, headers.clone(), batch.clone(), connection.timeouts.resend)
+                .await
+            {
                 Ok(sequence) => break sequence,
                 Err(error) if error.certainty == FailureCertainty::Definite && !is_in_doubt => {
                     return Ok(error);
                 }
                 Err(error) => {
                     is_in_doubt = true;
+                    let must_withdraw =
+                        headers.is_some() && matches!(error.cause, StoreErrorCause::TooLarge { .. });
+                    if let Some(placeholder) = placeholder.take_if(|_| must_withdraw) {
+                        (batch, withdrawal) = (placeholder, Some(error));
+                        continue;
+                    }
                     self.back_off(&error).await;
                 }
             }
@@ -325,12 +376,16 @@ impl Batcher {
         self.fetcher.update_known_sequence(sequence);
         loop {
             // NATS has confirmed the batch as message number `sequence` of the stream. If the fetcher passes
-            // that number without seeing the batch, NATS has lost it and given the number to another message.
+            // that number without seeing the batch, NATS has lost it and given the number to another message,
+            // unless the confirmation was for the placeholder.
             let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });
             if let Ok(missed_batch) = timeout(connection.timeouts.resend, missed_batch).await {
                 missed_batch?;
+                if let Some(error) = withdrawal {
+                    return Ok(error);
+                }
                 let evidence = format!("two messages were stored as message {sequence}");
                 self.fetcher.report_loss(history_lost(&source.stream.name, &evidence));
                 return Err(self.fetcher.stopped().await);

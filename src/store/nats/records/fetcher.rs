@@ -69,6 +69,8 @@ pub struct State {
     pub known_sequence: u64,
     /// The estimated size of the stream: the leader's last report plus the messages accepted since.
     pub stream_bytes: u64,
+    /// The stream's `max_bytes` in the leader's last report. Negative if it has none.
+    pub max_bytes: i64,
     /// The stream's last sequence when the leader last reported its size. Only later messages are added to
     /// `stream_bytes`.
     counted_sequence: u64,
@@ -108,7 +110,7 @@ impl State {
         if info.state.last_seq >= self.counted_sequence {
             (self.stream_bytes, self.counted_sequence) = (info.state.bytes, info.state.last_seq);
         }
-        self.clock_skew_ms = info.clock_skew_ms;
+        (self.clock_skew_ms, self.max_bytes) = (info.clock_skew_ms, info.config.max_bytes);
     }
 
     /// Drops the record batches that all tails have read, and the oldest ones while over the memory limit.

@@ -6,7 +6,8 @@ use super::*;
 use crate::store::conformance::{CheckpointLookup, delete, save};
 use crate::store::nats::checkpoints::COMPACTION_SLACK_BYTES;
 use crate::store::nats::checkpoints::format::{CheckpointSet, PIECE_BYTES, encode_pieces};
-use crate::store::nats::records::batcher::{RESERVE_BYTES, fits_reserve};
+use crate::store::nats::layout::RESERVE_BYTES;
+use crate::store::nats::records::batcher::fits_reserve;
 
 fn checkpoints_state(nats: &Nats) -> Value {
     nats.request("$JS.API.STREAM.INFO.OW_CHECKPOINTS", "").unwrap()["state"].take()

@@ -33,6 +33,7 @@ fn settings(nats: &Nats) -> NatsSettings {
         credentials: None,
         user_and_password: None,
         tls_ca: None,
+        tls_cert_and_key: None,
         replicas: nats.urls().len() as u8,
         allow_single_replica: true,
         prefix: "ow".to_owned(),

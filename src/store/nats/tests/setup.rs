@@ -151,7 +151,7 @@ async fn the_password_and_tls_ca_are_used_and_wrong_ones_are_refused() {
     );
     let nats = Nats::start_with(1, &extra).unwrap();
     let with = |password: &str, authority| NatsSettings {
-        user_and_password: Some(("ann".to_owned(), password.to_owned())),
+        user_and_password: Some(("ann".to_owned(), crate::config::Secret::new(password))),
         tls_ca: Some(path(authority)),
         ..settings(&nats)
     };

@@ -7,14 +7,14 @@ mod fold;
 mod nats;
 mod record_kinds;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use oncewire::config::{ClusterConfigError, Config, ConfigError};
 use oncewire::telemetry::{self, LogFormat};
 use oncewire_protocol::wire::HubName;
 
-use crate::args::ClusterArgs;
+use crate::args::{ClusterArgs, DefaultArgs};
 use crate::failure::{Failure, usage_failure};
 use crate::process::block_on;
 
@@ -67,9 +67,16 @@ pub struct NewEpochArgs {
 /// Arguments of `log backup`.
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// Directory of the disk store
+    /// Directory of the disk store [default: data_dir from --config]
     #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
-    data_dir: PathBuf,
+    data_dir: Option<PathBuf>,
+
+    /// Configuration file of the gateway, to read data_dir from
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    #[command(flatten)]
+    defaults: DefaultArgs,
 
     /// Directory for the backup. It must be empty or not exist yet
     #[arg(long = "to", value_name = "DIR")]
@@ -95,9 +102,12 @@ struct LocationArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// Used only if NATS is not configured, because the container image sets this variable for every store
+    /// Used only if NATS is not configured, because a gateway ignores this variable then too
     #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR", hide = true)]
-    default_data_dir: Option<PathBuf>,
+    env_data_dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    defaults: DefaultArgs,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -118,14 +128,29 @@ impl LocationArgs {
         }
         match self.cluster.load_config() {
             Err(ConfigError::Cluster(ClusterConfigError::NoServers)) => {
-                let in_file = self.cluster.config.as_deref().map(Config::load_data_dir);
-                let in_file = in_file.transpose().map_err(usage_failure)?.flatten();
                 let message = "no store is specified: use --data-dir, --nats-url, or --config";
-                let directory = self.default_data_dir.clone().or(in_file);
+                let directory = data_directory(
+                    self.env_data_dir.as_deref(),
+                    self.cluster.config.as_deref(),
+                    &self.defaults,
+                )?;
                 directory.map(Location::Disk).ok_or_else(|| usage_failure(message))
             }
             config => Ok(Location::Nats(Box::new(config.map_err(usage_failure)?))),
         }
+    }
+}
+
+/// Returns `given`, else the data directory of the gateway that `file` configures, else the image's default.
+fn data_directory(
+    given: Option<&Path>,
+    file: Option<&Path>,
+    defaults: &DefaultArgs,
+) -> Result<Option<PathBuf>, Failure> {
+    match (given, file) {
+        (Some(directory), _) => Ok(Some(directory.to_owned())),
+        (None, Some(file)) => Config::load_data_dir(file, defaults.defaults()).map_err(usage_failure),
+        (None, None) => Ok(defaults.defaults().data_dir),
     }
 }
 
@@ -162,7 +187,11 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
             (&hubs.location, hubs.hub_filter.as_ref(), Operation::NewEpoch { keep_data: *keep_data })
         }
         LogCommand::Remove(args) => (&args.location, Some(&args.hub), Operation::Remove),
-        LogCommand::Backup(args) => return disk::back_up(&args.data_dir, &args.destination),
+        LogCommand::Backup(args) => {
+            let directory = data_directory(args.data_dir.as_deref(), args.config.as_deref(), &args.defaults)?;
+            let message = "a backup needs the disk store: use --data-dir or --config";
+            return disk::back_up(&directory.ok_or_else(|| usage_failure(message))?, &args.destination);
+        }
     };
     match location.resolve()? {
         Location::Disk(directory) => disk::run(&directory, hub_filter, operation),

@@ -1,0 +1,158 @@
+//! The options with which every connection reaches and logs in to NATS. Each connection attempt reads the
+//! credentials, the password and the TLS files again, so they can be renewed while the gateway runs.
+
+use std::future::ready;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_nats::{Auth, ConnectError, ConnectErrorKind, ConnectOptions};
+use nkeys::KeyPair;
+use parking_lot::Mutex;
+
+use crate::config::Secret;
+use crate::store::StoreError;
+use crate::store::error::Result;
+use crate::store::nats::errors::{misconfigured, transient};
+use crate::store::nats::settings::NatsSettings;
+use crate::telemetry::LogThrottle;
+
+/// The client disconnects from a server that is silent for three ping intervals.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a connection attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const UNREADABLE: &str = "the login for NATS can't be read, so the previous one is used";
+
+/// Creates the options of connections. Clones share the credentials that were read last.
+#[derive(Clone)]
+pub struct Login {
+    settings: NatsSettings,
+    /// The last credentials that could be read. They stand in for a file that is being replaced.
+    credentials: Arc<Mutex<Credentials>>,
+    unreadable_throttle: LogThrottle,
+    /// True if the TLS handshake precedes the server's greeting (`handshake_first` in NATS).
+    pub is_tls_first: bool,
+}
+
+enum Credentials {
+    None,
+    Password { user: String, password: Secret },
+    Jwt { jwt: String, key: Box<KeyPair> },
+}
+
+impl Login {
+    /// Fails if the credentials can't be read.
+    pub fn new(settings: &NatsSettings) -> Result<Self> {
+        Ok(Self {
+            credentials: Arc::new(Mutex::new(Credentials::read(settings)?)),
+            settings: settings.clone(),
+            unreadable_throttle: LogThrottle::new(UNREADABLE, ""),
+            is_tls_first: false,
+        })
+    }
+
+    /// Returns the options that all connections share.
+    pub fn options(&self) -> ConnectOptions {
+        let login = self.clone();
+        let mut options =
+            ConnectOptions::with_auth_callback(move |nonce| ready(Ok(login.authenticate(&nonce))))
+                // Use only the configured URLs. Addresses that the servers advertise may bypass a proxy or be
+                // unreachable.
+                .ignore_discovered_servers()
+                .ping_interval(PING_INTERVAL)
+                .connection_timeout(CONNECT_TIMEOUT)
+                .require_tls(self.settings.requires_tls())
+                .max_reconnects(None);
+        // The library reads these files at each handshake.
+        if let Some(path) = self.settings.tls_ca.clone() {
+            options = options.add_root_certificates(path);
+        }
+        if let Some((certificate, key)) = self.settings.tls_cert_and_key.clone() {
+            options = options.add_client_certificate(certificate, key);
+        }
+        if self.is_tls_first { options.tls_first() } else { options }
+    }
+
+    /// Reads the credentials again, and answers the server's challenge `nonce` with them.
+    fn authenticate(&self, nonce: &[u8]) -> Auth {
+        match Credentials::read(&self.settings) {
+            Ok(credentials) => *self.credentials.lock() = credentials,
+            Err(error) if self.unreadable_throttle.should_log(Instant::now()) => {
+                tracing::warn!(%error, "{UNREADABLE}");
+            }
+            Err(_) => {}
+        }
+        let mut auth = Auth::new();
+        match &*self.credentials.lock() {
+            Credentials::None => {}
+            Credentials::Password { user, password } => {
+                (auth.username, auth.password) = (Some(user.clone()), Some(password.expose().to_owned()));
+            }
+            Credentials::Jwt { jwt, key } => {
+                (auth.jwt, auth.signature) = (Some(jwt.clone()), key.sign(nonce).ok())
+            }
+        }
+        auth
+    }
+
+    /// Converts the failure of a first connect to an error that names the servers and gives advice.
+    pub fn explain(&self, error: &ConnectError) -> StoreError {
+        let (servers, text) = (self.settings.server_names(), error.to_string());
+        // The client reports TLS alerts and untrusted certificates as I/O errors.
+        let is_io_error = |part| error.kind() == ConnectErrorKind::Io && text.contains(part);
+        match error.kind() {
+            ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
+                misconfigured(format!(
+                    "NATS at {servers} rejected the login: check nats_credentials, which may have expired, or \
+                     nats_user and nats_password, or the name in nats_tls_cert"
+                ))
+            }
+            _ if is_io_error("fatal alert") => misconfigured(format!(
+                "NATS at {servers} refused the TLS handshake ({text}): set nats_tls_cert and nats_tls_key to a \
+                 client certificate that it trusts"
+            )),
+            kind if kind == ConnectErrorKind::Tls || is_io_error("certificate") => misconfigured(format!(
+                "NATS at {servers}: {text}: check nats_tls_ca, nats_tls_cert, nats_tls_key and the certificates \
+                 of the NATS servers"
+            )),
+            // Omit the error's text, which may quote a URL with a password.
+            ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
+                misconfigured("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
+            }
+            _ => transient(format!(
+                "tried {servers}: {text}: check that the servers are running, and check nats_urls (a server with \
+                 handshake_first needs tls://)"
+            )),
+        }
+    }
+}
+
+impl Credentials {
+    fn read(settings: &NatsSettings) -> Result<Self> {
+        if let Some(path) = &settings.credentials {
+            return Self::read_file(path).map_err(|error| {
+                misconfigured(format!("nats_credentials {} can't be used: {error}", path.display()))
+            });
+        }
+        let Some((user, mut password)) = settings.user_and_password.clone() else { return Ok(Self::None) };
+        password.reload();
+        match password.problem() {
+            Some(problem) => Err(misconfigured(format!("nats_password can't be used: {problem}"))),
+            None => Ok(Self::Password { user, password }),
+        }
+    }
+
+    /// Reads a credentials file, in which the JWT and then the seed each stand between two lines of dashes.
+    /// The seed has a checksum, so a file that is cut short fails.
+    fn read_file(path: &Path) -> io::Result<Self> {
+        let text = std::fs::read_to_string(path)?;
+        let lines = Vec::from_iter(text.lines().map(str::trim));
+        let is_start = |line: &str| line.starts_with("---") && line.contains("BEGIN");
+        let mut values = lines.windows(2).filter(|pair| is_start(pair[0])).map(|pair| pair[1]);
+        match (values.next(), values.next().map(KeyPair::from_seed)) {
+            (Some(jwt), Some(Ok(key))) => Ok(Self::Jwt { jwt: jwt.to_owned(), key: Box::new(key) }),
+            _ => Err(io::Error::other("it must hold a user's JWT and then its seed")),
+        }
+    }
+}
