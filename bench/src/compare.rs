@@ -21,10 +21,10 @@ use crate::stats::Summary;
 pub struct GatewayArgs {
     /// The gateway's binary; it is run as `BINARY serve --listen 127.0.0.1:0 --access-key KEY`.
     #[arg(long, default_value = "target/release/oncewire", value_name = "BINARY")]
-    gateway: PathBuf,
+    pub gateway: PathBuf,
     /// Extra argument for the gateway's `serve`; can be repeated.
     #[arg(long = "gateway-arg", value_name = "ARGUMENT", allow_hyphen_values = true)]
-    gateway_arguments: Vec<String>,
+    pub gateway_arguments: Vec<String>,
 }
 
 /// The flags that select the server to compare with the baseline.

@@ -78,7 +78,11 @@ impl Endpoint {
         self.token(path, None, Vec::new(), Vec::new())
     }
 
-    fn token(
+    /// Returns a token for this path with these claims.
+    ///
+    /// # Errors
+    /// Fails if the system clock is before 1970.
+    pub fn token(
         &self,
         path: &str,
         user: Option<&str>,

@@ -26,11 +26,16 @@ pub struct Upgrade {
     pub head_bytes: usize,
 }
 
-/// The head of a client's request.
+/// The head of a client's request. It offers no subprotocol if `subprotocol` is empty.
 pub fn request(host: &str, target: &str, subprotocol: &str) -> String {
+    let offer = if subprotocol.is_empty() {
+        String::new()
+    } else {
+        format!("Sec-WebSocket-Protocol: {subprotocol}\r\n")
+    };
     format!(
         "GET {target} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {CLIENT_KEY}\r\nSec-WebSocket-Protocol: {subprotocol}\r\n\r\n"
+         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {CLIENT_KEY}\r\n{offer}\r\n"
     )
 }
 
@@ -77,7 +82,10 @@ pub fn parse_response(bytes: &[u8], subprotocol: &str) -> Result<Option<usize>> 
     let accept = header(response.headers, "Sec-WebSocket-Accept")?;
     ensure!(accept == Some(&accept_key(CLIENT_KEY)), "the answer holds a wrong Sec-WebSocket-Accept");
     let selected = header(response.headers, "Sec-WebSocket-Protocol")?;
-    ensure!(selected == Some(subprotocol), "subprotocol {selected:?} was selected instead of {subprotocol}");
+    ensure!(
+        selected.unwrap_or_default() == subprotocol,
+        "subprotocol {selected:?} was selected instead of {subprotocol}"
+    );
     Ok(Some(head_bytes))
 }
 

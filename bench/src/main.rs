@@ -14,13 +14,14 @@ mod frame;
 mod generator;
 mod handshake;
 mod message;
-#[allow(dead_code, reason = "no command draws yet")]
+mod peers;
 mod plot;
 mod poll;
 mod process;
 mod procfs;
 mod report;
 mod stats;
+mod tls;
 mod token;
 
 use anyhow::{Result, ensure};
@@ -56,6 +57,7 @@ enum Command {
     Store(command::store::StoreArgs),
     Cluster(command::cluster::ClusterArgs),
     Floods(command::floods::FloodsArgs),
+    Peers(command::peers::PeersArgs),
     Restart(command::restart::RestartArgs),
     #[command(hide = true)]
     RestartProcess(command::restart::RestartProcessArgs),
@@ -84,6 +86,7 @@ fn main() -> Result<()> {
         Command::Cluster(args) => command::cluster::run(&args),
         Command::Floods(args) => command::floods::run(&args),
         Command::Store(args) => command::store::run(&args),
+        Command::Peers(args) => command::peers::run(&args),
         Command::Restart(args) => command::restart::run(&args),
         Command::RestartProcess(args) => command::restart::run_process(&args),
         Command::Generator(args) => command::generator::run(&args),

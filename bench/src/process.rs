@@ -15,7 +15,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use crate::endpoint::Endpoint;
 
 /// Key of the servers that are started here; they listen on loopback only, for as long as they are measured.
-const ACCESS_KEY: &str = "oncewire-bench-key-that-guards-nothing";
+pub const ACCESS_KEY: &str = "oncewire-bench-key-that-guards-nothing";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A program to measure.
@@ -68,7 +68,8 @@ impl Server {
         };
         command.args(["--listen", "127.0.0.1:0", "--access-key", ACCESS_KEY]);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut child = spawn_on(core, &mut command).with_context(|| format!("cannot start {self:?}"))?;
+        let mut child =
+            spawn_on(core, || command.spawn()).with_context(|| format!("cannot start {self:?}"))?;
         let stdout = child.stdout.take();
         // From here on an error drops the handle, which ends the process.
         let endpoint = "Endpoint=http://0.0.0.0:0;AccessKey=;".parse()?;
@@ -161,13 +162,16 @@ pub fn allow_descriptors(count: u64) -> Result<()> {
         .with_context(|| format!("cannot have {count} open files: raise `ulimit -Hn`"))
 }
 
-/// Spawns `command` on `core`. A child inherits its parent thread's affinity, so that is changed briefly.
-fn spawn_on(core: Option<usize>, command: &mut Command) -> Result<Child> {
-    let Some(core) = core else { return Ok(command.spawn()?) };
+/// Calls `spawn` on `core`. A child inherits its parent thread's affinity, so that is changed briefly.
+///
+/// # Errors
+/// Fails if the core can't be used, or if `spawn` fails.
+pub fn spawn_on<T>(core: Option<usize>, spawn: impl FnOnce() -> std::io::Result<T>) -> Result<T> {
+    let Some(core) = core else { return Ok(spawn()?) };
     #[cfg(target_os = "linux")]
     let own = sched_getaffinity(None)?;
     pin(core)?;
-    let child = command.spawn();
+    let child = spawn();
     #[cfg(target_os = "linux")]
     sched_setaffinity(None, &own)?;
     Ok(child?)

@@ -1,8 +1,9 @@
 //! Writes results: JSON on standard output, and tables on standard error.
 
 use std::io::{self, Write};
+use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use serde::Serialize;
 
 use crate::procfs::Machine;
@@ -72,4 +73,17 @@ pub fn write_row(
         write!(out, "{value:>10.decimals$}")?;
     }
     Ok(writeln!(out)?)
+}
+
+/// Replaces the lines between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a Markdown file.
+///
+/// # Errors
+/// Fails if the file can't be read or written, or lacks a marker.
+pub fn replace_section(file: &Path, name: &str, text: &str) -> Result<()> {
+    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
+    let page = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let missing = |marker: &str| format!("{} has no {marker}", file.display());
+    let (before, rest) = page.split_once(&begin).with_context(|| missing(&begin))?;
+    let (_, after) = rest.split_once(&end).with_context(|| missing(&end))?;
+    Ok(std::fs::write(file, format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim()))?)
 }

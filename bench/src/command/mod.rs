@@ -11,6 +11,7 @@ pub mod generator;
 pub mod history;
 pub mod idle_memory;
 pub mod joins;
+pub mod peers;
 pub mod publish;
 pub mod rest;
 pub mod restart;

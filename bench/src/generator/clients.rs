@@ -1,5 +1,6 @@
 //! Drives many WebSocket clients on one thread: handshakes, framing and replies to pings.
 
+use std::cell::RefCell;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -14,11 +15,12 @@ use crate::frame::{self, Opcode, Sender};
 use crate::handshake;
 use crate::message::Downstream;
 use crate::poll::{Poller, ReadBuffer, Ready, Received};
+use crate::tls;
 
 /// The benchmark fails if the server makes no progress for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent handshakes while the clients are opened.
-const HANDSHAKES_IN_FLIGHT_MAX: usize = 64;
+pub const HANDSHAKES_IN_FLIGHT_MAX: usize = 64;
 /// The number of loopback addresses to connect from. Each has only about 28,000 ports by default.
 /// Only Linux has more than one.
 pub const SOURCE_ADDRESSES: usize = if cfg!(target_os = "linux") { 8 } else { 1 };
@@ -30,6 +32,16 @@ pub struct Clients {
     buffer: ReadBuffer,
     clients: Slab<Client>,
     replies: Vec<u8>,
+    tls: Option<tls::Connector>,
+    plaintext: Vec<u8>,
+}
+
+/// What a client receives.
+pub enum Incoming<'a> {
+    /// The server accepted the handshake.
+    Upgrade,
+    /// The payload of a text or binary frame.
+    Message(&'a [u8]),
 }
 
 struct Client {
@@ -37,6 +49,16 @@ struct Client {
     remainder: Vec<u8>,
     subprotocol: &'static str,
     upgraded: bool,
+    tls: Option<Box<RefCell<tls::Session>>>,
+}
+
+impl Client {
+    fn write(&self, bytes: &[u8]) -> Result<()> {
+        match &self.tls {
+            Some(tls) => write_all(&self.socket, &tls.borrow_mut().encrypt(bytes)?),
+            None => write_all(&self.socket, bytes),
+        }
+    }
 }
 
 impl Clients {
@@ -51,7 +73,14 @@ impl Clients {
             buffer: ReadBuffer::new(),
             clients: Slab::new(),
             replies: Vec::new(),
+            tls: None,
+            plaintext: Vec::new(),
         })
+    }
+
+    /// Makes the clients that are opened from now on use TLS.
+    pub fn use_tls(&mut self, connector: tls::Connector) {
+        self.tls = Some(connector);
     }
 
     /// Connects a client and sends its handshake. [`Downstream::Connected`] signals its completion.
@@ -62,13 +91,15 @@ impl Clients {
         let entry = self.clients.vacant_entry();
         let key = entry.key();
         // A blocking connect is fine, because on loopback the kernel accepts immediately.
-        let mut socket = connect_from(key % SOURCE_ADDRESSES, endpoint.address)?;
+        let socket = connect_from(key % SOURCE_ADDRESSES, endpoint.address)?;
         socket.set_nodelay(true)?;
-        socket
-            .write_all(handshake::request(&endpoint.address.to_string(), target, subprotocol).as_bytes())?;
         socket.set_nonblocking(true)?;
-        self.poller.add(&socket, key)?;
-        entry.insert(Client { socket, remainder: Vec::new(), subprotocol, upgraded: false });
+        let tls = self.tls.as_ref().map(tls::Connector::connect).transpose()?;
+        let tls = tls.map(|session| Box::new(RefCell::new(session)));
+        let client = Client { socket, remainder: Vec::new(), subprotocol, upgraded: false, tls };
+        client.write(handshake::request(&endpoint.address.to_string(), target, subprotocol).as_bytes())?;
+        self.poller.add(&client.socket, key)?;
+        entry.insert(client);
         Ok(key)
     }
 
@@ -125,16 +156,38 @@ impl Clients {
         timeout: Duration,
         mut each: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<()> {
+        self.poll_incoming(timeout, |key, incoming| match incoming {
+            Incoming::Upgrade => Ok(()),
+            Incoming::Message(text) => each(key, text),
+        })
+    }
+
+    /// Like [`Clients::poll_text`], but also reports the end of each handshake.
+    ///
+    /// # Errors
+    /// See [`Clients::poll`].
+    pub fn poll_incoming(
+        &mut self,
+        timeout: Duration,
+        mut each: impl FnMut(usize, Incoming<'_>) -> Result<()>,
+    ) -> Result<()> {
         self.poller.wait(Some(timeout), &mut self.ready)?;
         for &ready in &self.ready {
             let key = ready.token;
             let client = &mut self.clients[key];
-            let mut bytes =
-                match self.buffer.receive(&self.poller, ready, &client.socket, &mut client.remainder)? {
-                    Received::Bytes(bytes) => bytes,
-                    Received::Nothing => continue,
-                    Received::Closed => bail!("the server cut client {key} off"),
-                };
+            // With TLS the remainder is plaintext, so it must not precede the bytes from the socket.
+            let prefix = if client.tls.is_some() { &mut Vec::new() } else { &mut client.remainder };
+            let mut bytes = match self.buffer.receive(&self.poller, ready, &client.socket, prefix)? {
+                Received::Bytes(bytes) => bytes,
+                Received::Nothing => continue,
+                Received::Closed => bail!("the server cut client {key} off"),
+            };
+            if let Some(tls) = &client.tls {
+                self.plaintext.clear();
+                self.plaintext.append(&mut client.remainder);
+                write_all(&client.socket, &tls.borrow_mut().decrypt(bytes, &mut self.plaintext)?)?;
+                bytes = &mut self.plaintext;
+            }
             if !client.upgraded {
                 match handshake::parse_response(bytes, client.subprotocol)? {
                     Some(head_bytes) => bytes = &mut bytes[head_bytes..],
@@ -144,24 +197,29 @@ impl Clients {
                     }
                 }
                 client.upgraded = true;
+                each(key, Incoming::Upgrade)?;
             }
             self.replies.clear();
             let consumed = frame::decode(bytes, Sender::Server, |opcode, payload| match opcode {
-                Opcode::Text => each(key, payload),
+                Opcode::Text | Opcode::Binary => each(key, Incoming::Message(payload)),
                 Opcode::Ping => {
                     frame::push_client_frame(Opcode::Pong, payload, &mut self.replies);
                     Ok(())
                 }
                 Opcode::Pong => Ok(()),
                 Opcode::Close => bail!("the server closed client {key}: {}", close_reason(payload)),
-                Opcode::Binary => bail!("a binary frame in a JSON subprotocol"),
             })?;
             client.remainder.extend_from_slice(&bytes[consumed..]);
             if !self.replies.is_empty() {
-                write_all(&client.socket, &self.replies)?;
+                client.write(&self.replies)?;
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the server has accepted this client's handshake.
+    pub fn is_upgraded(&self, key: usize) -> bool {
+        self.clients[key].upgraded
     }
 
     /// Sends whole frames, blocking while the socket's buffer is full.
@@ -169,7 +227,7 @@ impl Clients {
     /// # Errors
     /// Fails if the connection is closed, or the server reads nothing for [`STALL_TIMEOUT`].
     pub fn send(&self, key: usize, frames: &[u8]) -> Result<()> {
-        write_all(&self.clients[key].socket, frames)
+        self.clients[key].write(frames)
     }
 
     /// Closes a client with a TCP reset, which leaves no port in `TIME_WAIT`.

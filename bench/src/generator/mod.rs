@@ -65,7 +65,7 @@ impl Measurement {
 }
 
 /// Takes a reading at the start and at the end of a [`Window`].
-struct Meter<'a> {
+pub struct Meter<'a> {
     subject: &'a Subject,
     window: Window,
     started_at: Instant,
@@ -79,13 +79,17 @@ struct Reading {
 }
 
 impl<'a> Meter<'a> {
-    fn new(subject: &'a Subject, window: Window) -> Self {
+    /// Starts the warm-up.
+    pub fn new(subject: &'a Subject, window: Window) -> Self {
         Self { subject, window, started_at: Instant::now(), start: None }
     }
 
     /// Reports the operations completed so far, and returns the measurement once the window is over. Call it
     /// whenever that count is well defined.
-    fn update(&mut self, operations: u64) -> Result<Option<Measurement>> {
+    ///
+    /// # Errors
+    /// Fails if the server has exited.
+    pub fn update(&mut self, operations: u64) -> Result<Option<Measurement>> {
         let now = Instant::now();
         let Some(start) = &self.start else {
             if now - self.started_at >= self.window.warmup {

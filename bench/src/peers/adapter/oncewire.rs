@@ -1,0 +1,97 @@
+//! The reliable JSON subprotocol, as the official JavaScript SDK speaks it.
+
+use anyhow::{Result, ensure};
+
+use super::{Adapter, Event, Output, Role, after, number_after, string_after};
+use crate::endpoint::Endpoint;
+use crate::message::{self, HUB, RELIABLE_JSON};
+
+/// The SDK acknowledges at once if a sequence id exceeds the previous one by more than this.
+const QUICK_ACK_DISTANCE: u64 = 300;
+
+/// A client of the gateway.
+pub struct Oncewire {
+    group: String,
+    target: String,
+    has_session: bool,
+    sequence_id: u64,
+    owes_ack: bool,
+}
+
+impl Oncewire {
+    /// Creates a client whose token names its group, or allows it to publish.
+    ///
+    /// # Errors
+    /// Fails if the system clock is before 1970.
+    pub fn new(endpoint: &Endpoint, role: Role) -> Result<Self> {
+        let target = if role.is_subscriber {
+            endpoint.target_with(&[], &[&role.group])?
+        } else {
+            endpoint.target_with(&["webpubsub.sendToGroup"], &[])?
+        };
+        Ok(Self { group: role.group, target, has_session: false, sequence_id: 0, owes_ack: false })
+    }
+
+    fn acknowledge(&mut self, out: &mut Output) {
+        if std::mem::take(&mut self.owes_ack) {
+            out.send(&message::sequence_ack(self.sequence_id));
+        }
+    }
+}
+
+impl Adapter for Oncewire {
+    fn target(&self) -> String {
+        self.target.clone()
+    }
+
+    fn subprotocol(&self) -> &'static str {
+        RELIABLE_JSON
+    }
+
+    fn on_open(&mut self, out: &mut Output) {
+        // A resumed session gets no `connected` message.
+        if self.has_session {
+            out.events.push(Event::Ready);
+        }
+    }
+
+    fn on_message(&mut self, message: &str, out: &mut Output) -> Result<()> {
+        match string_after(message, r#""type":""#)? {
+            "message" => {
+                let distance = number_after(message, r#""sequenceId":"#)?.saturating_sub(self.sequence_id);
+                self.sequence_id += distance;
+                self.owes_ack = true;
+                if distance > QUICK_ACK_DISTANCE {
+                    self.acknowledge(out);
+                }
+                if distance > 0 {
+                    out.deliver(after(message, r#""data":""#)?)?;
+                }
+            }
+            "ack" => {
+                ensure!(message.contains(r#""success":true"#), "a publish was refused: {message}");
+                out.events.push(Event::Published);
+            }
+            _ => {
+                let id = string_after(message, r#""connectionId":""#)?;
+                let token = string_after(message, r#""reconnectionToken":""#)?;
+                self.target =
+                    format!("/client/hubs/{HUB}?awps_connection_id={id}&awps_reconnection_token={token}");
+                self.has_session = true;
+                out.events.push(Event::Ready);
+            }
+        }
+        Ok(())
+    }
+
+    fn on_second(&mut self, out: &mut Output) {
+        self.acknowledge(out);
+    }
+
+    fn publish(&mut self, number: u64, payload: &str, out: &mut Output) {
+        let group = &self.group;
+        out.send(&format!(
+            r#"{{"type":"sendToGroup","group":"{group}","ackId":{number},"dataType":"text","data":"{payload}"}}"#
+        ));
+    }
+}

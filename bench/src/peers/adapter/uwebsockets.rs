@@ -1,0 +1,42 @@
+//! The client of `bench/peers/uwebsockets.js`, which passes each message on unchanged.
+
+use anyhow::Result;
+
+use super::{Adapter, Event, Output, Role, after};
+
+/// The constant reply to a publish in an envelope. It has the length of the gateway's ack.
+pub const ACK: &str = r#"{"type":"ack","ackId":100,"success":true}"#;
+
+/// A client of uWebSockets.
+pub struct UWebSockets {
+    pub role: Role,
+    /// Publish the text that the gateway would deliver, and expect [`ACK`] in reply.
+    pub has_envelope: bool,
+}
+
+impl Adapter for UWebSockets {
+    fn target(&self) -> String {
+        format!("/{}/{}", if self.role.is_subscriber { "subscribe" } else { "publish" }, self.role.group)
+    }
+
+    fn on_message(&mut self, message: &str, out: &mut Output) -> Result<()> {
+        match message {
+            "ready" => out.events.push(Event::Ready),
+            ACK => out.events.push(Event::Published),
+            _ if self.has_envelope => out.deliver(after(message, r#""data":""#)?)?,
+            _ => out.deliver(message)?,
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, number: u64, payload: &str, out: &mut Output) {
+        if self.has_envelope {
+            let head = format!(r#""sequenceId":{number},"type":"message","from":"group""#);
+            let group = &self.role.group;
+            out.send(&format!(r#"{{{head},"group":"{group}","dataType":"text","data":"{payload}"}}"#));
+        } else {
+            out.send(payload);
+            out.events.push(Event::Published);
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The clients of one scenario: equally large groups of subscribers, and one publisher for each group.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use super::adapter::{Adapter, Event, Output, Role};
+use super::ledger::{Counts, Ledger};
+use super::server::Server;
+use crate::endpoint::Endpoint;
+use crate::generator::clients::{Clients, HANDSHAKES_IN_FLIGHT_MAX, Incoming};
+use crate::tls::Connector;
+
+/// A scenario fails if nothing that it waits for arrives for this long. The missing deliveries count as lost.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for sockets. It is short, so that the clients' timers stay spread over the second.
+const POLL_TIMEOUT: Duration = Duration::from_millis(5);
+
+/// The size of a fleet and of its messages.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    pub groups: u16,
+    pub group_size: usize,
+    pub payload_bytes: usize,
+}
+
+/// All clients. Their indexes start with the subscribers, group by group, and end with the publishers.
+pub struct Fleet {
+    shape: Shape,
+    endpoint: Endpoint,
+    sockets: Clients,
+    adapters: Vec<Box<dyn Adapter>>,
+    /// The key of each client's socket, if it has one.
+    keys: Vec<Option<usize>>,
+    /// The client of each socket, by key.
+    owners: Vec<usize>,
+    ledger: Ledger,
+    /// Clients that have a socket and are not ready.
+    connecting: usize,
+    /// Publishes that are not complete.
+    publishing: u64,
+    started_at: Instant,
+    /// The number of calls of [`Adapter::on_second`] that were due so far. The clients take turns.
+    turns: usize,
+    /// The payload bytes of all WebSocket messages to subscribers.
+    pub received_bytes: u64,
+    /// If set, collects the number and the time of arrival of each delivery.
+    pub arrivals: Option<Vec<(u64, Instant)>>,
+}
+
+impl Fleet {
+    /// Creates the clients, without sockets.
+    ///
+    /// # Errors
+    /// Fails if file descriptors run out.
+    pub fn new(server: Server, endpoint: &Endpoint, shape: Shape, tls: Option<Connector>) -> Result<Self> {
+        let groups = usize::from(shape.groups);
+        let subscribers = (0..groups * shape.group_size).map(|index| (index / shape.group_size, true));
+        let roles = subscribers.chain((0..groups).map(|group| (group, false)));
+        let roles = roles.map(|(group, is_subscriber)| Role { group: format!("g{group}"), is_subscriber });
+        let adapters: Vec<_> = roles
+            .enumerate()
+            .map(|(index, role)| server.adapter(endpoint, role, index))
+            .collect::<Result<_>>()?;
+        let mut sockets = Clients::new()?;
+        if let Some(connector) = tls {
+            sockets.use_tls(connector);
+        }
+        Ok(Self {
+            shape,
+            endpoint: endpoint.clone(),
+            sockets,
+            keys: vec![None; adapters.len()],
+            owners: vec![0; adapters.len()],
+            adapters,
+            ledger: Ledger::new(shape.groups, shape.group_size),
+            connecting: 0,
+            publishing: 0,
+            started_at: Instant::now(),
+            turns: 0,
+            received_bytes: 0,
+            arrivals: None,
+        })
+    }
+
+    /// Returns the number of subscribers.
+    pub fn subscribers(&self) -> usize {
+        usize::from(self.shape.groups) * self.shape.group_size
+    }
+
+    /// Returns the counts so far. Deliveries that are under way count as lost.
+    pub fn counts(&self) -> Counts {
+        self.ledger.counts()
+    }
+
+    /// Gives each of these clients a socket, and does not wait for the last ones to be ready.
+    ///
+    /// # Errors
+    /// Fails if the server refuses a client or stalls. So do all other methods.
+    pub fn connect(&mut self, clients: std::ops::Range<usize>) -> Result<()> {
+        for index in clients {
+            self.wait_for("handshakes", |fleet| {
+                (fleet.connecting + 1).saturating_sub(HANDSHAKES_IN_FLIGHT_MAX) as u64
+            })?;
+            let adapter = &self.adapters[index];
+            let key = self.sockets.open(&self.endpoint, &adapter.target(), adapter.subprotocol())?;
+            (self.keys[index], self.owners[key]) = (Some(key), index);
+            self.connecting += 1;
+        }
+        Ok(())
+    }
+
+    /// Resets the socket of every subscriber.
+    pub fn cut_subscribers(&mut self) -> Result<()> {
+        let subscribers = self.subscribers();
+        self.keys[..subscribers]
+            .iter_mut()
+            .filter_map(Option::take)
+            .try_for_each(|key| self.sockets.reset(key))
+    }
+
+    /// Makes each publisher send `burst` messages in one write.
+    pub fn publish(&mut self, burst: u32) -> Result<()> {
+        for group in 0..self.shape.groups {
+            let (index, mut out) = (self.subscribers() + usize::from(group), Output::default());
+            for _ in 0..burst {
+                let stamp = self.ledger.publish(group);
+                let payload = stamp.to_payload(self.shape.payload_bytes);
+                self.adapters[index].publish(stamp.number + 1, &payload, &mut out);
+            }
+            // The only events here are the completions of publishes that get no ack.
+            self.publishing += u64::from(burst) - out.events.len() as u64;
+            self.send(index, &out.frames)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every client that has a socket is ready, and every publish is complete and delivered.
+    pub fn settle(&mut self) -> Result<()> {
+        self.wait_for("handshakes", |fleet| fleet.connecting as u64)?;
+        self.wait_for("deliveries", |fleet| fleet.counts().lost)?;
+        self.wait_for_acks()
+    }
+
+    /// Waits until every publish is complete.
+    pub fn wait_for_acks(&mut self) -> Result<()> {
+        self.wait_for("acks", |fleet| fleet.publishing)
+    }
+
+    /// Serves the sockets until `deadline`.
+    pub fn run_until(&mut self, deadline: Instant) -> Result<()> {
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            // A wait is rounded up to milliseconds, so the last millisecond is spent polling.
+            self.poll(left.saturating_sub(Duration::from_millis(1)).min(POLL_TIMEOUT))?;
+        }
+        Ok(())
+    }
+
+    fn wait_for(&mut self, what: &str, missing: impl Fn(&Self) -> u64) -> Result<()> {
+        let (mut left, mut progress) = (missing(self), Instant::now());
+        while left > 0 {
+            self.poll(POLL_TIMEOUT)?;
+            if missing(self) < left {
+                (left, progress) = (missing(self), Instant::now());
+            }
+            ensure!(progress.elapsed() < STALL_TIMEOUT, "{left} {what} are missing after {STALL_TIMEOUT:?}");
+        }
+        Ok(())
+    }
+
+    fn poll(&mut self, timeout: Duration) -> Result<()> {
+        let subscribers = self.subscribers();
+        let (mut out, mut replies) = (Output::default(), Vec::new());
+        self.sockets.poll_incoming(timeout, |key, incoming| {
+            let index = self.owners[key];
+            match incoming {
+                Incoming::Upgrade => self.adapters[index].on_open(&mut out),
+                Incoming::Message(message) => {
+                    self.received_bytes += if index < subscribers { message.len() as u64 } else { 0 };
+                    self.adapters[index].on_message(std::str::from_utf8(message)?, &mut out)?;
+                }
+            }
+            for event in out.events.drain(..) {
+                match event {
+                    Event::Ready => self.connecting = self.connecting.saturating_sub(1),
+                    Event::Published => self.publishing = self.publishing.saturating_sub(1),
+                    Event::Delivery(stamp) => {
+                        self.ledger.deliver(index, stamp)?;
+                        if let Some(arrivals) = &mut self.arrivals {
+                            arrivals.push((stamp.number, Instant::now()));
+                        }
+                    }
+                }
+            }
+            if !out.frames.is_empty() {
+                replies.push((index, std::mem::take(&mut out.frames)));
+            }
+            Ok(())
+        })?;
+        replies.iter().try_for_each(|(index, frames)| self.send(*index, frames))?;
+        self.run_timers()
+    }
+
+    fn run_timers(&mut self) -> Result<()> {
+        let clients = self.adapters.len();
+        let due = (self.started_at.elapsed().as_secs_f64() * clients as f64) as usize;
+        for turn in self.turns.max(due.saturating_sub(clients))..due {
+            let index = turn % clients;
+            // A frame must not precede the end of a handshake.
+            if self.keys[index].is_some_and(|key| self.sockets.is_upgraded(key)) {
+                let mut out = Output::default();
+                self.adapters[index].on_second(&mut out);
+                self.send(index, &out.frames)?;
+            }
+        }
+        self.turns = due;
+        Ok(())
+    }
+
+    fn send(&self, index: usize, frames: &[u8]) -> Result<()> {
+        self.keys[index].map_or(Ok(()), |key| self.sockets.send(key, frames))
+    }
+}

@@ -1,0 +1,274 @@
+//! Turns results into Markdown and SVG.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::ledger::Counts;
+use super::results::{Figure, REFERENCE, Results};
+use super::scenario::{CLIENTS_MAX, Scenario};
+use super::server::Server;
+use crate::plot::{self, Bar, BarChart, number};
+use crate::report::replace_section;
+use crate::stats::Summary;
+
+/// The name in the markers of the generated text, and of the directory below `docs` for the other files.
+const NAME: &str = "peers";
+
+/// A column's heading, with the unit, and its figure.
+type Column = (&'static str, Scenario, Figure);
+
+/// The title, the plot's file name and the columns of each table.
+const SECTIONS: [(&str, &str, &[Column]); 4] = [
+    (
+        "CPU per delivery, in fan-out to 1,000 subscribers",
+        "fanout",
+        &[
+            ("Bursts of 1, µs", Scenario::Burst1, Figure::CpuUs),
+            ("Bursts of 8, µs", Scenario::Burst8, Figure::CpuUs),
+            ("Bursts of 64, µs", Scenario::Burst64, Figure::CpuUs),
+        ],
+    ),
+    (
+        "CPU per delivery, in other loads",
+        "loads",
+        &[
+            ("500 pairs, µs", Scenario::Pairs, Figure::CpuUs),
+            ("2 KB payloads, µs", Scenario::Large, Figure::CpuUs),
+            ("TLS, µs", Scenario::Tls, Figure::CpuUs),
+        ],
+    ),
+    (
+        "Latency, at 200 messages a second to 200 subscribers",
+        "latency",
+        &[("p50, ms", Scenario::Latency, Figure::P50Ms), ("p99, ms", Scenario::Latency, Figure::P99Ms)],
+    ),
+    (
+        "Connections",
+        "connections",
+        &[
+            ("Memory per connection, KiB", Scenario::Memory, Figure::ConnectionKib),
+            ("Resume of 1,000 subscribers, ms", Scenario::Resume, Figure::ResumeMs),
+        ],
+    ),
+];
+
+const README_COLUMNS: [Column; 5] = [
+    ("Fan-out, µs", Scenario::Burst1, Figure::CpuUs),
+    ("In bursts of 64, µs", Scenario::Burst64, Figure::CpuUs),
+    ("One to one, µs", Scenario::Pairs, Figure::CpuUs),
+    ("Latency p50, ms", Scenario::Latency, Figure::P50Ms),
+    ("KiB per connection", Scenario::Memory, Figure::ConnectionKib),
+];
+
+/// Writes the tables of `README.md` and `docs/benchmarks.md`, the plots and the raw results below `repository`.
+///
+/// # Errors
+/// Fails if a file can't be written, or a page lacks its markers.
+pub fn write(results: &Results, repository: &Path) -> Result<()> {
+    replace_section(&repository.join("README.md"), NAME, &readme(results))?;
+    replace_section(&repository.join("docs/benchmarks.md"), NAME, &markdown(results))?;
+    let directory = repository.join("docs").join(NAME);
+    fs::create_dir_all(&directory)?;
+    for (title, file, columns) in SECTIONS {
+        let charts: Vec<_> = columns.iter().map(|column| chart(results, title, *column)).collect();
+        fs::write(directory.join(format!("{file}.svg")), plot::bars(&charts))?;
+    }
+    Ok(fs::write(directory.join("results.json"), serde_json::to_string(results)? + "\n")?)
+}
+
+/// Returns the full comparison.
+pub fn markdown(results: &Results) -> String {
+    let Results { machine, warmup_seconds, measured_seconds, .. } = results;
+    let mut text = format!(
+        "{} The machine ran Linux {}, with a load average of {} at the start. CPU time was counted for \
+         {measured_seconds} s after a warm-up of {warmup_seconds} s. [Raw results]({NAME}/results.json).\n\n",
+        provenance(results),
+        machine.kernel,
+        machine.load_average,
+    );
+    let headings = [
+        "Version",
+        "Delivery, as configured",
+        "Bytes per delivery",
+        "Deliveries",
+        "Lost",
+        "Duplicated",
+        "Reordered",
+    ];
+    text += &table(results, &headings, |server| {
+        let sum = |count: fn(&Counts) -> u64| {
+            let sum: u64 = results.outcomes_of(server).map(|outcome| count(&outcome.counts)).sum();
+            if sum < 100 { sum.to_string() } else { number(sum as f64) }
+        };
+        let bytes = results.summary(Scenario::Burst8, Figure::DeliveryBytes, server);
+        vec![
+            results.versions[&server].clone(),
+            server.guarantee().to_owned(),
+            bytes.map_or("not measured".to_owned(), |bytes| number(bytes.median)),
+            sum(|counts| counts.expected),
+            sum(|counts| counts.lost),
+            sum(|counts| counts.duplicated),
+            sum(|counts| counts.reordered),
+        ]
+    });
+    text += "\nLower is better everywhere. A cell has the median and the range of the rounds. Its second line is the \
+             ratio to Oncewire with the memory store in the same round. **Oncewire loses** marks a median ratio \
+             below 1. If the range of a ratio includes 1, the rounds disagree on the winner.\n";
+    for (title, file, columns) in SECTIONS {
+        let headings: Vec<_> = columns.iter().map(|column| column.0).collect();
+        text += &format!("\n### {title}\n\n![Bar charts of the table below]({NAME}/{file}.svg)\n\n");
+        text += &table(results, &headings, |server| {
+            columns.iter().map(|column| cell(results, *column, server)).collect()
+        });
+    }
+    text
+}
+
+fn readme(results: &Results) -> String {
+    let headings = [&["Delivery, as configured"], &README_COLUMNS.map(|column| column.0)[..]].concat();
+    let table = table(results, &headings, |server| {
+        let cells = README_COLUMNS.map(|column| match value(results, column, server) {
+            Ok(value) if beats_oncewire(results, column, server) => format!("**{}**", number(value.median)),
+            Ok(value) => number(value.median),
+            Err(reason) => reason.to_owned(),
+        });
+        [&[server.guarantee().to_owned()], &cells[..]].concat()
+    });
+    format!(
+        "{table}\nLower is better, and **bold** marks where Oncewire with the memory store loses. Microseconds are the \
+         server's CPU time per delivery.\n{}\n`oncewire-bench peers` repeats it: see the \
+         [versions, ranges, plots and method](docs/benchmarks.md).",
+        provenance(results)
+    )
+}
+
+fn provenance(results: &Results) -> String {
+    let Results { machine, commit, subscribers_max, .. } = results;
+    let rounds =
+        results.outcomes.values().flat_map(|servers| servers.values()).map(Vec::len).max().unwrap_or(0);
+    let mut text = format!(
+        "Medians of {rounds} interleaved rounds at commit `{commit}`, on {} cores ({}).",
+        machine.cores, machine.cpu_model
+    );
+    if *subscribers_max < CLIENTS_MAX {
+        text += &format!(" **This was a trial with at most {subscribers_max} subscribers.**");
+    }
+    text
+}
+
+/// Returns a table with a row for each server.
+fn table(results: &Results, headings: &[&str], row: impl Fn(Server) -> Vec<String>) -> String {
+    let mut text = format!("| Server | {} |\n|---|{}\n", headings.join(" | "), "---|".repeat(headings.len()));
+    for server in results.versions.keys() {
+        text += &format!("| {} | {} |\n", server.name(), row(*server).join(" | "));
+    }
+    text
+}
+
+fn cell(results: &Results, column: Column, server: Server) -> String {
+    let (_, scenario, figure) = column;
+    let with_range = |summary: Summary, unit: &str| {
+        format!(
+            "{}{unit} ({} to {})",
+            number(summary.median),
+            number(summary.minimum),
+            number(summary.maximum)
+        )
+    };
+    let mut lines = match value(results, column, server) {
+        Ok(value) => vec![with_range(value, "")],
+        Err(reason) => return reason.to_owned(),
+    };
+    if server != REFERENCE {
+        lines.extend(results.ratio(scenario, figure, server).map(|ratio| with_range(ratio, "×")));
+    }
+    if beats_oncewire(results, column, server) {
+        lines.push("**Oncewire loses**".to_owned());
+    }
+    let rounds = results.rounds(scenario, server);
+    let failures = rounds.iter().filter(|round| round.error.is_some()).count();
+    if failures > 0 {
+        lines.push(format!("{failures} of {} rounds failed", rounds.len()));
+    }
+    lines.join("<br>")
+}
+
+fn chart(results: &Results, title: &str, column: Column) -> BarChart {
+    let bars = results.versions.keys().map(|&server| Bar {
+        label: server.name().to_owned(),
+        value: value(results, column, server).map(Into::into).map_err(str::to_owned),
+        is_highlighted: server.is_oncewire(),
+    });
+    BarChart { title: format!("{title}: {}", column.0), bars: bars.collect() }
+}
+
+/// Returns a server's figure, or the reason why it has none.
+fn value(results: &Results, (_, scenario, figure): Column, server: Server) -> Result<Summary, &'static str> {
+    results.summary(scenario, figure, server).ok_or(match results.rounds(scenario, server) {
+        _ if !scenario.suits(server) => "can't resume",
+        [] => "not measured",
+        _ => "failed",
+    })
+}
+
+fn beats_oncewire(results: &Results, (_, scenario, figure): Column, server: Server) -> bool {
+    !server.is_oncewire() && results.ratio(scenario, figure, server).is_some_and(|ratio| ratio.median < 1.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::process::ScratchDirectory;
+
+    fn results() -> Results {
+        let counts = |lost: u64| json!({ "expected": 1000, "lost": lost, "duplicated": 0, "reordered": 0 });
+        let round = |cpu: f64| json!({ "figures": { "cpu_us": cpu }, "counts": counts(0) });
+        let failed = json!({ "figures": {}, "counts": counts(7), "error": "stalled" });
+        let results = json!({
+            "machine": { "cpu_model": "Fast One", "cores": 2, "kernel": "6", "load_average": "0" },
+            "commit": "abc", "warmup_seconds": 1, "measured_seconds": 1, "subscribers_max": CLIENTS_MAX,
+            "versions": { "oncewire-memory": "1", "uwebsockets-bare": "2", "centrifugo": "3", "socket-io": "4" },
+            "outcomes": { "burst-1": {
+                "oncewire-memory": [round(2.0), round(4.0)],
+                "uwebsockets-bare": [round(1.0), round(3.0)],
+                "centrifugo": [failed, round(8.0)],
+                "socket-io": [failed, failed],
+            }},
+        });
+        serde_json::from_value(results).unwrap()
+    }
+
+    #[test]
+    fn shows_lost_comparisons_failures_and_lost_messages() {
+        let page = markdown(&results());
+        for part in [
+            "| Oncewire, memory | 3.00 (2.00 to 4.00) | not measured |",
+            "| uWebSockets, bare | 2.00 (1.00 to 3.00)<br>0.62× (0.50 to 0.75)<br>**Oncewire loses** |",
+            "| Centrifugo | 8.00 (8.00 to 8.00)<br>2.00× (2.00 to 2.00)<br>1 of 2 rounds failed |",
+            "| Socket.IO | failed |",
+            "| uWebSockets, bare | not measured | can't resume |",
+            "| 2,000 | 14 | 0 | 0 |",
+        ] {
+            assert!(page.contains(part), "{part} is not in {page}");
+        }
+    }
+
+    #[test]
+    fn replaces_only_the_marked_text_of_the_real_pages() {
+        let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "page");
+        fs::create_dir_all(scratch.path().join("docs")).unwrap();
+        let original = include_str!("../../../README.md");
+        fs::write(scratch.path().join("README.md"), original).unwrap();
+        fs::write(scratch.path().join("docs/benchmarks.md"), include_str!("../../../docs/benchmarks.md"))
+            .unwrap();
+        write(&results(), scratch.path()).unwrap();
+        let written = fs::read_to_string(scratch.path().join("README.md")).unwrap();
+        assert!(written.contains("| uWebSockets, bare | at most once, no resume | **2.00** |"), "{written}");
+        assert!(written.starts_with(original.split_once("<!-- peers: begin -->").unwrap().0));
+        assert!(written.ends_with(original.split_once("<!-- peers: end -->").unwrap().1));
+    }
+}

@@ -1,0 +1,187 @@
+//! The loads, and the figures that each one measures.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use super::fleet::{Fleet, Shape};
+use super::results::{Figure, Outcome};
+use super::server::{Installed, Server};
+use crate::generator::{Meter, Subject, Window};
+use crate::procfs::resident_bytes;
+use crate::stats::Latency;
+
+/// The most clients that a scenario connects.
+pub const CLIENTS_MAX: usize = 5_000;
+/// The time between two publishes in the latency scenario.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
+/// The number of messages that each subscriber misses in the resume scenario.
+const MISSED_MESSAGES: u32 = 100;
+/// The number of messages that are published while the subscribers resume.
+const LIVE_MESSAGES: usize = 10;
+/// The time to keep watching for duplicates at the end.
+const DUPLICATE_WAIT: Duration = Duration::from_millis(50);
+
+/// A load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Scenario {
+    /// Fan-out to 1,000 subscribers, one message at a time.
+    #[value(name = "burst-1")]
+    #[serde(rename = "burst-1")]
+    Burst1,
+    /// The same in bursts of 8.
+    #[value(name = "burst-8")]
+    #[serde(rename = "burst-8")]
+    Burst8,
+    /// The same in bursts of 64.
+    #[value(name = "burst-64")]
+    #[serde(rename = "burst-64")]
+    Burst64,
+    /// 500 publishers with one subscriber each.
+    Pairs,
+    /// Fan-out in bursts of 8, with payloads of 2 KB instead of 128 bytes.
+    Large,
+    /// Fan-out in bursts of 8, over TLS.
+    Tls,
+    /// 200 messages a second to 200 subscribers, in an open loop.
+    Latency,
+    /// 5,000 idle subscribers.
+    Memory,
+    /// 1,000 subscribers lose their sockets, miss 100 messages, and reconnect together.
+    Resume,
+}
+
+/// The settings that all scenarios of a run share.
+#[derive(Clone, Copy)]
+pub struct Plan {
+    pub server_core: usize,
+    pub window: Window,
+    /// Limits the number of subscribers in every scenario.
+    pub subscribers_max: usize,
+}
+
+impl Scenario {
+    /// Returns false if the server lacks the feature that the scenario measures.
+    pub fn suits(self, server: Server) -> bool {
+        self != Self::Resume || server.can_resume()
+    }
+
+    /// Runs the scenario on a fresh process. A failure is part of the outcome.
+    pub fn run(self, installed: &Installed, plan: Plan) -> Outcome {
+        let mut outcome = Outcome::default();
+        if let Err(error) = self.measure(installed, plan, &mut outcome) {
+            outcome.error = Some(format!("{error:#}"));
+        }
+        outcome
+    }
+
+    fn shape(self, subscribers_max: usize) -> Shape {
+        let (groups, group_size) = match self {
+            Self::Pairs => (subscribers_max.min(500) as u16, 1),
+            Self::Latency => (1, 200),
+            Self::Memory => (1, CLIENTS_MAX),
+            _ => (1, 1_000),
+        };
+        let payload_bytes = if self == Self::Large { 2048 } else { 128 };
+        Shape { groups, group_size: group_size.min(subscribers_max), payload_bytes }
+    }
+
+    fn measure(self, installed: &Installed, plan: Plan, outcome: &mut Outcome) -> Result<()> {
+        let running = installed.start(plan.server_core, self == Self::Tls)?;
+        let (subject, shape) = (&running.subject, self.shape(plan.subscribers_max));
+        let mut fleet = Fleet::new(installed.server, &subject.endpoint, shape, running.tls.clone())?;
+        let subscribers = fleet.subscribers();
+        fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
+        fleet.settle()?;
+        let figures = match self {
+            Self::Burst1 | Self::Pairs => cpu(&mut fleet, subject, plan.window, 1),
+            Self::Burst8 | Self::Large | Self::Tls => cpu(&mut fleet, subject, plan.window, 8),
+            Self::Burst64 => cpu(&mut fleet, subject, plan.window, 64),
+            Self::Latency => latency(&mut fleet, plan.window),
+            Self::Memory => memory(&mut fleet, subject),
+            Self::Resume => resume(&mut fleet),
+        };
+        let figures = figures.and_then(|figures| {
+            fleet.run_until(Instant::now() + DUPLICATE_WAIT)?;
+            Ok(figures)
+        });
+        outcome.counts = fleet.counts();
+        outcome.figures.extend(figures?);
+        Ok(())
+    }
+}
+
+/// Connects all subscribers, and gives each one message. Socket.IO can't resume a client that got none.
+fn subscribe(fleet: &mut Fleet) -> Result<()> {
+    fleet.connect(0..fleet.subscribers())?;
+    fleet.settle()?;
+    fleet.publish(1)?;
+    fleet.settle()
+}
+
+/// Sends each burst when the previous one has arrived everywhere.
+fn cpu(fleet: &mut Fleet, subject: &Subject, window: Window, burst: u32) -> Result<Vec<(Figure, f64)>> {
+    subscribe(fleet)?;
+    let (bytes_before, deliveries_before) = (fleet.received_bytes, fleet.counts().expected);
+    let mut meter = Meter::new(subject, window);
+    loop {
+        fleet.publish(burst)?;
+        fleet.settle()?;
+        let deliveries = fleet.counts().expected - deliveries_before;
+        if let Some(measurement) = meter.update(deliveries)? {
+            let bytes = (fleet.received_bytes - bytes_before) as f64 / deliveries as f64;
+            return Ok(vec![
+                (Figure::CpuUs, measurement.cpu_ns_per_operation() / 1e3),
+                (Figure::DeliveryBytes, bytes),
+            ]);
+        }
+    }
+}
+
+/// Publishes on a fixed schedule. Latency counts from the scheduled time, so a stall can't hide its own effect.
+fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
+    subscribe(fleet)?;
+    fleet.arrivals = Some(Vec::new());
+    let start = Instant::now();
+    // Message 0 was sent before the start.
+    let due = |number: u64| start + PUBLISH_INTERVAL * number as u32;
+    // The window is doubled, because the 99th percentile needs a few hundred messages.
+    let (measured_from, end) = (start + window.warmup, start + window.warmup + 2 * window.measured);
+    for time in (1..).map(due).take_while(|time| *time <= end) {
+        fleet.run_until(time)?;
+        fleet.publish(1)?;
+    }
+    fleet.settle()?;
+    let arrivals = fleet.arrivals.take().unwrap_or_default().into_iter();
+    let measured = arrivals.filter(|(number, _)| due(*number) > measured_from);
+    let latency = Latency::of(measured.map(|(number, arrived_at)| arrived_at - due(number)).collect())?;
+    Ok(vec![(Figure::P50Ms, latency.median_ms), (Figure::P99Ms, latency.p99_ms)])
+}
+
+fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
+    let before = resident_bytes(subject.pid)?;
+    subscribe(fleet)?;
+    // Every client's timer fires in this time.
+    fleet.run_until(Instant::now() + Duration::from_millis(1100))?;
+    let growth = resident_bytes(subject.pid)?.saturating_sub(before);
+    Ok(vec![(Figure::ConnectionKib, growth as f64 / 1024.0 / fleet.subscribers() as f64)])
+}
+
+/// Measures the time from the first reconnect until every subscriber has every message.
+fn resume(fleet: &mut Fleet) -> Result<Vec<(Figure, f64)>> {
+    subscribe(fleet)?;
+    fleet.cut_subscribers()?;
+    // Socket.IO resumes only a session whose end it has seen.
+    fleet.run_until(Instant::now() + Duration::from_millis(500))?;
+    fleet.publish(MISSED_MESSAGES)?;
+    fleet.wait_for_acks()?;
+    let (subscribers, start) = (fleet.subscribers(), Instant::now());
+    for part in 0..LIVE_MESSAGES {
+        fleet.connect(subscribers * part / LIVE_MESSAGES..subscribers * (part + 1) / LIVE_MESSAGES)?;
+        fleet.publish(1)?;
+    }
+    fleet.settle()?;
+    Ok(vec![(Figure::ResumeMs, start.elapsed().as_secs_f64() * 1e3)])
+}
