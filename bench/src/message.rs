@@ -60,6 +60,11 @@ pub fn write_publish(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut 
     write_request(("sendToGroup", "group", GROUP), ack_id, stamp, payload_bytes, out);
 }
 
+/// Like [`write_publish`], to another group. Its name is not escaped.
+pub fn write_publish_to(group: &str, ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
+    write_request(("sendToGroup", "group", group), ack_id, stamp, payload_bytes, out);
+}
+
 /// Writes a user event of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held.
 pub fn write_event(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
     write_request(("event", "event", EVENT), ack_id, stamp, payload_bytes, out);

@@ -83,7 +83,6 @@ pub fn bars(charts: &[BarChart]) -> String {
 }
 
 /// Draws the charts one below the other. A line joins the medians, and a vertical stroke shows each range.
-#[allow(dead_code, reason = "no command draws lines yet")]
 pub fn lines(charts: &[LineChart]) -> String {
     let (left, right, height) = (70.0, WIDTH - 210.0, 180.0);
     let (mut svg, mut bottom) = (String::new(), -48.0);

@@ -131,20 +131,28 @@ impl Drop for ScratchDirectory {
 ///
 /// # Errors
 /// There is no such core, or this process may not use it.
-#[cfg(target_os = "linux")]
 pub fn pin(core: usize) -> Result<()> {
-    let mut cores = CpuSet::new();
-    if core >= CpuSet::MAX_CPU {
-        bail!("core {core}: at most {} are supported", CpuSet::MAX_CPU);
+    pin_to_cores(&[core])
+}
+
+/// Like [`pin`], for several cores.
+///
+/// # Errors
+/// This process may use none of them.
+#[cfg(target_os = "linux")]
+pub fn pin_to_cores(cores: &[usize]) -> Result<()> {
+    let mut set = CpuSet::new();
+    for &core in cores {
+        ensure!(core < CpuSet::MAX_CPU, "core {core}: at most {} are supported", CpuSet::MAX_CPU);
+        set.set(core);
     }
-    cores.set(core);
-    sched_setaffinity(None, &cores).with_context(|| format!("cannot use core {core}"))
+    sched_setaffinity(None, &set).with_context(|| format!("cannot use the cores {cores:?}"))
 }
 
 /// Fails, because only Linux can pin a thread to a core.
 #[cfg(not(target_os = "linux"))]
-pub fn pin(core: usize) -> Result<()> {
-    bail!("cannot use core {core}: pinning needs Linux")
+pub fn pin_to_cores(cores: &[usize]) -> Result<()> {
+    bail!("cannot use the cores {cores:?}: pinning needs Linux")
 }
 
 /// Raises the limit on open files to at least `count`, for this process and its future children.

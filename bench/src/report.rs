@@ -1,5 +1,6 @@
 //! Writes results: JSON on standard output, and tables on standard error.
 
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -25,6 +26,18 @@ pub fn write_figures(about: &str, machine: &Machine, figures: &[Figure]) -> Resu
     let mut out = io::stderr();
     write_titles(&mut out, about, machine)?;
     figures.iter().try_for_each(|Figure { name, unit, summary }| write_row(&mut out, name, unit, summary, 2))
+}
+
+/// Replaces the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a Markdown file.
+///
+/// # Errors
+/// The file can't be read or written, or lacks these comments.
+pub fn replace_section(path: &Path, name: &str, text: &str) -> Result<()> {
+    let page = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
+    let parts = page.split_once(&begin).and_then(|(before, rest)| Some((before, rest.split_once(&end)?.1)));
+    let (before, after) = parts.with_context(|| format!("{} lacks {begin} or {end}", path.display()))?;
+    Ok(fs::write(path, format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim()))?)
 }
 
 /// Returns this process's command line.

@@ -12,6 +12,8 @@ secretName: oncewire
 # With NATS servers, the gateways form a cluster and need no volume. Without them there is one gateway.
 nats:
   urls: []
+  # The prefix of the streams and subjects. Empty means ow.
+  prefix: ""
   # One for each server, such as http://nats-1:8222. A gateway checks there that NATS runs with `sync_interval: always`.
   monitorUrls: []
   # Start without that check.
@@ -24,6 +26,10 @@ nats:
   # With the entries tls.crt and tls.key, a client certificate.
   certificateSecret: ""
 replicas: 1
+
+# Divides the hubs among several releases on the same NATS servers. Maps each release's nats.prefix to the hubs that it creates.
+# See deploy/sets/values.yaml and docs/operations/sets.md.
+gatewaySets: {}
 
 # In a cluster, a stopping gateway waits delaySeconds for the ingress to notice, then closes its sockets gradually.
 drain:

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn only_a_token_with_an_expiry_depends_on_the_clock() {
-        let verify_at = |expiry, now| tokens().verify(&tokens().issue("chat", "c1", 5, expiry), "chat", "c1", 5, now);
+        let verify_at =
+            |expiry, now| tokens().verify(&tokens().issue("chat", "c1", 5, expiry), "chat", "c1", 5, now);
         assert_eq!(verify_at(None, u64::MAX), Ok(()));
         assert_eq!(verify_at(Some(NOW), NOW), Ok(()));
         assert_eq!(verify_at(Some(NOW), NOW + 1), Err(ReconnectionError::Expired));
@@ -217,7 +218,11 @@ mod tests {
             URL_SAFE_NO_PAD.encode(bytes)
         };
         for bad in ["", "x", "AQ", "not base64!", &token[..token.len() - 4], &longer, &format!("{token}=")] {
-            assert_eq!(tokens.verify(bad, "chat", "c1", 5, NOW), Err(ReconnectionError::Malformed), "{bad:?}");
+            assert_eq!(
+                tokens.verify(bad, "chat", "c1", 5, NOW),
+                Err(ReconnectionError::Malformed),
+                "{bad:?}"
+            );
         }
     }
 

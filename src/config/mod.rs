@@ -27,9 +27,9 @@ pub use error::ConfigError;
 pub use flat::FlatConfig;
 pub use keys::{
     BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, DEMO_HUB,
-    Durability, EventFailure, EventHandler, History, HubOverrides, HubSettings, Idempotency, KeySource,
-    LOG_RETENTION_DIVISOR, Oidc, Presence, PresenceEvent, RETRY_GUARD_FLAG_SECONDS, Rates, Store,
-    SystemEvent, TokenUse, UserEventPattern, describe_rule_changes, machine_memory_bytes,
+    Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History, HubOverrides, HubSettings,
+    Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence, PresenceEvent, RETRY_GUARD_FLAG_SECONDS,
+    Rates, Store, SystemEvent, TokenUse, UserEventPattern, describe_rule_changes, machine_memory_bytes,
 };
 pub use listeners::{Listener, Scheme};
 pub use load::{ClusterOverrides, Defaults, Overrides, variable_advice};

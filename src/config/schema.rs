@@ -55,13 +55,14 @@ mod tests {
     const HANDLER: &str = "[[hubs.chat.event_handlers]]\nurl_template = 'http://a/'";
 
     /// Returns each table's schema, with the TOML that opens the table and sets its required keys.
-    fn tables() -> [(&'static str, &'static Value); 9] {
+    fn tables() -> [(&'static str, &'static Value); 10] {
         let general = &Config::schema()["properties"];
         let hub = &general["hubs"]["additionalProperties"];
         [
             ("", Config::schema()),
             ("[rates]", &general["rates"]),
             ("[[oidc]]\nissuer = 'https://a'", &general["oidc"]["items"]),
+            ("[[gateway_sets]]\nnats_prefix = 'ow'", &general["gateway_sets"]["items"]),
             ("[[history]]\ngroups = 'a'", &general["history"]["items"]),
             ("[[hubs.chat.history]]\ngroups = 'a'", &hub["properties"]["history"]["items"]),
             ("[[hubs.chat.presence]]\ngroups = 'a'", &hub["properties"]["presence"]["items"]),

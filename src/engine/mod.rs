@@ -59,7 +59,7 @@ pub use stats::{
     USER_BYTES_SHOWN_MAX,
 };
 pub use subscriptions::PullError;
-pub use unavailable::HubUnavailable;
+pub use unavailable::{GATEWAY_SET_HEADER, HubUnavailable};
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use oncewire_protocol::log::Rules;
 use oncewire_protocol::wire::HubName;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Action, CommandError, CommandTarget, Engine, HubHandle};
+use super::{Action, CommandError, CommandTarget, Engine, HubHandle, HubUnavailable};
 use crate::config::{Config, Durability, LOG_RETENTION_DIVISOR, describe_rule_changes};
 
 /// The interval between checks of the hubs in a cluster, and between retries.
@@ -294,8 +294,11 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the hub exists but is unavailable.
-    pub async fn message_id_key(&self, name: &HubName) -> Result<Option<String>, CommandError> {
-        let rules = match self.command_target(name).await.map_err(|_| CommandError::Unavailable)? {
+    pub async fn message_id_key<E>(&self, name: &HubName) -> Result<Option<String>, E>
+    where
+        E: From<HubUnavailable> + From<CommandError>,
+    {
+        let rules = match self.command_target(name).await? {
             CommandTarget::Hub(hub) => hub.rules_status().await?.rules,
             CommandTarget::NoHub => self.0.current_config.get().rules(name.as_str()),
         };

@@ -4,6 +4,9 @@ use oncewire_protocol::log::CheckpointError;
 
 use crate::store::{StoreError, StoreErrorCause};
 
+/// The response header that names the set of gateways to which a hub belongs.
+pub const GATEWAY_SET_HEADER: &str = "x-oncewire-set";
+
 /// The reason that a hub can't be used now. The request may be retried, if necessary on another gateway or
 /// after a restart, unless the error [is permanent](Self::is_permanent).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +48,11 @@ impl HubUnavailable {
             ),
             Self::Starting | Self::Isolated | Self::TooManyLookups | Self::TooMany(_) => false,
         }
+    }
+
+    /// Returns the set of gateways that the hub belongs to, if that is the cause.
+    pub fn other_set(&self) -> Option<&str> {
+        if let Self::Log(error) = self { error.other_set() } else { None }
     }
 
     /// Returns true if the hub's log has lost history.

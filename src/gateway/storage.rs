@@ -86,6 +86,7 @@ pub fn nats_settings(config: &Config) -> NatsSettings {
         replicas: config.nats_replicas,
         allow_single_replica: config.allow_single_replica,
         prefix: config.nats_prefix.clone(),
+        gateway_sets: config.gateway_sets.clone(),
         monitor_urls: config.nats_monitor_urls.clone(),
         hub_log_bytes_max: config.hub_log_bytes_max,
         message_bytes_max: config.message_bytes_max(),

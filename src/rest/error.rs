@@ -18,8 +18,8 @@ use serde_json::json;
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
 use crate::engine::{
-    CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, PullError, ReadHistoryError,
-    TOO_MANY_HUBS_RETRY_SECONDS,
+    CommandError, GATEWAY_SET_HEADER, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, PullError,
+    ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS,
 };
 use crate::identity::Forbidden;
 
@@ -162,6 +162,14 @@ impl RestError {
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
+    /// Creates the 421 response for a hub that belongs to another set of gateways.
+    fn other_set(set: &str) -> Self {
+        let message = format!("The hub belongs to the gateway set {set}.");
+        let name = HeaderName::from_static(GATEWAY_SET_HEADER);
+        let header = HeaderValue::from_str(set).ok().map(|set| Box::new((name, set)));
+        Self { header, ..Self::new(StatusCode::MISDIRECTED_REQUEST, "Error.Hub.OtherSet", "Hub", message) }
+    }
+
     /// Creates the 503 response for a body, filter or page of results that the memory budget has no room for.
     pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
@@ -261,7 +269,7 @@ impl From<HubUnavailable> for RestError {
             HubUnavailable::TooMany(_) => {
                 Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())
             }
-            _ => Self::unavailable(),
+            _ => error.other_set().map_or_else(Self::unavailable, Self::other_set),
         }
     }
 }

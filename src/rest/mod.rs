@@ -157,6 +157,7 @@ fn metric_label(status: StatusCode) -> RestRefusal {
         StatusCode::PRECONDITION_FAILED => RestRefusal::PreconditionFailed,
         StatusCode::PAYLOAD_TOO_LARGE => RestRefusal::TooLarge,
         StatusCode::UNSUPPORTED_MEDIA_TYPE => RestRefusal::UnsupportedMediaType,
+        StatusCode::MISDIRECTED_REQUEST => RestRefusal::OtherSet,
         StatusCode::TOO_MANY_REQUESTS => RestRefusal::TooManyRequests,
         StatusCode::NOT_IMPLEMENTED => RestRefusal::NotImplemented,
         StatusCode::SERVICE_UNAVAILABLE => RestRefusal::Unavailable,

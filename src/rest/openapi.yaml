@@ -9,6 +9,9 @@ info:
 
     A 2xx answer means that the change is in the hub's log and has taken effect. The gateway ignores query parameters that an
     operation does not list. `x-right` names the right that the token of an OpenID Connect provider needs.
+
+    With `gateway_sets`, an operation on a hub of another set gets 421 `Error.Hub.OtherSet`, and has no effect. The header
+    `x-oncewire-set` names that set.
 servers:
   - url: /
     description: The gateway that serves this file. Behind a proxy with a path prefix, use the public URL instead.

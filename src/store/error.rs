@@ -59,6 +59,11 @@ impl StoreError {
         matches!(self.cause, StoreErrorCause::HistoryLost { .. })
     }
 
+    /// Returns the set of gateways that the hub belongs to, if that is the cause.
+    pub fn other_set(&self) -> Option<&str> {
+        if let StoreErrorCause::OtherSet(set) = &self.cause { Some(set) } else { None }
+    }
+
     /// Returns true if the error is transient: the store was unreachable, so a retry may succeed.
     pub fn is_transient(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Unreachable(_))
@@ -185,6 +190,9 @@ pub enum StoreErrorCause {
     /// The cluster has as many hubs as the setting `hubs_max` allows.
     #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
     TooManyHubs(usize),
+    /// The hub belongs to another set of gateways. Holds that set's name.
+    #[error("the hub belongs to the gateway set {0}")]
+    OtherSet(String),
     /// The store has been closed.
     #[error("the store has been closed")]
     Closed,

@@ -64,7 +64,7 @@ pub trait Store: Send + Sync + 'static {
     /// Returns true if the hub has a log. Never creates one.
     ///
     /// Returning `false` for an existing hub would make its clients give up their sessions, so a store that
-    /// is not certain must return an error (R10).
+    /// is not certain must return an error (R10). A hub of another set of gateways is an error too.
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>>;
 
     /// Returns the secret for reconnection tokens. It is random, lasts as long as the logs, and is the same

@@ -247,6 +247,8 @@ label_values! {
         AtCapacity = "at_capacity",
         /// The limit on hubs is reached.
         HubsMax = "hubs_max",
+        /// The hub belongs to another set of gateways.
+        OtherSet = "other_set",
         /// The hub is currently unavailable.
         Unavailable = "unavailable",
     }
@@ -379,6 +381,8 @@ label_values! {
         TooLarge = "too_large",
         /// 415
         UnsupportedMediaType = "unsupported_media_type",
+        /// 421
+        OtherSet = "other_set",
         /// 429
         TooManyRequests = "too_many_requests",
         /// 501

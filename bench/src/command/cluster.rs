@@ -324,12 +324,16 @@ impl Bench<'_> {
     }
 }
 
-fn subject(gateway: &RunningServer) -> Subject {
+/// Returns a gateway as the subject of a load.
+pub fn subject(gateway: &RunningServer) -> Subject {
     Subject { endpoint: gateway.endpoint.clone(), pid: gateway.pid() }
 }
 
 /// Waits until a gateway has applied the hub's whole log, by opening a reliable session.
-fn await_fold(gateway: &RunningServer) -> Result<()> {
+///
+/// # Errors
+/// The gateway refuses the session.
+pub fn await_fold(gateway: &RunningServer) -> Result<()> {
     let target = gateway.endpoint.client_target(ClientRole::Publish)?;
     Clients::new()?.open_all(1, &gateway.endpoint, &target, RELIABLE_JSON)
 }

@@ -8,6 +8,7 @@ pub mod exactly_once;
 pub mod fanout;
 pub mod floods;
 pub mod generator;
+pub mod growth;
 pub mod history;
 pub mod idle_memory;
 pub mod joins;

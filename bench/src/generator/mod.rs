@@ -8,6 +8,7 @@ pub mod clients;
 pub mod events;
 pub mod fanout;
 pub mod flood;
+pub mod groups;
 pub mod history;
 pub mod inbound;
 pub mod joins;

@@ -39,8 +39,23 @@ nats_tls_ca = "/run/secrets/nats-ca/ca.crt"
 nats_tls_cert = "/run/secrets/nats-certificate/tls.crt"
 nats_tls_key = "/run/secrets/nats-certificate/tls.key"
 {{- end }}
+{{- with .Values.nats.prefix }}
+nats_prefix = {{ quote . }}
+{{- end }}
+{{- with .Values.gatewaySets }}
+{{- if not (hasKey . $.Values.nats.prefix) }}
+{{- fail "set nats.prefix to one of the keys of gatewaySets" }}
+{{- end }}
+gateway_sets = [
+{{- range $prefix, $hubs := . }}
+  { nats_prefix = {{ quote $prefix }}, hubs = {{ toJson $hubs }} },
+{{- end }}
+]
+{{- end }}
 drain_delay_seconds = {{ .Values.drain.delaySeconds }}
 drain_seconds = {{ .Values.drain.seconds }}
+{{- else if .Values.gatewaySets }}
+{{- fail "gatewaySets needs a cluster: set nats.urls" }}
 {{- end }}
 {{- with .Values.config }}
 {{ . }}

@@ -23,6 +23,7 @@
 
 mod choices;
 mod event_handlers;
+mod gateway_sets;
 mod history;
 mod macros;
 mod memory;
@@ -41,6 +42,7 @@ use super::secrets::Secret;
 use super::values::{AddressRange, AllowedOrigin, address};
 pub use choices::{ClientAddressFrom, ClientCertificates, Durability, EventFailure, Idempotency, Store};
 pub use event_handlers::{BadUserEventPattern, EventHandler, PresenceEvent, SystemEvent, UserEventPattern};
+pub use gateway_sets::{GatewaySet, GatewaySetError};
 pub use history::{History, LOG_RETENTION_DIVISOR};
 pub(super) use macros::Table;
 use macros::{config_tables, record_key_order, table};
@@ -224,7 +226,7 @@ config_tables! {
         allow_single_replica: bool = false;
 
         /// The prefix of the cluster's NATS subjects and streams: 1 to 32 lowercase letters and digits.
-        /// Gateways with different prefixes form separate clusters.
+        /// Gateways with different prefixes form separate clusters, unless `gateway_sets` lists both.
         nats_prefix: String = "ow".into();
 
         /// The monitoring URLs of the NATS servers, such as `http://n1:8222`. The gateway uses them to check
@@ -510,6 +512,14 @@ config_tables! {
         /// Cost: up to `history_bytes_max` of memory in each hub that has a rule.
         #[schemars(extend("x-hub-override" = true), length(max = 100))]
         history: Vec<History> = Vec::new(), reloadable: true;
+
+        /// The sets of gateways that divide the hubs of one NATS cluster among them, one `[[gateway_sets]]`
+        /// section each. Give the gateways of all sets the same list. A request for another set's hub gets
+        /// 421, with that set's name in the header `x-oncewire-set`.
+        ///
+        /// Danger: a gateway whose list lacks a set may create a second copy of that set's hubs.
+        #[schemars(length(max = 64))]
+        gateway_sets: Vec<GatewaySet> = Vec::new();
 
         /// The OpenID Connect providers whose tokens are accepted, one `[[oidc]]` section each.
         #[schemars(length(max = 16))]

@@ -5,7 +5,7 @@ use url::Url;
 
 use crate::config::keys::hub_key;
 use crate::config::values::address::has_login;
-use crate::config::{Config, Secret, Store};
+use crate::config::{Config, GatewaySet, GatewaySetError, Secret, Store};
 
 const RECONNECTION_SECRET_BYTES_MIN: usize = 32;
 /// The maximum length of `nats_prefix`.
@@ -60,6 +60,12 @@ pub enum ClusterConfigError {
     /// or has characters other than lowercase letters and digits.
     #[error("nats_prefix must be 1 to {PREFIX_BYTES_MAX} lowercase letters (a to z) or digits")]
     BadPrefix,
+    /// `gateway_sets` is set, but the store is not `nats`.
+    #[error("gateway_sets needs store = \"nats\"")]
+    SetsWithoutNats,
+    /// `gateway_sets` is invalid.
+    #[error("gateway_sets: {0}")]
+    BadSets(#[from] GatewaySetError),
     /// `node_name`, or the host name that is its default, is invalid.
     #[error("node_name (--node-name, by default the host name): {0}")]
     BadNodeName(#[from] NodeNameError),
@@ -84,6 +90,7 @@ impl Config {
         let is_long_enough = |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
         require(self.reconnection_secret.as_ref().is_none_or(is_long_enough), Error::ShortSecret)?;
         if self.store != Store::Nats {
+            require(self.gateway_sets.is_empty(), Error::SetsWithoutNats)?;
             return require(self.nats_urls.is_empty(), Error::StoreNotNats);
         }
         require(!self.nats_urls.is_empty(), Error::NoServers)?;
@@ -95,6 +102,8 @@ impl Config {
         require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
         require(self.nats_replicas > 1 || self.allow_single_replica, Error::SingleReplica)?;
         require(is_valid_prefix(&self.nats_prefix), Error::BadPrefix)?;
+        require(self.gateway_sets.iter().all(|set| is_valid_prefix(&set.nats_prefix)), Error::BadPrefix)?;
+        GatewaySet::check(&self.gateway_sets, &self.nats_prefix)?;
         self.resolve_node_name()?;
         require(self.durability.is_none(), Error::DurabilityNotSupported("durability".to_owned()))?;
         for (name, hub) in &self.hubs {
@@ -142,6 +151,9 @@ mod tests {
             (with("nats_replicas = 1"), "--allow-single-replica"),
             (with("nats_prefix = 'a.b'"), "nats_prefix"),
             (with(&format!("nats_prefix = '{}'", "a".repeat(PREFIX_BYTES_MAX + 1))), "nats_prefix"),
+            (with("[[gateway_sets]]\nnats_prefix = 'A'"), "lowercase"),
+            (with("[[gateway_sets]]\nnats_prefix = 'ow'"), "gateway_sets: one set must"),
+            ("[[gateway_sets]]\nnats_prefix = 'ow'".to_owned(), "gateway_sets needs store"),
             (with("node_name = 'a b'"), "node_name"),
             (with("durability = 'os'"), "durability is not supported"),
             (with("[hubs.chat]\ndurability = 'memory'"), "hubs.\"chat\".durability"),

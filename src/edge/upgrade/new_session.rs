@@ -206,7 +206,12 @@ impl PendingSession {
             // The hub refuses a late resume too, but its time may have stood still while it was not running.
             let last_second = token_expiry.map(|expiry| expiry.saturating_sub(1));
             let tokens = &shared.edge.reconnection_tokens;
-            ReconnectionToken(tokens.issue(hub.as_str(), connection_id.as_str(), handle.epoch().0, last_second))
+            ReconnectionToken(tokens.issue(
+                hub.as_str(),
+                connection_id.as_str(),
+                handle.epoch().0,
+                last_second,
+            ))
         });
         let state = acceptance.as_ref().and_then(|acceptance| acceptance.state.clone());
         let producer = ProducerEpoch::from_roles(&roles, handle.epoch());

@@ -15,7 +15,7 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use crate::auth::{TokenError, TokenRefusalReporter};
 use crate::edge::query::Query;
 use crate::edge::unsupported::UnsupportedProtocol;
-use crate::engine::{ConnectError, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS};
+use crate::engine::{ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::telemetry::{
     Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal, UpgradeRefusal,
 };
@@ -73,6 +73,8 @@ pub(super) enum Refusal {
     AtCapacity,
     #[error("the gateway has reached its hub limit")]
     TooManyHubs,
+    #[error("the hub belongs to the gateway set {0}")]
+    OtherSet(String),
     #[error("the hub is not available now")]
     Unavailable,
 }
@@ -99,6 +101,7 @@ impl Refusal {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
             Self::SocketLimit | Self::AtCapacity | Self::TooManyHubs => StatusCode::SERVICE_UNAVAILABLE,
+            Self::OtherSet(_) => StatusCode::MISDIRECTED_REQUEST,
             Self::HandlerBusy | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
@@ -115,6 +118,9 @@ impl IntoResponse for Refusal {
                 let first = HeaderValue::try_from(first.to_string()).ok();
                 first.map(|first| (HeaderName::from_static("x-oncewire-position"), first))
             }
+            Self::OtherSet(ref set) => {
+                HeaderValue::try_from(set).ok().map(|set| (HeaderName::from_static(GATEWAY_SET_HEADER), set))
+            }
             _ if status == StatusCode::UNAUTHORIZED => {
                 Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))
             }
@@ -128,7 +134,7 @@ impl From<HubUnavailable> for Refusal {
     fn from(error: HubUnavailable) -> Self {
         match error {
             HubUnavailable::TooMany(_) => Self::TooManyHubs,
-            _ => Self::Unavailable,
+            _ => error.other_set().map_or(Self::Unavailable, |set| Self::OtherSet(set.to_owned())),
         }
     }
 }
@@ -282,7 +288,9 @@ impl RefusalReporter {
 fn refusal_text(refusal: RecoveryRefusal) -> &'static str {
     match refusal {
         RecoveryRefusal::Malformed => "the resume request is malformed",
-        RecoveryRefusal::Token => "the reconnection token is malformed, expired, or for another session or epoch",
+        RecoveryRefusal::Token => {
+            "the reconnection token is malformed, expired, or for another session or epoch"
+        }
         RecoveryRefusal::UnknownSession => "the session does not exist or has ended",
     }
 }
@@ -307,6 +315,7 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         Refusal::SocketLimit => UpgradeRefusal::ConnectionsMax,
         Refusal::AtCapacity => UpgradeRefusal::AtCapacity,
         Refusal::TooManyHubs => UpgradeRefusal::HubsMax,
+        Refusal::OtherSet(_) => UpgradeRefusal::OtherSet,
         Refusal::Unavailable => UpgradeRefusal::Unavailable,
     }
 }

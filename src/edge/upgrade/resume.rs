@@ -80,7 +80,7 @@ async fn try_resume(
         shared.refusals.report_refused_resume(refusal, Some(id.as_str()), request_info);
         Ok(Attempt::Refused)
     };
-    let handle = edge.engine.hub_for_resume(hub).await.map_err(|_| Refusal::Unavailable)?;
+    let handle = edge.engine.hub_for_resume(hub).await?;
     let Some(handle) = handle else { return refuse(RecoveryRefusal::UnknownSession) };
     let now = engine::wall_clock().unix_seconds();
     match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {

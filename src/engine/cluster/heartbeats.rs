@@ -263,7 +263,10 @@ impl ClusterTask<'_> {
         let store = &self.engine.0.store;
         // `open` fails while the log that lost history remains. Skip the call if there is no log, because
         // `open` would create one.
-        let exists = store.exists(hub).await?;
+        let exists = match store.exists(hub).await {
+            Err(error) if error.other_set().is_some() => false,
+            result => result?,
+        };
         if exists {
             store.open(hub).await?;
         }

@@ -23,6 +23,7 @@ mod key_value;
 mod layout;
 mod log;
 mod losses;
+mod placement;
 mod records;
 mod settings;
 mod validation;
@@ -194,6 +195,9 @@ impl NatsStore {
                 return Err(definite(StoreErrorCause::NoSuchHub { hub, directory }));
             }
         };
+        if self.is_gateway {
+            placement::check_only_copy(&self.connection, hub).await?;
+        }
         let log = NatsLog::open(&self.connection, &kind, &info, &self.losses).await?;
         if self.is_gateway {
             kind.check(&self.connection.settings, &info)?;
@@ -207,6 +211,7 @@ impl NatsStore {
     /// number of the current *generation*, which a rollback of the heartbeat log raises to mark all existing
     /// hubs as lost.
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
+        placement::check_new_hub(&self.connection, hub).await?;
         let _guard = self.create_lock.lock().await;
         let (hubs, hubs_max) = (Stream::hubs(&self.connection).await?, self.connection.settings.hubs_max);
         if hubs.len() >= hubs_max && !hubs.contains(hub) {
@@ -273,7 +278,11 @@ impl Store for NatsStore {
                     || self.keys.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_some()
                     || self.losses.sync_hub(&hub).await?.is_some())
             };
-            self.connection.with_retries(attempt).await
+            let exists = self.connection.with_retries(attempt).await?;
+            if !exists {
+                placement::check_new_hub(&self.connection, &hub).await?;
+            }
+            Ok(exists)
         }
         .boxed()
     }

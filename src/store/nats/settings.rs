@@ -33,6 +33,8 @@ pub struct NatsSettings {
     pub allow_single_replica: bool,
     /// The prefix of all subjects and, in upper case, of all stream names.
     pub prefix: String,
+    /// The sets of gateways that divide the hubs among them, or none if this cluster serves all hubs.
+    pub gateway_sets: Vec<crate::config::GatewaySet>,
     /// The URLs of the servers' monitoring ports, used to check their free storage and that they sync every
     /// write.
     pub monitor_urls: Vec<String>,
@@ -77,7 +79,7 @@ impl NatsSettings {
     }
 
     pub(super) fn hub_stream(&self, hub: &HubName) -> String {
-        self.stream(&format!("H_{}", hub_token(hub)))
+        hub_stream_of(&self.prefix, hub)
     }
 
     /// Returns the hub that a stream belongs to, or `None` if it is not a hub's stream.
@@ -90,6 +92,11 @@ impl NatsSettings {
 pub fn server_name(url: &str) -> String {
     let name = |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..Position::AfterPort]);
     Url::parse(url).map(name).unwrap_or_default()
+}
+
+/// Returns the name of a hub's stream in the cluster with this prefix.
+pub fn hub_stream_of(prefix: &str, hub: &HubName) -> String {
+    format!("{}_H_{}", prefix.to_ascii_uppercase(), hub_token(hub))
 }
 
 /// Decodes a hub's name. This is the inverse of [`hub_token`].

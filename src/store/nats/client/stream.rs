@@ -133,12 +133,18 @@ impl StreamInfo {
 impl Stream {
     /// Returns the hubs that have a stream. Retries during an election.
     pub async fn hubs(connection: &Connection) -> Result<Vec<HubName>> {
+        let names = Self::names(connection, &connection.settings.subject("log.>")).await?;
+        Ok(names.iter().filter_map(|name| connection.settings.hub_of(name)).collect())
+    }
+
+    /// Returns the names of the streams with a subject that matches `subjects`. Retries during an election.
+    pub async fn names(connection: &Connection, subjects: &str) -> Result<Vec<String>> {
         #[derive(Default, Deserialize)]
         struct Page {
             total: usize,
             streams: Option<Vec<String>>,
         }
-        let (subjects, mut names) = (connection.settings.subject("log.>"), Vec::new());
+        let mut names = Vec::new();
         loop {
             let body = json!({ "subject": subjects, "offset": names.len() });
             // `Context::stream_names` can't filter by subject.
@@ -148,7 +154,7 @@ impl Stream {
             let previous_len = names.len();
             names.extend(page.streams.into_iter().flatten());
             if names.len() >= page.total || names.len() == previous_len {
-                return Ok(names.iter().filter_map(|name| connection.settings.hub_of(name)).collect());
+                return Ok(names);
             }
         }
     }

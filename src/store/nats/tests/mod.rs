@@ -37,6 +37,7 @@ fn settings(nats: &Nats) -> NatsSettings {
         replicas: nats.urls().len() as u8,
         allow_single_replica: true,
         prefix: "ow".to_owned(),
+        gateway_sets: Vec::new(),
         monitor_urls: Vec::new(),
         hub_log_bytes_max: 1 << 30,
         message_bytes_max: 1 << 20,

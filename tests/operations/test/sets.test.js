@@ -1,0 +1,174 @@
+/**
+ * Sets of gateways on one NATS server, with the samples of deploy/sets.
+ */
+import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
+import http from "node:http";
+import { test } from "node:test";
+
+import { Client, clientUrl, NO_RETRIES } from "../../sdk/js/support/client.js";
+import { repositoryFile } from "../../sdk/js/support/processes.js";
+import { fetchRest, serviceOf } from "../../sdk/js/support/service.js";
+import { until } from "../../sdk/js/support/waiting.js";
+import { GatewayContainer, singleNats } from "../support/container.js";
+import { defer, needs, run } from "../support/programs.js";
+import { SampleProxy } from "../support/proxies.js";
+
+const sample = (name) => readFile(repositoryFile(`deploy/sets/${name}`), "utf8");
+const SETS = await sample("sets.toml");
+
+/** Starts NATS, and returns a function that starts a gateway of a set on it. */
+async function startNats(t, settings = "") {
+  const { nats, toml } = await singleNats(t);
+  await nats.start().daemon.says(/Server is ready/);
+  return async (set, hostname, sets = SETS) => {
+    const gateway = await GatewayContainer.configured(t, `${toml}${settings}drain_seconds = 0\nnats_prefix = "${set}"\n${sets}`, { hostname });
+    await gateway.start().ready();
+    return gateway;
+  };
+}
+
+const connect = (t, via, hub, options) =>
+  Client.connect({ after: (cleanup) => defer(t, cleanup) }, via, { token: { hub, groups: ["room"] }, ...NO_RETRIES, ...options });
+
+/** The hubs that a gateway's set stores. */
+async function storedHubs(gateway) {
+  const { stdout } = await gateway.exec([gateway.command[0], "log", "inspect", "--config", "/oncewire.toml"]);
+  return [...stdout.matchAll(/^hub (\S+):/gm)].map(([, hub]) => hub);
+}
+
+/** Returns the status of a WebSocket handshake, and the set that the response names. */
+function upgrade(url) {
+  const headers = { connection: "upgrade", upgrade: "websocket", "sec-websocket-version": 13, "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==" };
+  headers["sec-websocket-protocol"] = "json.reliable.webpubsub.azure.v1";
+  return new Promise((resolve, reject) => {
+    const answered = ({ statusCode, headers, socket }) => resolve([statusCode, headers["x-oncewire-set"]], socket.destroy());
+    http.get(url.replace("ws:", "http:"), { headers, agent: false }, answered).on("upgrade", answered).on("error", reject);
+  });
+}
+
+/** Asserts that a gateway refuses each kind of request for a hub, and names `set`. */
+async function assertMisdirected(gateway, hub, set) {
+  const url = await clientUrl(gateway.endpoint, { hub });
+  assert.deepEqual(await upgrade(url), [421, set]);
+  assert.deepEqual(await upgrade(`${url}&awps_connection_id=a&awps_reconnection_token=b`), [421, set]);
+  for (const [method, path, json] of [
+    ["POST", ":send", "lost?"],
+    ["HEAD", "groups/room"],
+    ["GET", "groups/room/connections"],
+    ["GET", "groups/room/messages"],
+    ["GET", "subscriptions"],
+    ["PUT", "subscriptions/jobs", { groups: ["room"] }],
+  ]) {
+    const { status, headers } = await fetchRest(gateway, method, `${hub}/${path}`, { json });
+    const answer = [status, headers.get("x-oncewire-set"), headers.get("x-ms-error-code")];
+    assert.deepEqual(answer, [421, set, "Error.Hub.OtherSet"], `${method} ${path}`);
+  }
+}
+
+test("nginx brings every spelling of a hub to its one set, also for a resume", needs("nginx"), async (t) => {
+  const text = await sample("nginx.conf");
+  const proxy = await SampleProxy.create(t, "nginx", () => text);
+  const start = await startNats(t, proxy.gatewayToml);
+  const gateways = {};
+  await Promise.all(["ow-1", "games-1", "games-2"].map(async (name) => (gateways[name] = await start(name.split("-")[0], name))));
+  proxy.text = text.replace(/server (\w+-\d)(:.*)/g, (_, name, rest) => (name in gateways ? `server ${gateways[name].address}${rest}` : ""));
+  await proxy.start([]);
+
+  const { origin, search } = new URL(await clientUrl(proxy.endpoint, { hub: "game_1", groups: ["room"] }));
+  const inQuery = (query) => `/client/${search}&${query}`;
+  const direct = [`/client/hubs/game_1${search}`, `/client/hubs/GAME_1/${search}`, `/client/hubs/%67ame_1${search}`, inQuery("HUB=Game_1")];
+  const misleading = [inQuery("hub=%67ame_1"), inQuery("hub=chat&hub=game_1")];
+  const players = [];
+  const wasRepeated = async () => / 421 : /.test(await proxy.log());
+  for (const target of direct) players.push(await connect(t, proxy, "game_1", { url: origin + target }));
+  const misdirected = async () => (await (await fetch(`http://${gateways["ow-1"].address}:7081/metrics`)).text()).match(/upgrades_refused_total\{reason="other_set"\} (\d+)/)?.[1] ?? "0";
+  assert.equal(await misdirected(), "0");
+  for (const target of misleading) players.push(await connect(t, proxy, "game_1", { url: origin + target }));
+  assert.equal(await misdirected(), "2");
+  const chatter = await connect(t, proxy, "chat");
+
+  const service = serviceOf(proxy, { hub: "Game_1" });
+  await service.group("room").sendToAll("from the server", { contentType: "text/plain" });
+  // nginx resolves the dots, and so takes this for a request to the hub chat.
+  await service.group("../../chat/x").addConnection(players[0].connectionId);
+  await service.group("../../chat/x").sendToAll("with a body", { contentType: "text/plain" });
+  await until("a repeated request in nginx's log", wasRepeated);
+  assert.deepEqual(await players[0].received("../../chat/x", 1), ["with a body"]);
+
+  for (const name of ["games-1", "games-2"]) {
+    await gateways[name].restart();
+    await players[0].sendUntilDone("room", `after ${name}`, Number(name.at(-1)));
+  }
+  await chatter.send("room", "in chat");
+  for (const player of players) {
+    assert.deepEqual(await player.received("room", 3), ["from the server", "after games-1", "after games-2"]);
+    assert.equal(player.disconnections, 0);
+  }
+  assert.deepEqual(await chatter.received("room", 1), ["in chat"]);
+  assert.deepEqual([await storedHubs(gateways["ow-1"]), await storedHubs(gateways["games-1"])], [["chat"], ["game_1"]]);
+});
+
+test("a hub stays in the set that stores it, until it is removed there", async (t) => {
+  const start = await startNats(t);
+  const unaware = await start("ow", "ow-1", "");
+  await connect(t, unaware, "game_old").then((client) => client.stop());
+  await unaware.daemon.stop();
+  const [ow, games] = await Promise.all([start("ow", "ow-1"), start("games", "games-1")]);
+
+  await assertMisdirected(ow, "game_new", "games");
+  await assertMisdirected(games, "chat", "ow");
+  await assertMisdirected(games, "game_old", "ow");
+  assert.deepEqual(await upgrade(await clientUrl(ow.endpoint, { hub: "game_old" })), [101, undefined]);
+  assert.deepEqual([await storedHubs(ow), await storedHubs(games)], [["game_old"], []]);
+
+  await ow.daemon.stop();
+  const removal = await ow.exec([ow.command[0], "log", "remove", "--hub", "game_old", "--config", "/oncewire.toml"]);
+  assert.equal(removal.code, 0, removal.stderr);
+  await ow.start().ready();
+  await assertMisdirected(ow, "game_old", "games");
+  await connect(t, games, "game_old");
+  assert.deepEqual([await storedHubs(ow), await storedHubs(games)], [[], ["game_old"]]);
+});
+
+test("sets whose lists disagree never both serve a hub", async (t) => {
+  const start = await startNats(t);
+  const claimsAll = SETS.replace('["*"]', "[]").replace('["game*"]', '["*"]');
+  const [ow, games] = await Promise.all([start("ow", "ow-1"), start("games", "games-1", claimsAll)]);
+  const statuses = (hub) => Promise.all([ow, games].map(async ({ endpoint }) => (await upgrade(await clientUrl(endpoint, { hub })))[0]));
+  for (const hub of ["a", "b", "c", "d", "e", "f"]) {
+    for (const attempt of [await statuses(hub), await statuses(hub)]) {
+      assert.notDeepEqual(attempt, [101, 101], hub);
+      assert.ok(attempt.every((status) => [101, 421, 503].includes(status)), `${hub}: ${attempt}`);
+    }
+  }
+});
+
+test("a second copy that a gateway without the list has made is refused and reported", async (t) => {
+  const start = await startNats(t);
+  const [unaware, games] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1")]);
+  for (const { endpoint } of [games, unaware]) assert.equal((await upgrade(await clientUrl(endpoint, { hub: "game" })))[0], 101);
+  await games.daemon.stop();
+  await games.start().daemon.says(/games and ow both store the hub game/);
+  await games.daemon.says(/^ready: /);
+  assert.equal((await upgrade(await clientUrl(games.endpoint, { hub: "game" })))[0], 503);
+});
+
+test("the chart's gateways form the sets of the sample values", needs("helm"), async (t) => {
+  const { nats } = await singleNats(t);
+  await nats.start().daemon.says(/Server is ready/);
+  const template = (prefix, input = "{}") =>
+    run("helm", ["template", repositoryFile("deploy/helm"), "-f", repositoryFile("deploy/sets/values.yaml"), "-f", "-", "--set", `nats.prefix=${prefix}`, "-s", "templates/configmap.yaml"], { input });
+  await assert.rejects(template("other"), /set nats.prefix to one of/);
+  for (const [set, hub, other] of [["ow", "game", "games"], ["games", "chat", "ow"]]) {
+    const { stdout } = await template(set, JSON.stringify({
+      nats: { urls: [`nats://${nats.address}:4222`], monitorUrls: [], allowUncheckedSync: true },
+      config: "nats_replicas = 1\nallow_single_replica = true",
+    }));
+    const toml = stdout.split("oncewire.toml: |\n")[1].replace(/^ *(public_urls|\w+_key) = .*/gm, "");
+    const gateway = await GatewayContainer.configured(t, toml, { hostname: `${set}-0` });
+    await gateway.start().ready();
+    await assertMisdirected(gateway, hub, other);
+    await gateway.daemon.stop("SIGKILL");
+  }
+});
