@@ -112,8 +112,8 @@ impl Listeners {
         self.admin.as_ref().map(TcpListener::local_addr).transpose()
     }
 
-    /// Answers health probes while the gateway waits for NATS. Runs until dropped, and completes only on
-    /// error.
+    /// Answers health probes on the plain HTTP and admin listeners while the gateway waits for NATS. Runs
+    /// until dropped, and completes only on error.
     pub fn serve_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
         let (http, admin) = (self.http.as_ref(), self.admin.as_ref());
         Box::pin(edge::serve_during_startup(Arc::new(config.clone()), http, admin, admin::starting_router()))
@@ -134,8 +134,8 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
 }
 
 /// Opens the *control socket*, a Unix socket through which the command-line tool asks for backups and for
-/// changes to a hub's *rules*, the settings that are stored in its log. A failure is logged, and the gateway
-/// runs without it.
+/// changes to a hub's *rules*, the settings that are stored in its log. On failure, logs a warning and
+/// returns `None`: the gateway then runs without the socket.
 fn bind_control_socket(
     config: &Config,
     store: &Arc<EmbeddedStore>,
@@ -244,8 +244,8 @@ impl Gateway {
     }
 
     /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
-    /// sources that the current configuration was built from. Does nothing if `file` is not a regular file,
-    /// such as a pipe.
+    /// sources that the current configuration was built from. If `file` is `None`, only the secret files are
+    /// watched. Does nothing if `file` is a pipe or anything else that is not a regular file.
     pub fn with_config_reload(self, file: Option<&Path>, overrides: Overrides) -> Self {
         // A pipe can't be read twice.
         if file.is_some_and(|file| file.exists() && !file.is_file()) {
@@ -274,8 +274,9 @@ impl Gateway {
     /// restored, and responds with 503 for the other hubs and the health check.
     ///
     /// # Errors
-    /// Fails if the store cannot list its hubs or has a fatal error. After a fatal error, the state on disk
-    /// is unknown until the next start.
+    /// Fails if the store cannot list its hubs or cannot be closed cleanly, or if the engine raises a fatal
+    /// error. A fatal error ends the call at once, without draining or closing, and the state on disk is
+    /// unknown until the next start.
     pub fn serve(
         self,
         listeners: Listeners,

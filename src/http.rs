@@ -114,9 +114,9 @@ impl fmt::Debug for HttpClient {
 }
 
 impl HttpClient {
-    /// Creates a client that uses no proxy, and trusts the CAs in the PEM file `tls_ca`, or else the
-    /// system's. If `is_https` is false, no CAs are loaded, so the client also works on a system that has
-    /// none.
+    /// Creates a client that uses no proxy, and trusts the CAs in the PEM file `tls_ca`, or the system's CAs
+    /// if `tls_ca` is `None`. If `is_https` is false, no CAs are loaded, so the client also works on a system
+    /// that has none.
     ///
     /// # Errors
     /// Fails if `is_https` is true and the CA certificates can't be loaded.
@@ -207,7 +207,8 @@ impl HttpClient {
     /// Fails on a network error, or if the response's headers are too large.
     pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, NetworkError> {
         let response = self.0.execute(request.try_into()?).await?;
-        // reqwest has no setting for this limit in HTTP/1. It stops reading a head at about 400 KiB.
+        // Enforce `HEADERS_BYTES_MAX` here, because reqwest has no setting for it in HTTP/1. reqwest itself
+        // only stops reading a response head at about 400 KiB.
         let header_sizes = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
         if header_sizes.sum::<usize>() > HEADERS_BYTES_MAX as usize {
             return Err(NetworkError("the response's headers are too large".to_owned()));
@@ -238,7 +239,8 @@ impl ClientCache {
     }
 }
 
-/// Returns client TLS settings that trust the CAs in the PEM file `tls_ca`, or else the system's.
+/// Returns client TLS settings that trust the CAs in the PEM file `tls_ca`, or the system's CAs if `tls_ca`
+/// is `None`.
 ///
 /// # Errors
 /// Fails if the CA certificates can't be loaded.

@@ -14,7 +14,7 @@ pub struct Parameter<'a> {
     pub name: Cow<'a, str>,
     /// The text after the first `=`, or empty if there is none.
     pub value: Cow<'a, str>,
-    /// True if both name and value are valid UTF-8. Otherwise invalid bytes were replaced by U+FFFD, and the
+    /// True if both name and value are valid UTF-8. If false, invalid bytes were replaced by U+FFFD, and the
     /// text is only suitable for diagnostics.
     pub is_utf8: bool,
 }
@@ -22,7 +22,8 @@ pub struct Parameter<'a> {
 /// Returns the parameters of `query` in order, skipping empty ones.
 pub fn parameters(query: &str) -> impl Iterator<Item = Parameter<'_>> {
     query.split('&').flat_map(|pair| {
-        // Checking the whole pair is enough: an invalid UTF-8 sequence cannot be completed across the `=`.
+        // Check the name and value together. The `=` between them is ASCII, so the pair is valid UTF-8 only
+        // if both are.
         let is_utf8 = percent_decode_str(pair).decode_utf8().is_ok();
         let decoded = form_urlencoded::parse(pair.as_bytes());
         decoded.map(move |(name, value)| Parameter { name, value, is_utf8 })

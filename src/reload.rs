@@ -29,7 +29,8 @@ pub fn poll_now() -> usize {
 /// Counts the polls that watchers have completed in response to `poll_now`.
 static POLLS_DONE: LazyLock<watch::Sender<usize>> = LazyLock::new(|| watch::Sender::new(0));
 
-/// Like [`poll_now`], and waits until the watchers have applied their files, or for two polling intervals.
+/// Like [`poll_now`], but also waits until the watchers have finished that poll, whatever its outcome. Gives
+/// up after two polling intervals.
 pub async fn poll_and_wait() {
     let mut done = POLLS_DONE.subscribe();
     let before = *done.borrow();
@@ -94,8 +95,8 @@ impl Fingerprint {
 /// The result of one poll.
 #[derive(Debug)]
 pub enum Outcome<E> {
-    /// There is nothing to report: the value in use is the same, or the files are unusable but the failure is
-    /// not confirmed by a second poll yet or has already been reported.
+    /// The value in use has not changed, and there is nothing to report. The files may be unusable, if no
+    /// second poll has confirmed that failure yet, or if it has already been reported.
     Unchanged,
     /// New contents were applied, and changed the value in use.
     Applied,
@@ -108,12 +109,14 @@ pub struct Watcher<R> {
     target: R,
     /// The fingerprint of the contents in use, if known.
     current: Option<Fingerprint>,
-    /// The fingerprint of unusable contents, and the number of consecutive polls that found it.
+    /// Set if the last poll failed: the fingerprint of the unreadable or invalid files, and the number of
+    /// consecutive polls that found it.
     invalid: Option<(Fingerprint, u8)>,
 }
 
 impl<R: Reloadable> Watcher<R> {
-    /// Creates a watcher. `contents` is the version currently in use, if known.
+    /// Creates a watcher. `contents` is the version currently in use. If it is `None`, the first poll applies
+    /// whatever it reads.
     pub fn new(target: R, contents: Option<R::Contents>) -> Self {
         let current = contents.map(|contents| Fingerprint::from_read::<R>(&Ok(contents)));
         Self { target, current, invalid: None }
@@ -163,7 +166,8 @@ impl<R: Reloadable> Watcher<R> {
     }
 
     /// Reads the files once, and applies their contents if they have changed. Files are not always written or
-    /// replaced atomically, so a failure is reported only if the next poll finds the same contents.
+    /// replaced atomically, so `Refused` is returned only by the second consecutive poll that fails with the
+    /// same contents or read error.
     pub fn poll(&mut self) -> Outcome<R::Error> {
         let read_result = self.target.read();
         let fingerprint = Fingerprint::from_read::<R>(&read_result);

@@ -81,8 +81,8 @@
 //! state never depends on a session, the number of shards or local configuration. An ignored record leaves no
 //! request id, message id or ack id behind.
 //!
-//! A gateway's fold may lag behind the log. It refuses a request for good only if later records can't change
-//! the answer. Otherwise it appends the request, and answers with the fold's verdict.
+//! A gateway's fold may lag behind the log. So the gateway refuses a request for good only if later records
+//! can't change the answer. If they can, it appends the request, and answers with the fold's verdict.
 //!
 //! ## R5: Applying a record reads no clock and enforces no local limit
 //!
@@ -93,14 +93,14 @@
 //! user. A message's time-to-live is checked when the message is transmitted.
 //!
 //! Limits that are stored in the log, such as the size of a group's history, are not local settings. The fold
-//! applies them by its own time, so they have the same effect on every gateway.
+//! applies them, and measures ages by the fold's time, so they have the same effect on every gateway.
 //!
 //! ## R6: A session has at most one socket
 //!
 //! The newest valid attachment of a socket takes over immediately. Further input from an older socket changes
-//! nothing. A record that was already appended for the older socket still counts, and its ack goes to the new
-//! socket. Across gateways, the newest attachment is the last `Attached` record in the log, and a socket's
-//! requests wait for that socket's own `Attached` record.
+//! nothing. A record that was already appended for the older socket still takes effect, and its ack goes to
+//! the new socket. Across gateways, the newest attachment is the last `Attached` record in the log, and a
+//! socket's requests wait for that socket's own `Attached` record.
 //!
 //! ## R7: A session has at most one batch in flight
 //!
@@ -132,10 +132,12 @@
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
 //! charged to a *principal*: the session's user, or else the client's address. Above the budget, the
 //! principal that uses the most is refused and evicted first, across all hubs and shards. Hub-wide state and
-//! the history of groups have shares on top of the budget, so they never cause an eviction.
+//! the history of groups have shares on top of the budget, so they never cause an eviction. A *share* is a
+//! separate allowance of memory for one kind of state.
 //!
-//! A session whose `Ended` record cannot be appended is *doomed*. Its socket is closed, its outbox is freed,
-//! attempts to resume it are left undecided (R10), and the append is retried.
+//! A session whose `Ended` record cannot be appended is *doomed*. Its socket is closed, and the append is
+//! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),
+//! unless its client caused the end.
 //!
 //! Pending requests and replies are limited per socket. At the limit, the gateway stops reading from the
 //! socket.
@@ -153,14 +155,15 @@
 //!
 //! ## R12: Lost history is detected
 //!
-//! Each log has an *epoch*, an id of its history, and each reconnection token is bound to that epoch. When
-//! history may have been lost, the epoch changes, and old tokens are refused with close code 1008. A session
-//! also ends with 1008 if, after a restart or a move to another gateway, its client acknowledges a sequence
-//! id that the log never assigned.
+//! Each log has an *epoch*, a random id, and each reconnection token is bound to that epoch. When the log may
+//! have lost records, the epoch changes, and old tokens are refused with close code 1008. A session also ends
+//! with 1008 if, after a restart or a move to another gateway, its client acknowledges a sequence id that the
+//! log never assigned.
 //!
-//! A *position*, from which a client asks for a group's earlier messages, contains the epoch too. It is
-//! refused as `Compacted` if its epoch differs or the messages after it are gone. If they go while the join
-//! is being appended, the join takes effect and is reported as incomplete.
+//! A *position*, from which a client asks for a group's earlier messages, contains the epoch too. A join that
+//! asks for the messages after a position is refused as `Compacted` if the position's epoch is not the log's,
+//! or if those messages are no longer kept. If they are pruned while the join is being appended, the join
+//! takes effect and is reported as incomplete.
 //!
 //! ## R13: Trimming keeps what sessions need
 //!
@@ -168,23 +171,24 @@
 //! still needs are copied into the checkpoint, so that the session cannot block trimming. The checkpoint also
 //! stores the messages that groups keep for late joiners. A hub with log retention or a subscription has a
 //! *log start*, which only a record can raise, and its log is never trimmed past that. The log start never
-//! passes a message that a subscription still needs. A subscription drops a message only by a record that
-//! counts it.
+//! passes a message that a subscription still needs. A subscription drops a message only by a record, which
+//! counts the message as dropped.
 //!
 //! ## R14: Stored positions advance only through records
 //!
-//! A stored position records how far a consumer, such as a client, has got through its messages. If consuming
-//! a message changes the hub's state, one record both makes that change and advances the position. If the
-//! effect is outside the hub, the position advances only after the effect. A record that replaces a stored
-//! value, such as the hub's rules, also names the old one, and is ignored if that differs.
+//! A stored position records how far a consumer, such as a client, has got through its messages. It is
+//! unrelated to the *position* of R12. If consuming a message changes the hub's state, one record both makes
+//! that change and advances the position. If the effect is outside the hub, the position advances only after
+//! the effect. A record that replaces a stored value, such as the hub's rules, also names the old one, and is
+//! ignored if that differs.
 //!
-//! Each of the leader's records for a subscription names the one before it in this way, so its cursor skips
-//! and repeats nothing, whichever appends fail.
+//! Each of the leader's records for a subscription names the one before it in this way, so the subscription's
+//! cursor skips and repeats nothing, whichever appends fail.
 //!
-//! Sequence acks therefore go into the log, as *ack floors*: the sequence id up to which a client has
-//! acknowledged everything. An ack floor is appended at most one second after the ack, or immediately once
-//! the session has acknowledged a quarter of its outbox limit. All ack floors are appended when the gateway
-//! stops.
+//! A client's stored position is its *ack floor*: the sequence id up to which the log records that it has
+//! acknowledged everything. An ack floor is appended at most one second after the sequence ack, or
+//! immediately once the session has acknowledged a quarter of its outbox limit. All ack floors are appended
+//! when the gateway stops.
 //!
 //! A crash may restore messages that were acknowledged after the last ack floor. Two allowances keep those
 //! messages from ending a session through overflow or eviction. The session's outbox limits are doubled until
@@ -195,7 +199,7 @@
 //!
 //! The cost of a request does not grow with state that the request does not touch, such as the session's
 //! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
-//! items runs in slices, and other requests are served between the slices.
+//! items runs in short batches, and other requests are served between the batches.
 
 pub mod client;
 pub mod cluster;

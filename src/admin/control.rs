@@ -44,7 +44,7 @@ use crate::telemetry::{AuditEntry, LogThrottle};
 pub const CONNECTIONS_MAX: usize = 4;
 /// Maximum size of a request, in bytes.
 pub const REQUEST_BYTES_MAX: u64 = 16 * 1024;
-/// Timeout for receiving the request.
+/// Time that a client has to send its request after its connection is accepted.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of response lines queued for the client. The backup pauses while the queue is full.
 const QUEUED_RESPONSES_MAX: usize = 64;
@@ -69,12 +69,12 @@ pub enum ControlError {
     /// The connection ended before the response was complete.
     #[error("the gateway closed the connection before it had finished")]
     Disconnected,
-    /// The gateway refused the request, failed to write the backup, or sent an unknown response.
+    /// The gateway refused the request, failed to write the backup, or sent a line that could not be parsed.
     #[error("{0}")]
     Refused(String),
 }
 
-/// A request.
+/// The request that a client sends on the control socket.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 enum Request {
@@ -97,12 +97,15 @@ enum ResponseLine {
         hub: String,
         skipped: String,
     },
+    /// The last line of a successful backup. `done` is always true.
     Done {
         done: bool,
     },
+    /// The only line of the response to a valid `ApplyRules`.
     Rules {
         rules: Vec<RulesOutcome>,
     },
+    /// The last line of the response to a request that failed.
     Error {
         error: String,
     },
@@ -177,8 +180,8 @@ impl Drop for ControlSocket {
     }
 }
 
-/// Reads one request, executes it, records it in the audit log, and writes the response. A client
-/// that sends no request within `REQUEST_TIMEOUT` is disconnected without a response.
+/// Reads one request, executes it, and writes the response. Backups and changes of rules are recorded in the
+/// audit log. A client that sends no request within `REQUEST_TIMEOUT` is disconnected without a response.
 async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>, engine: Engine) {
     let caller =
         stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));
@@ -232,8 +235,9 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Runs a backup and streams the result for each hub. Returns the final response line, or `None` if there is
-/// none to send, as when the client has disconnected.
+/// Runs a backup and writes a response line for each hub to `writer`. Returns the final line for the caller
+/// to send, or `None` if the client has disconnected or the backup panicked. `reader` is used only to detect
+/// a disconnect, which cancels the backup.
 async fn run_backup(
     destination: &str,
     store: Arc<EmbeddedStore>,
@@ -289,8 +293,8 @@ async fn write_response(writer: &mut OwnedWriteHalf, response: &ResponseLine) ->
 
 /// Requests a backup from the gateway that uses `directory`, and blocks until it finishes.
 ///
-/// Calls `on_hub` with the result for each hub. The gateway process writes to `destination`, so that path
-/// must be absolute.
+/// Calls `on_hub` with the result for each hub. `destination` must be absolute, because the gateway writes
+/// the backup and may have a different working directory.
 ///
 /// # Errors
 /// Fails if the gateway is unreachable or does not complete the backup. A partial backup is unusable.
@@ -312,7 +316,8 @@ pub fn request_backup(
 }
 
 /// Asks the gateway that uses `directory` to give `hub`, or all hubs, the rules of its configuration. Blocks
-/// until it has responded. With `dry_run`, the changes are only listed.
+/// until the gateway has responded, and returns an outcome for each hub whose rules differed or could not be
+/// checked. With `dry_run`, the changes are only listed.
 ///
 /// # Errors
 /// Fails if the gateway is unreachable or refuses the request.
@@ -328,7 +333,8 @@ pub fn request_rules(
     }
 }
 
-/// Sends a request, and returns the lines of the response. An error line becomes `ControlError::Refused`.
+/// Sends a request to the gateway that uses `directory`, and returns the lines of the response. An error line
+/// becomes `ControlError::Refused`.
 fn exchange(
     directory: &Path,
     request: &Request,

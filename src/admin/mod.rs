@@ -35,12 +35,14 @@ pub const LIVE_PATH: &str = "/livez";
 /// `api-supported-versions` header.
 pub const API_SUPPORTED_VERSIONS: &str = "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
-/// Maximum number of damaged hubs named in a health response. The count includes all of them.
+/// Maximum number of damaged hubs named in a health response. The response's `damagedHubCount` also counts
+/// those that are not named.
 const DAMAGED_NAMED_MAX: usize = 100;
 
 /// The gateway's readiness to accept work. Clones share the state.
 ///
-/// The gateway is ready once every stored hub is serving or known to be damaged, and until shutdown starts.
+/// The gateway becomes ready once it has joined its cluster, if any, and every stored hub is serving or known
+/// to be damaged. It stays ready until shutdown starts.
 #[derive(Debug, Clone)]
 pub struct Readiness(Arc<watch::Sender<Stage>>);
 
@@ -75,7 +77,8 @@ impl Readiness {
         self.0.send_replace(Stage::Stopping);
     }
 
-    /// Waits until the gateway is ready. Never completes if it starts stopping first.
+    /// Waits until the gateway is ready. Never completes once the gateway is stopping, even if it was ready
+    /// before.
     pub async fn wait_until_ready(&self) {
         if self.0.subscribe().wait_for(|stage| *stage == Stage::Ready).await.is_err() {
             std::future::pending().await
@@ -108,13 +111,13 @@ impl Health {
         let (code, report) = evaluate_health(stage, engine.membership(), &damaged, *start_with_damaged_hubs);
         let is_damaged = report.as_ref().is_some_and(|report| report.status == "damaged");
         if is_damaged && engine.is_damage_cluster_wide() {
-            // Return 200 despite the damage. With 503, all gateways would fail their checks together, and the
-            // load balancer would take the healthy hubs offline too.
+            // Every gateway of the cluster has the same damage, so return 200. With 503, all gateways would
+            // fail their checks together, and the load balancer would take the healthy hubs offline too.
             return (StatusCode::OK, report);
         }
         if code == StatusCode::OK && engine.is_storage_full() {
-            // Still 200: a load balancer must let clients resume, because their sequence acks allow the logs
-            // to be trimmed.
+            // Return 200 although storage is full. A load balancer must let clients resume, because their
+            // sequence acks allow the logs to be trimmed, which frees space.
             return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
         }
         // If the gateway is isolated because NATS has no space for its heartbeats, report that cause (`full`)
@@ -130,7 +133,7 @@ impl Health {
 ///
 /// The health check returns 503 while the gateway is starting, stopping, isolated from its cluster, or has
 /// too much clock skew. A damaged hub also causes 503, unless `start_with_damaged_hubs` is set or the damage
-/// affects all gateways. Otherwise it returns 200, even if storage is full.
+/// affects all gateways of a cluster. In all other cases the check returns 200, even if storage is full.
 ///
 /// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
 pub fn router(health: Health) -> Router {
@@ -174,7 +177,8 @@ struct HealthReport {
     damaged_hub_count: Option<usize>,
 }
 
-/// Returns the HTTP status and body of the health check, without considering storage space.
+/// Returns the HTTP status and body of the health check, without considering storage space or whether damage
+/// affects the whole cluster. `membership` is `None` if the gateway is not in a cluster.
 fn evaluate_health(
     stage: Stage,
     membership: Option<MembershipState>,
@@ -206,7 +210,7 @@ fn client_state_name(state: ClientState) -> &'static str {
     }
 }
 
-/// Returns the share of its byte limit that a subscription's backlog uses. It can exceed 1.
+/// Returns the size of a subscription's backlog divided by its `backlog_bytes_max`. The ratio can exceed 1.
 fn backlog_fill_ratio(status: &SubscriptionStatus) -> f64 {
     status.backlog_bytes as f64 / status.settings.backlog_bytes_max.max(1) as f64
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::engine::{CommandError, CommandTarget, Engine, RulesChange};
 use crate::telemetry::AuditEntry;
 
-/// The maximum number of hubs that are changed at the same time. A *closed* hub, one that is stored but not
-/// running, has to be started before it can be changed.
+/// The maximum number of hubs that are checked or changed at the same time. The number is small because a
+/// *closed* hub, one that is stored but not running, has to be started before it can be changed.
 const CONCURRENT_HUBS_MAX: usize = 4;
 
 /// The outcome for a hub whose rules differ from the configuration, or that could not be checked.
@@ -33,15 +33,16 @@ pub(super) struct RulesRequest {
     pub caller: String,
     /// The caller's address for the audit log. `None` for the control socket.
     pub address: Option<IpAddr>,
-    /// The only hub to change. `None` means all, including closed ones.
+    /// The only hub to change. `None` means all hubs, including those that are not running.
     pub hub: Option<HubName>,
     /// If true, the changes are only listed.
     pub is_dry_run: bool,
 }
 
 impl RulesRequest {
-    /// Changes the hubs' rules and records each change in the audit log, unless this is a dry run. Returns
-    /// the outcomes, sorted by hub.
+    /// Reloads the configuration, gives the hubs its rules, and records each change in the audit log. A dry
+    /// run also reloads, but changes no stored rules. Returns the outcomes, sorted by hub. A hub that already
+    /// has the configured rules has no outcome.
     pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
         // Reload the configuration file first. The operator may have edited it since the last periodic
         // reload, and expects its current content to be applied.
@@ -51,8 +52,8 @@ impl RulesRequest {
         outcomes.filter_map(std::future::ready).collect().await
     }
 
-    /// Handles one hub. Returns `None` if it already has the configured rules, or does not exist and was not
-    /// asked for by name.
+    /// Gives one hub the configured rules, or in a dry run only describes the change. Returns `None` if the
+    /// hub already has the configured rules, or does not exist and was not asked for by name.
     async fn run_on(&self, engine: &Engine, name: HubName) -> Option<RulesOutcome> {
         let mut outcome = RulesOutcome { hub: name.to_string(), ..RulesOutcome::default() };
         if self.hub.is_some() && matches!(engine.command_target(&name).await, Ok(CommandTarget::NoHub)) {

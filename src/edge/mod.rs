@@ -71,7 +71,7 @@ use listener::{Listener, ListenerKind};
 use socket::PartialMessages;
 use upgrade::{DISCONNECT_EVENTS_MAX, RefusalReporter};
 
-/// The time that clients get to disconnect at shutdown. Sockets that are still open after that are treated as
+/// The time that clients get to disconnect after the drain. Sockets that are still open then are treated as
 /// lost connections.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -150,8 +150,8 @@ impl Shared {
 ///
 /// After `shutdown` completes, service continues as usual for [`Config::drain_delay_seconds`]. Then pulls
 /// (HTTP requests that wait for a subscription's messages) end, upgrades are refused, and all sockets are
-/// closed with 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the function
-/// returns when all sockets have ended, or after a few seconds.
+/// closed with code 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the
+/// function returns when all sockets and requests have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
@@ -195,8 +195,8 @@ pub async fn serve(
     }
 }
 
-/// Closes client sockets while the gateway is isolated from its cluster, so that the clients resume on
-/// another gateway.
+/// Closes client sockets each time the engine orders it because the gateway is isolated from its cluster, so
+/// that the clients resume on another gateway. Returns immediately if there is no cluster.
 async fn evacuate(shared: Arc<Shared>) {
     let Some(mut evacuations) = shared.edge.engine.evacuation_orders() else { return };
     while evacuations.changed().await.is_ok() {

@@ -16,9 +16,10 @@ use url::{Host, Url};
 use crate::auth;
 use crate::config::{Config, is_loopback};
 
-/// Returns true if the request's origin is allowed to upgrade. `has_token` is true if the request
-/// authenticates with a token. A request without `Origin` is allowed. If `allowed_origins` is set, it
-/// replaces the default rules.
+/// Returns true if the request's origin is allowed to upgrade. A request without `Origin` is always allowed.
+///
+/// If `allowed_origins` is set, the origin must be listed there. If it is not set, any origin is allowed when
+/// `has_token` is true, and only the gateway's own when it is false.
 pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool) -> bool {
     let mut origins = headers.get_all(ORIGIN).iter();
     let Some(first) = origins.next() else { return true };

@@ -99,7 +99,7 @@ impl<'a> Query<'a> {
 
     /// Returns true for `oncewire_order=strict`. If a publish of such a client is refused because a
     /// subscription's backlog is full, its later publishes are refused too, so that they can't overtake the
-    /// retry.
+    /// client's retry of the first one.
     pub(super) fn is_order_strict(&self) -> Result<bool, InvalidParameter> {
         match self.order.as_deref() {
             Some(text) if !text.eq_ignore_ascii_case("strict") => Err(InvalidParameter("oncewire_order")),
@@ -107,7 +107,8 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Returns the optional parameters of a resume.
+    /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received` and
+    /// `oncewire_guard`.
     pub(super) fn resume_options(&self) -> Result<ResumeOptions, InvalidParameter> {
         let id =
             |text: Option<&str>, name| text.map(str::parse).transpose().map_err(|_| InvalidParameter(name));

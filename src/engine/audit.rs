@@ -17,7 +17,7 @@ use super::{CommandError, Engine, HubHandle};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum interval between warnings about one hub.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// A shard's sessions are audited in batches. This pause between two batches lets the shard serve its
+/// The pause between two of the batches in which a shard's sessions are audited. It lets the shard serve its
 /// clients.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
 
@@ -60,8 +60,8 @@ impl DeliveryAudit {
     }
 
     /// Adds up the shards' results of `of_hub_state`. Returns `None` if any of them is `None`.
-    fn sum(shares: impl IntoIterator<Item = Option<(u64, u64)>>) -> Option<Self> {
-        let (published, suppressed): (Vec<_>, Vec<_>) = shares.into_iter().collect::<Option<_>>()?;
+    fn sum(shard_counts: impl IntoIterator<Item = Option<(u64, u64)>>) -> Option<Self> {
+        let (published, suppressed): (Vec<_>, Vec<_>) = shard_counts.into_iter().collect::<Option<_>>()?;
         Some(Self {
             published: published.iter().sum(),
             suppressed: suppressed.iter().sum(),
@@ -110,8 +110,8 @@ impl Serialize for DeliveryAudit {
 }
 
 impl HubHandle {
-    /// Audits the hub, or one of its sessions. The result includes every request that any gateway had
-    /// acknowledged before the call.
+    /// Audits the hub, or only `session` if it is given. `published` and `suppressed` are the whole hub's in
+    /// either case. The result includes every request that any gateway had acknowledged before the call.
     ///
     /// # Errors
     /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
@@ -129,8 +129,8 @@ impl HubHandle {
         Ok(DeliveryAudit { sessions: sessions.ok_or(CommandError::UnknownConnection)?, ..audit })
     }
 
-    /// Audits the hub as far as this gateway has folded it, and updates the hub's statistics. It does not
-    /// wait for a shared log, so it also works on an isolated gateway.
+    /// Audits the hub as far as this gateway has folded its log, and stores the imbalance in the hub's
+    /// statistics. It does not first catch up with a shared log, so it also works on an isolated gateway.
     ///
     /// # Errors
     /// Fails if the hub is unavailable or its feature level is too low.
@@ -154,8 +154,8 @@ impl HubHandle {
 
     /// Returns an audit with only the hub-wide counts, `published` and `suppressed`.
     async fn audit_hub_state(&self) -> Result<DeliveryAudit, CommandError> {
-        let shares = self.query_all_shards(DeliveryAudit::of_hub_state).await?;
-        DeliveryAudit::sum(shares).ok_or(CommandError::BelowLevel)
+        let shard_counts = self.query_all_shards(DeliveryAudit::of_hub_state).await?;
+        DeliveryAudit::sum(shard_counts).ok_or(CommandError::BelowLevel)
     }
 }
 
@@ -180,7 +180,7 @@ impl Engine {
                 if let Ok(Some(hub)) = self.try_get_hub(&name)
                     && let Ok(Ok(audit)) = timeout(CHECK_INTERVAL, hub.audit_local_fold()).await
                     && !audit.is_balanced()
-                    && warnings.is_due(&name)
+                    && warnings.try_record(&name)
                 {
                     tracing::warn!(
                         hub = %name,
@@ -199,8 +199,9 @@ impl Engine {
 struct Warnings(HashMap<HubName, Instant>);
 
 impl Warnings {
-    /// Returns true, and notes the time, unless the hub has had a warning within `WARNING_INTERVAL`.
-    fn is_due(&mut self, hub: &HubName) -> bool {
+    /// Records a warning about `hub` and returns true, in which case the caller logs it. Returns false
+    /// instead if one was already recorded within the last `WARNING_INTERVAL`.
+    fn try_record(&mut self, hub: &HubName) -> bool {
         self.0.retain(|_, warned_at| warned_at.elapsed() < WARNING_INTERVAL);
         !self.0.contains_key(hub) && self.0.insert(hub.clone(), Instant::now()).is_none()
     }
@@ -214,10 +215,10 @@ mod tests {
     async fn each_hub_is_warned_about_once_an_hour() {
         let (mut warnings, [a, b]) =
             (Warnings::default(), ["a", "b"].map(|name| HubName::new(name).unwrap()));
-        assert!(warnings.is_due(&a));
+        assert!(warnings.try_record(&a));
         sleep(WARNING_INTERVAL - CHECK_INTERVAL).await;
-        assert_eq!((warnings.is_due(&a), warnings.is_due(&b)), (false, true));
+        assert_eq!((warnings.try_record(&a), warnings.try_record(&b)), (false, true));
         sleep(CHECK_INTERVAL).await;
-        assert_eq!((warnings.is_due(&a), warnings.is_due(&b)), (true, false));
+        assert_eq!((warnings.try_record(&a), warnings.try_record(&b)), (true, false));
     }
 }

@@ -36,7 +36,7 @@ pub fn wall_clock() -> Time {
     Time(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A monotonic clock that starts at the wall clock time of the boot. Cheap to clone.
+/// A monotonic clock that starts at the wall clock time at which the process started. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct BootClock(Arc<BootClockState>);
 
@@ -46,7 +46,8 @@ struct BootClockState {
     started_at: Instant,
     /// Set once the warning about a log that is ahead of the wall clock has been logged.
     has_warned: AtomicBool,
-    /// The lead of each hub whose log was ahead of this clock. A reopened hub keeps its lead.
+    /// The lead of each hub whose log was ahead of this clock. The entry outlives the hub's closing, so that
+    /// the hub's time does not go backwards when it is reopened.
     hub_times: Mutex<HashMap<HubName, HubTime>>,
 }
 
@@ -66,7 +67,8 @@ impl BootClock {
     }
 
     /// Returns the lead over this clock for a hub that is being opened. `last_log_time` is the latest
-    /// timestamp in its log. The lead is never less than when the hub was last opened.
+    /// timestamp in its log. The lead is remembered, and is never less than when this process last opened the
+    /// hub.
     fn hub_time(&self, hub: &HubName, last_log_time: Time) -> HubTime {
         let mut hub_times = self.0.hub_times.lock();
         let previous = hub_times.get(hub).copied().unwrap_or_default();

@@ -41,14 +41,14 @@ pub enum FatalError {
 pub(crate) struct FatalErrors(watch::Sender<Option<FatalError>>);
 
 impl FatalErrors {
-    /// Reports a store error if it is fatal.
+    /// Calls `raise` if the store error is fatal, and otherwise does nothing.
     pub(crate) fn report_if_fatal(&self, error: &StoreError) {
         if error.is_fatal() {
             self.raise(error.clone());
         }
     }
 
-    /// Reports any error as fatal. Only the first report is kept.
+    /// Reports `error` as fatal, which wakes the callers of `wait`. Only the first error is kept.
     pub(crate) fn raise(&self, error: impl Into<FatalError>) {
         self.0.send_if_modified(|first_error| {
             let is_first = first_error.is_none();

@@ -14,7 +14,7 @@
 //! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
 //! * `history_pages.rs` reads pages of a group's old messages.
 //! * `subscriptions.rs` runs pulls, and answers queries about durable subscriptions.
-//! * `scanner.rs` reads old records for both.
+//! * `scanner.rs` reads old records for history pages and for subscriptions.
 //! * `audit.rs` runs the delivery audit.
 //! * `stats/` collects statistics for operators.
 //!
@@ -113,11 +113,12 @@ pub(crate) struct EngineState {
     checkpoint_config: CheckpointConfig,
     hub_retention: HubRetention,
     hubs: Mutex<HubRegistry>,
-    /// Set if some hub's feature level or rules could not be brought up to date.
+    /// Set if some hub's feature level or rules could not be brought up to date. `run_rules_task` then checks
+    /// all hubs again.
     rules_need_retry: AtomicBool,
-    /// The lowest capacity that the store has reported, in bytes. It caps the size that each hub's rules
-    /// allow for the retained log. A store reports an unlimited capacity while it can't measure it, so using
-    /// the latest value instead would make the rules change back and forth.
+    /// The lowest capacity that the store has reported, in bytes. The size that each hub's rules allow for
+    /// the retained log is capped at a fraction of it. A store reports an unlimited capacity while it can't
+    /// measure it, so using the latest value instead would make the rules change back and forth.
     store_capacity_bytes: AtomicU64,
     scanner: Arc<Scanner>,
     pulls: Pulls,
@@ -240,13 +241,16 @@ impl Engine {
         &self.0.event_handlers
     }
 
-    /// Returns true if one session may be a member of all these groups.
+    /// Returns true if these groups, without duplicates, are within a session's limits on the number of
+    /// groups and on the total size of their names.
     pub fn is_within_group_limit(&self, groups: &[GroupName]) -> bool {
         let groups: BTreeSet<_> = groups.iter().collect();
         is_within_group_limits(groups.into_iter(), self.0.config.groups_per_session_max)
     }
 
-    /// Waits for a fatal error, after which the process must exit immediately.
+    /// Waits for a fatal error. The process must exit immediately when this returns. If this gateway was
+    /// declared gone, first makes the store check for a rollback, which no other gateway may be able to
+    /// detect.
     pub async fn wait_for_fatal_error(&self) -> FatalError {
         let fatal = self.0.fatal_errors.wait().await;
         if let (FatalError::DeclaredGone(_), Some(node)) = (&fatal, &self.0.node) {
@@ -255,7 +259,8 @@ impl Engine {
         fatal
     }
 
-    /// Finishes pending requests, up to a timeout, and closes the logs. Later requests are refused.
+    /// Finishes pending requests and, in a cluster, appends the end of this boot to the hubs' logs. Then
+    /// closes the logs, even if that work has timed out. Later requests are refused.
     ///
     /// # Errors
     /// Fails if a log can't be closed cleanly. The next start then recovers as it does after a crash.

@@ -8,9 +8,10 @@ use oncewire_protocol::wire::UserId;
 
 /// A user, or the address of a client without one. A user is the same principal in all hubs.
 ///
-/// It is a hash with a random key, so it is small and nobody can choose a name that collides with another.
-/// The key differs between processes. Memory accounting needs a value that is the same on every gateway and
-/// after a restart, so it uses another type, [`oncewire_protocol::session::Principal`].
+/// The value is a hash of the user id or address, so it is small. The hash has a random key, so nobody can
+/// choose a user id that collides with another. The key differs between processes. Memory accounting needs a
+/// value that is the same on every gateway and after a restart, so it uses another type,
+/// [`oncewire_protocol::session::Principal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Principal(u64);
 

@@ -19,11 +19,11 @@ use crate::config::{Config, Durability, LOG_RETENTION_DIVISOR, describe_rule_cha
 
 /// The interval between checks of the hubs in a cluster, and between retries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which a starting hub checks for its rules.
+/// The interval at which a starting hub checks whether it has its feature level and rules yet.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time for which a starting hub waits for its leader to append the rules while storage is full. A
-/// timeout is needed because this gateway can't see the leader's appends fail. It is long enough for a failed
-/// leader to be replaced.
+/// The time after which a starting hub stops waiting for its leader to append the rules, provided that
+/// storage is full. A timeout is needed because this gateway can't see the leader's appends fail. The timeout
+/// is long enough for a failed leader to be replaced.
 const FULL_STORAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for checking one hub, so that a log that does not respond can't block the other hubs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,8 +37,8 @@ pub struct ObservedRules {
     pub level: u8,
     /// The rules in force.
     pub rules: Rules,
-    /// The difference between `rules` and this gateway's configuration. `None` if there is none, or if the
-    /// hub is about to get the configured rules.
+    /// The difference between `rules` and this gateway's configuration. `None` if there is none, if the hub
+    /// is about to get the configured rules, or if this gateway has not heard from all other gateways yet.
     pub difference: Option<RulesDifference>,
     /// True if the level is above this gateway's `feature_level_max`.
     pub exceeds_level_max: bool,
@@ -54,8 +54,8 @@ pub struct RulesDifference {
 }
 
 impl RulesDifference {
-    /// Compares a hub's `rules` with the `wanted` ones. Returns `None` if they are equal, or if nothing
-    /// prevents the change.
+    /// Compares a hub's `rules` with the `wanted` ones. `level` is the hub's current feature level. Returns
+    /// `None` if the rules are equal, or if nothing prevents the change.
     fn find(level: u8, rules: &Rules, wanted: &WantedRules) -> Option<Self> {
         let level = level.max(wanted.level);
         let possible = wanted.rules.at_level(level);
@@ -111,8 +111,9 @@ impl Engine {
         }
     }
 
-    /// Updates the level and rules of the running hubs. A closed hub is updated when it opens, but a change
-    /// that would need an operator is logged now.
+    /// Updates the level and rules of the running hubs. A closed hub is not updated until it opens, but if
+    /// its change would need an operator, that is logged now. Sets `rules_need_retry` if a hub is
+    /// unavailable, or its update fails or times out.
     pub(super) async fn check_all_rules(&self) {
         let config = self.0.current_config.get();
         let check = async |name: HubName| {
@@ -133,13 +134,13 @@ impl Engine {
         stream::iter(self.hub_names()).for_each_concurrent(CONCURRENT_HUBS_MAX, check).await;
     }
 
-    /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its
-    /// level.
+    /// Waits until all shards of a starting hub have the rules that it must be served with. Returns the hub's
+    /// feature level as last seen, or `None` if it could never be read.
     ///
     /// The hub's leader appends the level and rules. If it fails meanwhile, the next leader does. The wait
-    /// ends early at shutdown. It also ends if storage is too full even for those records, because only a
-    /// running hub can free space. The hub then refuses the same requests as on full storage, until it has
-    /// its rules.
+    /// ends early at shutdown, or if the hub's shard 0 has stopped. It also ends if storage is too full even
+    /// for the records of the level and rules, because only a running hub can free space. After an early end,
+    /// the hub refuses the same requests as on full storage, until it has its rules.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
@@ -154,8 +155,9 @@ impl Engine {
         self.last_rules(name).map(|rules| rules.level)
     }
 
-    /// Raises a hub's level and changes its rules, as far as this gateway may. Returns false if the hub can't
-    /// be served yet, because it still waits for its level or rules.
+    /// Raises a hub's level and changes its rules, as far as this gateway may, and passes them to
+    /// `report_rules`. Returns true if the hub is ready to be served, and then clears its `awaits_rules`
+    /// flag. Returns false if the hub still waits for its level or rules.
     async fn update_rules(&self, name: &HubName, hub: &HubHandle) -> Result<bool, CommandError> {
         loop {
             let status = hub.rules_status().await?;
@@ -184,7 +186,8 @@ impl Engine {
         }
     }
 
-    /// Returns the level and rules that a hub should have, or `None` if other gateways may still be unknown.
+    /// Returns the level and rules that a hub should have, or `None` if this gateway has not been in its
+    /// cluster long enough to have heard from all other gateways.
     fn wanted_rules(&self, config: &Config, name: &HubName) -> Option<WantedRules> {
         let own = self.own_rules(config, name);
         let Some(node) = &self.0.node else { return Some(own) };
@@ -215,13 +218,15 @@ impl Engine {
     }
 
     /// Returns the size of the log, in bytes, that a subscription of a hub may keep from being trimmed. It is
-    /// twice the limit of the retained log, so that a subscription that begins at the log start is not at its
-    /// limit at once.
+    /// twice the size limit of log retention. A subscription that begins at the log start has the whole
+    /// retained log as its backlog, and would otherwise be at its limit at once.
     pub fn backlog_bytes_max(&self, name: &HubName) -> u64 {
         self.retained_bytes_max(&self.0.current_config.get(), name).saturating_mul(2)
     }
 
-    /// Records a hub's level and rules, and logs the changes since the last call.
+    /// Stores a hub's level and rules as its `ObservedRules`, and logs the changes since the last call. Warns
+    /// if something new prevents the hub from getting the `wanted` rules. `wanted` is `None` while they are
+    /// unknown.
     fn report_rules(&self, name: &HubName, level: u8, rules: &Rules, wanted: Option<&WantedRules>) {
         let difference = wanted.and_then(|wanted| RulesDifference::find(level, rules, wanted));
         let exceeds_level_max = level > self.0.current_config.get().feature_level();
@@ -249,8 +254,9 @@ impl Engine {
         }
     }
 
-    /// Returns the change that would give a hub the rules of this gateway's configuration, or `None` if it
-    /// has them or does not exist. Opens the hub if it is closed and needs a change.
+    /// Returns the change that would give a hub the rules of this gateway's configuration, or `None` if the
+    /// hub already has them or does not exist. Opens the hub if it is closed, unless this is a standalone
+    /// gateway that last saw the hub with those rules.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
@@ -277,20 +283,22 @@ impl Engine {
         Ok(Some(RulesChange { changes, deletes, action: status.configure(rules), hub }))
     }
 
-    /// Makes a change, even if it deletes data or other gateways are configured differently.
+    /// Makes a change that `plan_rules_change` returned, even if it deletes data or other gateways are
+    /// configured differently.
     ///
     /// # Errors
     /// Fails if the hub is unavailable, its level is too low, or its rules have changed since the plan.
     pub async fn apply_rules_change(&self, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
         change.hub.execute(change.action.clone(), None).await?;
-        // Call `update_rules` to report the change in the gateway's log output. If that call fails,
-        // `run_rules_task` retries it.
+        // Call `update_rules` to report the change in the gateway's log output. If the call fails,
+        // `run_rules_task` repeats it.
         let is_reported = self.update_rules(name, &change.hub).await.is_ok();
         self.0.rules_need_retry.fetch_or(!is_reported, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Returns the metadata key that a hub takes as the message id, or would take if it were created.
+    /// Returns the metadata key that a hub takes as the message id, or would take if it were created. Returns
+    /// `None` if message ids are turned off. Opens the hub if it is closed.
     ///
     /// # Errors
     /// Fails if the hub exists but is unavailable.
@@ -305,9 +313,9 @@ impl Engine {
         Ok(rules.message_ids.map(|rules| rules.metadata_key))
     }
 
-    /// Returns true if the hub must be created for `action`. That is so if the action leaves something to
-    /// remember even in a hub without sessions: a producer, a message id, or a message for history or the
-    /// retained log.
+    /// Returns true if `action` requires the hub to be created in case it does not exist. That is so if the
+    /// action leaves something to remember even in a hub without sessions: a producer, a message id, or a
+    /// message for history or the retained log.
     pub fn creates_hub(&self, name: &HubName, action: &Action) -> bool {
         let rules = || self.0.current_config.get().rules(name.as_str());
         match action {
@@ -367,7 +375,8 @@ fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> 
 }
 
 /// Returns true if a shared log has no rules yet, but has or will get a level that supports them. The hub's
-/// leader is then about to append them.
+/// leader is then about to append the rules. `wanted_level` is the highest level that the gateways'
+/// configurations allow.
 fn awaits_first_rules(status: &RulesStatus, wanted_level: u8) -> bool {
     let next_level = status.readable_max.map(|readable| status.level.max(wanted_level.min(readable)));
     status.configured_offset.is_none() && next_level >= Some(LEVEL_EXACTLY_ONCE)

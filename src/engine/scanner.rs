@@ -21,6 +21,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// The reason why a scan ended before its `read` callback returned false.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScanError {
+    /// Records that the scan needs have been trimmed. `first` is the oldest offset that the log still has.
     #[error("the records before offset {} have been trimmed", first.0)]
     Trimmed { first: Offset },
     #[error(transparent)]
@@ -62,7 +63,8 @@ impl Scanner {
 }
 
 impl ScanPermit<'_> {
-    /// Passes the records from offset `from` on to `read`, until that returns false.
+    /// Passes the records from offset `from` on to `read`, until `read` returns false. The scan does not stop
+    /// by itself at the end of the log: it fails with `NoResponse` if no more records arrive.
     pub(super) async fn scan(
         &self,
         log: &dyn Log,

@@ -28,16 +28,19 @@ struct Observed {
 }
 
 impl Observed {
+    /// Returns the values for a new check, given those of the previous check in `self`.
     fn next(self, skipped: u64, backlog_bytes: u64, backlog_bytes_max: u64) -> Self {
         let eighths = (backlog_bytes.saturating_mul(8) / backlog_bytes_max.max(1)).min(8);
-        // A backlog that moves back and forth across a threshold warns only once.
+        // Keep the peak, so that a backlog that moves back and forth across a threshold causes only one
+        // warning.
         let backlog_quarters = if eighths == 0 { 0 } else { self.backlog_quarters.max(eighths / 2) };
         Self { skipped, backlog_quarters }
     }
 }
 
 impl Engine {
-    /// Checks the subscriptions of the running hubs twice a minute. Never returns.
+    /// Checks the subscriptions of the running hubs twice a minute, and warns about those that have skipped
+    /// messages or whose backlog has grown to a further quarter of its limit. Never returns.
     pub async fn run_subscription_warnings(self) {
         let mut observed = HashMap::<SubscriptionKey, Observed>::new();
         loop {
@@ -54,7 +57,8 @@ impl Engine {
     }
 }
 
-/// Warns about what has become worse since `before`, and returns the new values.
+/// Logs a warning for each of the subscription's `Observed` values that has risen since `before`, and returns
+/// the new values.
 fn check(hub: &HubName, status: &SubscriptionStatus, before: Observed) -> Observed {
     let SubscriptionStatus { name, settings, counts, backlog_bytes, waiting, workers, .. } = status;
     let now = before.next(counts.skipped, *backlog_bytes, settings.backlog_bytes_max);

@@ -31,7 +31,8 @@ pub enum PullError {
 
 /// The pulls in progress, across all hubs.
 pub(super) struct Pulls {
-    /// Half of `http_connections_max`, so that connections remain for settlements and other requests.
+    /// The maximum number of pulls in progress. It is half of `http_connections_max`, so that connections
+    /// remain for settlements and other requests.
     count_max: usize,
     permits: Semaphore,
     /// Cancelled when the gateway starts to drain.
@@ -46,15 +47,16 @@ impl Pulls {
 }
 
 impl Engine {
-    /// Leases up to `messages_max` messages of a subscription, each with the time at which it was published.
-    /// Returns as soon as there are any. Returns an empty list if there are none after `wait`, or when the
-    /// gateway starts to drain.
+    /// Leases up to `messages_max` messages of a subscription, and returns each with the time at which it was
+    /// published. Returns as soon as there are any. Returns an empty list if there are none after `wait`, or
+    /// when the gateway starts to drain.
     ///
-    /// Dropping the future ends the pull. If messages were already assigned to it, their leases run out.
+    /// Dropping the future ends the pull. If messages were already assigned to it, they stay leased until
+    /// their leases expire.
     ///
     /// # Errors
     /// Fails if there are too many pulls, the subscription does not exist, the hub is unavailable, or the
-    /// gateway is draining.
+    /// gateway is already draining when the pull begins.
     pub async fn pull(
         &self,
         hub: &HubHandle,
@@ -67,9 +69,9 @@ impl Engine {
             return Err(CommandError::Unavailable.into());
         }
         let _permit = permits.try_acquire().map_err(|_| PullError::TooMany(*count_max))?;
-        // Check that the subscription exists: first in the records applied so far, and if it is not there, at
-        // the end of the log. The fold would refuse the pull too, but a worker that misspells the
-        // subscription's name would then append a record with each retry.
+        // Check that the subscription exists: first in the records applied so far, and if it is not there,
+        // again after catching up with the log. The fold would refuse the pull too, but a worker that
+        // misspells the subscription's name would then append a record with each retry.
         if hub.local_subscription(&subscription).await?.is_none()
             && hub.subscription(&subscription).await?.is_none()
         {
@@ -106,8 +108,8 @@ impl Engine {
         self.0.pulls.drain_token.cancel();
     }
 
-    /// Returns the subscriptions of all running hubs that have any, sorted by hub and name. It does not wait
-    /// for records that this gateway has yet to read.
+    /// Returns the name, log epoch and subscriptions of each running hub that has subscriptions. Hubs and
+    /// subscriptions are sorted by name. Does not wait for records that this gateway has yet to read.
     pub async fn subscriptions(&self) -> Vec<(HubName, LogEpoch, Vec<SubscriptionStatus>)> {
         let of_hub = async |name: HubName| {
             let hub = self.peek_hub(&name).ok().flatten().filter(HubHandle::has_subscriptions)?;
@@ -141,6 +143,7 @@ impl HubHandle {
         self.query_shard(&self.0.shards[0], all_subscriptions).await
     }
 
+    /// Like `subscription`, but does not wait for records that shard 0 has yet to apply.
     async fn local_subscription(
         &self,
         name: &SubscriptionName,

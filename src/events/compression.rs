@@ -41,7 +41,8 @@ fn is_gzipped(headers: &HeaderMap) -> Result<bool, ExchangeError> {
     }
 }
 
-/// Decompresses in chunks and stops at the size limit, because a small body can expand to a huge one.
+/// Decompresses `body` in chunks, and grows `reservation` to cover the output. Fails as soon as the output
+/// exceeds the size limit or the memory budget, because a small body can expand to a huge one.
 fn gunzip(body: &[u8], reservation: &mut ResponseReservation) -> Result<Bytes, ExchangeError> {
     let mut output = Vec::new();
     let mut reader = MultiGzDecoder::new(body);

@@ -71,7 +71,8 @@ pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json
     serde_json::to_vec(&body).map(Bytes::from)
 }
 
-/// The maximum size of a user id, in bytes. A user id in an access token can't be longer either.
+/// The maximum size of a user id that a handler sets, in bytes. A user id in an access token can't be longer
+/// either.
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the session's initial settings, given the handler's 2xx response. Values in the response override

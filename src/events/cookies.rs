@@ -19,8 +19,8 @@ use url::Url;
 const JARS_MAX: usize = 50_000;
 /// The maximum size of a `Set-Cookie` header, in bytes. Longer ones are ignored, as in browsers.
 const COOKIE_BYTES_MAX: usize = 4096;
-/// The maximum size of one session's cookies, including attributes and overhead, in bytes. Above it, all of
-/// that session's cookies are dropped.
+/// The maximum size of one session's cookies, including attributes and overhead, in bytes. If a jar exceeds
+/// this size, all its cookies are dropped.
 const JAR_BYTES_MAX: usize = 8 * 1024;
 /// The approximate memory that a parsed cookie takes in addition to its text, in bytes.
 const COOKIE_OVERHEAD_BYTES: usize = 512;
@@ -47,6 +47,7 @@ struct JarCache {
 #[derive(Default)]
 struct Jar {
     cookies: CookieStore,
+    /// The estimated memory use of the cookies, which counts against the size limits.
     bytes: usize,
 }
 
@@ -75,7 +76,8 @@ impl CookieJars {
         if text.is_empty() { None } else { HeaderValue::from_maybe_shared(Bytes::from(text)).ok() }
     }
 
-    /// Stores the cookies that a response from `uri` sets.
+    /// Stores the cookies that a response from `uri` sets. Then enforces the limits, which may empty this jar
+    /// or evict others.
     pub(super) fn store(&self, session: &SessionKey, uri: &Uri, headers: &HeaderMap) {
         if !headers.contains_key(SET_COOKIE) {
             return;

@@ -46,8 +46,8 @@ pub(super) struct HttpResponse {
     pub reservation: ResponseReservation,
 }
 
-/// Sends a request once and reads the response. The body of a 2xx response is charged to `reservation`, and
-/// any other is discarded. Redirects are not followed.
+/// Sends a request once and reads the response. The body of a 2xx response is charged to `reservation`. The
+/// body of any other response is discarded. Redirects are not followed.
 pub(super) async fn send(
     client: &HttpClient,
     request: Request<Bytes>,

@@ -31,7 +31,8 @@ const VALIDATION_EVENT: &str = "validate";
 /// ones and of presence events, unless the handler's `requests_max` setting is lower. Notifications have
 /// their own limits so that they don't delay events that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX: usize = 128;
-/// The maximum number of pending `connected` notifications. Further ones are dropped.
+/// The maximum number of `connected` notifications that are waiting or in flight for one handler. Further
+/// ones are dropped.
 const CONNECTED_PENDING_MAX: usize = 10_000;
 
 /// The concurrency permit and memory reservation of an event. Both are released on drop.
@@ -49,7 +50,9 @@ pub(super) struct Handler {
     authorization: Option<HeaderValue>,
     /// Asks the handler for permission to send events. `None` if its `abuse_protection` setting is off.
     validator: Option<Validator>,
+    /// The pause before each retry of an event. There are as many retries as entries.
     retry_delays: Vec<Duration>,
+    /// The timeout for delivering one event, which covers all its attempts.
     timeout: Duration,
     /// Limits the in-flight events that clients wait for: `connect` and user events.
     request_permits: Arc<Semaphore>,
@@ -77,7 +80,7 @@ enum DeliveryError {
     /// The timeout, which covers all attempts, expired.
     #[error("no response in {} s", .0.as_secs())]
     TimedOut(Duration),
-    /// The last attempt failed.
+    /// The last attempt failed, or its response can't be decompressed.
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
 }
@@ -171,8 +174,8 @@ impl Handler {
         self.settings.accepts_presence_event(event.kind, event.group.as_str())
     }
 
-    /// Reserves a concurrency permit and memory for an event of size `bytes` that a client waits for. Reports
-    /// a failure and returns `None` if either is unavailable.
+    /// Reserves a concurrency permit and memory for an event that a client waits for. `bytes` is its size,
+    /// and `event` its name. Reports a failure and returns `None` if either is unavailable.
     pub(super) fn try_reserve(&self, event: &str, bytes: usize) -> Option<EventPermit> {
         self.try_reserve_from(&self.request_permits, event, bytes, "requests_max events are in flight")
     }
@@ -189,7 +192,9 @@ impl Handler {
         )
     }
 
-    /// Takes one of `permits` and memory for the event. `busy_reason` is logged if no permit is free.
+    /// Takes one of `permits`, and `bytes` of memory, for the event named `event`. Reports a failure and
+    /// returns `None` if either is unavailable. `busy_reason` is the text that is logged if no permit is
+    /// free.
     fn try_reserve_from(
         &self,
         permits: &Arc<Semaphore>,
@@ -217,9 +222,9 @@ impl Handler {
         self.deliver(event, &self.retry_delays).await.map_err(|failure| {
             self.report_failure(event.kind.name(), failure.label(), &failure);
             match failure.label() {
-                // Here `Busy` means that the memory budget had no room for the body. Both failures come from
-                // collecting or decompressing the body. That is done only for a 2xx response, so the handler
-                // has processed the event.
+                // Here `Busy` means that the memory budget had no room for the body. `Busy` and
+                // `InvalidResponse` both come from collecting or decompressing the body. That is done only
+                // for a 2xx response, so the handler has processed the event.
                 EventFailure::Busy | EventFailure::InvalidResponse => EventError::UnusableResponse,
                 _ => EventError::Failed,
             }
@@ -234,8 +239,9 @@ impl Handler {
     /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
     /// Returns false if it must be retried.
     ///
-    /// Unlike other events it reserves no memory. A flood of other events could otherwise use up the memory
-    /// and block it. The hub already limits the number of pending `disconnected` notifications.
+    /// No memory is reserved for this event, unlike for `connect`, `connected` and user events. A flood of
+    /// those could otherwise use up the memory and block it. The hub already limits the number of pending
+    /// `disconnected` notifications.
     pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
         self.notify(event, &self.disconnected_permits, &[]).await
     }
@@ -246,7 +252,7 @@ impl Handler {
     }
 
     /// Waits for one of `permits`, sends a notification, and reports it if it fails. Returns false if it
-    /// failed and a later attempt may succeed.
+    /// failed and a later attempt may succeed. Returns true if it succeeded or failed permanently.
     async fn notify(&self, event: &Event<'_>, permits: &Semaphore, retry_delays: &[Duration]) -> bool {
         // The semaphore is never closed.
         let _permit = permits.acquire().await;
@@ -263,7 +269,8 @@ impl Handler {
         }
     }
 
-    /// Counts and logs a failed event. Warnings are throttled, and the rest are logged at debug level.
+    /// Counts and logs a failed event. The failure is logged as a warning, or at debug level while warnings
+    /// are throttled. `event` is the event's name, `cause` the metric label, and `failure` the text to log.
     pub(super) fn report_failure(&self, event: &str, cause: EventFailure, failure: &dyn fmt::Display) {
         self.context.counters.events_failed.inc(cause);
         let (hub, handler) = (&self.hub, &self.settings.url_template);
@@ -274,9 +281,10 @@ impl Handler {
         }
     }
 
-    /// Waits for the handler's permission, sends the event, and retries after each of `retry_delays` while
-    /// the failure is retryable. One timeout covers all of this, and decompressing the response. Also records
-    /// the call's metrics and span, and stores the cookies that a 2xx response sets.
+    /// Waits for the handler's permission if abuse protection is on, sends the event, and retries after each
+    /// of `retry_delays` while the failure is retryable. One timeout covers all of this, and decompressing
+    /// the response. Also records the call's metrics and span, and stores the cookies that a 2xx response
+    /// sets.
     async fn deliver(
         &self,
         event: &Event<'_>,

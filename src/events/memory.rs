@@ -13,7 +13,8 @@ const EVENT_BUDGET_DIVISOR: u64 = 8;
 const EVENT_BUDGET_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// The budget for responses is `message_memory_bytes_max` divided by this.
 const RESPONSE_BUDGET_DIVISOR: u64 = 4;
-/// The minimum budget for responses, in bytes. It fits the largest response, even during decompression.
+/// The minimum budget for responses, in bytes. It fits the largest response even during decompression, when
+/// two bodies are in memory and each is charged at twice its size.
 const RESPONSE_BUDGET_BYTES_MIN: u64 = 4 * RESPONSE_BYTES_MAX as u64;
 /// Responses of up to this many bytes are not charged to the budget. The limit on events in flight already
 /// bounds their total size.
@@ -26,7 +27,8 @@ const EVENT_OVERHEAD_BYTES: usize = 4 * 1024;
 /// write buffer.
 const COPIES_PER_EVENT: usize = 3;
 
-/// The bytes per semaphore permit. Permit counts are 32 bits, too few to count single bytes.
+/// The bytes per semaphore permit. A semaphore takes a number of permits as a `u32`, which is too small to
+/// count single bytes.
 const UNIT_BYTES: usize = 1024;
 
 /// The memory budgets for events and responses.
@@ -61,9 +63,9 @@ impl EventMemory {
         }
     }
 
-    /// Reserves memory for an event of size `bytes`, or returns `None` if too little is free. An event that
-    /// exceeds the whole budget reserves all of it, so it is admitted only when no other event holds a
-    /// reservation.
+    /// Reserves memory for an event of size `bytes`, including its copies and overhead, or returns `None` if
+    /// too little is free. An event whose total exceeds the whole budget reserves all of it, so it is
+    /// admitted only when no other event holds a reservation.
     pub(super) fn try_reserve_event(&self, bytes: usize) -> Option<EventReservation> {
         let total_bytes = EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
         let units = units_of(total_bytes).min(self.event_budget_units);

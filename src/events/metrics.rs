@@ -10,15 +10,16 @@ use crate::traces::{self, Span, SpanIds, SpanKind};
 
 /// The start time and span of a handler call in flight.
 pub(super) struct CallMetrics {
-    /// The metric label. All events sent by clients share the label `user`, because clients could choose any
-    /// number of names.
+    /// The value of the metric label `event`. All events sent by clients share the value `user`, because
+    /// clients could choose any number of names.
     event_label: &'static str,
     started_at: Instant,
     span: Option<Box<Span>>,
 }
 
 impl CallMetrics {
-    /// Starts timing a call. Its span reports a cancellation unless `finish` is called.
+    /// Starts timing a call, and starts its span if the call is traced. The span reports a cancellation
+    /// unless `finish` is called.
     pub(super) fn start(event: &Event<'_>) -> Self {
         let label = match event.kind {
             EventKind::System(event) => event.name(),

@@ -90,7 +90,8 @@ struct WebhooksState {
     context: Arc<SenderContext>,
     /// The handlers of each hub. A reload replaces them as a whole.
     routes: RwLock<Arc<Routes>>,
-    /// Held while the routes are replaced.
+    /// Held for the whole of a reload, so that only one runs at a time. `routes` is locked only for the final
+    /// replacement.
     reload_lock: Mutex<()>,
     /// Incremented when the routes are replaced.
     config_changes: watch::Sender<u64>,
@@ -123,8 +124,8 @@ impl Webhooks {
         })))
     }
 
-    /// Replaces the handlers with those in `config`, ignoring its other settings. Returns true if they
-    /// changed.
+    /// Replaces the handlers with those in `config`, ignoring its other settings. Returns true if the
+    /// handlers changed.
     ///
     /// Events in flight stay with their old handler. Pending `disconnected`, `joined` and `left`
     /// notifications go to the new handler, if there is one.
@@ -136,7 +137,7 @@ impl Webhooks {
     }
 
     /// Like `reload`, but also calls `on_reload` while the handlers are locked, so that its effects become
-    /// visible together with the new handlers. It is called even if the handlers are unchanged.
+    /// visible together with the new handlers. `on_reload` is called even if the handlers are unchanged.
     ///
     /// # Errors
     /// Fails like `reload`, without calling `on_reload`.
@@ -268,8 +269,8 @@ impl EventHandlers for Webhooks {
     }
 }
 
-/// Sends a `connect` event, and converts the response into the decision to accept or refuse the client.
-/// Reports every failure except a deliberate refusal.
+/// Sends a `connect` event, and converts the response into the decision to accept or refuse the client. Logs
+/// and counts every failure except a deliberate refusal.
 async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<ConnectResponse, ConnectError> {
     let report = |cause, failure: &dyn fmt::Display| {
         handler.report_failure(SystemEvent::Connect.name(), cause, failure);
@@ -312,7 +313,8 @@ fn is_deliberate_refusal(status: StatusCode) -> bool {
     status.is_client_error() && !faults.contains(&status)
 }
 
-/// Sends a user event and parses the response. Any status other than 2xx is reported as a failure.
+/// Sends a user event and parses the response. Any status other than 2xx is a failure. Logs and counts every
+/// failure.
 async fn send_user_event(
     handler: &Handler,
     hub: &HubName,
@@ -332,8 +334,8 @@ async fn send_user_event(
             EventError::UnusableResponse
         })
     });
-    // Only an invocation needs the distinction between the errors: if its response is unusable, the handler
-    // has still executed it. For any other event, every error is a plain failure.
+    // Only an invocation needs the distinction between `UnusableResponse` and `Failed`: if its response is
+    // unusable, the handler has still executed it. For any other event, every error becomes `Failed`.
     outcome.map_err(|error| if matches!(id, EventId::FromInvocation(_)) { error } else { EventError::Failed })
 }
 

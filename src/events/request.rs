@@ -20,15 +20,16 @@ use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
 use crate::telemetry::Counters;
 
-/// Identifies the gateway, in every event and in the validation request that asks a handler for permission to
-/// send events.
+/// The header that identifies the gateway by its public host. It is sent with every event, and with the
+/// validation request that asks a handler for permission to send events.
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
-/// The version of the event format. Azure's middleware for event handlers ignores requests without it.
+/// The header that carries the version of the Azure Web PubSub (AWPS) event format. Azure's middleware for
+/// event handlers ignores requests without it.
 pub(super) const AWPS_VERSION: HeaderName = HeaderName::from_static("ce-awpsversion");
 /// The version of both CloudEvents and the event format.
 pub(super) const VERSION: HeaderValue = HeaderValue::from_static("1.0");
-/// The connection state: an opaque value that a handler sets for a session and receives with later events.
-/// Used in both requests and responses.
+/// The header that carries the connection state: an opaque value that a handler sets for a session and
+/// receives with later events. Used in both requests and responses.
 pub(super) const CONNECTION_STATE: HeaderName = HeaderName::from_static("ce-connectionstate");
 /// The prefix of headers that carry metadata. The rest of the name is the key.
 pub(super) const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
@@ -66,6 +67,7 @@ pub(super) struct Event<'a> {
     pub state: Option<&'a HandlerState>,
     /// The `ce-id`, which is the same for every attempt.
     pub id: EventId,
+    /// The `ce-time`: the time at which the event occurred.
     pub time: Time,
     pub content_type: &'static str,
     /// The metadata of a user event. `None` for all other events.
@@ -103,7 +105,8 @@ impl SystemEvent {
 }
 
 impl<'a> EventKind<'a> {
-    /// Returns the event's name without the prefix of its type, such as `azure.webpubsub.sys.`.
+    /// Returns the event's name, such as `connect`. Unlike the `ce-type`, it has no prefix such as
+    /// `azure.webpubsub.sys.`.
     pub(super) fn name(self) -> &'a str {
         match self {
             Self::System(event) => event.name(),
@@ -220,11 +223,13 @@ pub(super) fn content_type(kind: PayloadKind) -> &'static str {
     }
 }
 
+/// Converts `value` to a header value, and fails unless it is valid and all ASCII. `name` is used only in the
+/// error.
 fn ascii_header(name: &'static str, value: String) -> Result<HeaderValue, BadHeader> {
     HeaderValue::try_from(value).ok().filter(|value| value.as_bytes().is_ascii()).ok_or(BadHeader(name))
 }
 
-/// Formats a time as RFC 3339, in UTC and whole seconds.
+/// Formats a time as RFC 3339, in UTC and whole seconds. Returns `None` if the time is out of range.
 fn timestamp(time: Time) -> Option<String> {
     let utc = OffsetDateTime::from_unix_timestamp(i64::try_from(time.unix_seconds()).ok()?).ok()?;
     let (date, (hour, minute, second)) = (utc.date(), utc.to_hms());

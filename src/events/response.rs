@@ -80,7 +80,8 @@ fn parse_metadata(headers: &HeaderMap) -> Result<Metadata, InvalidResponse> {
     Ok(metadata.build())
 }
 
-/// Converts a body to a message payload according to its content type. Without one, the payload is binary.
+/// Converts a body to a message payload according to its content type. Without a content type, the payload is
+/// binary.
 fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, InvalidResponse> {
     // Treat an empty header as absent.
     let value = headers.get(CONTENT_TYPE).filter(|value| !value.as_bytes().trim_ascii().is_empty());

@@ -11,8 +11,8 @@ pub(super) fn is_retryable(status: StatusCode) -> bool {
     status == StatusCode::REQUEST_TIMEOUT || status.is_server_error()
 }
 
-/// Sends a request, and retries after each of `delays` while it fails with a network error or a retryable
-/// status. Returns the last result.
+/// Calls `send` to send a request. While that fails with a network error or a retryable status, waits for the
+/// next of `delays` and retries, until the delays are used up. Returns the last result.
 pub(super) async fn send_with_retries<F: Future<Output = Result<HttpResponse, ExchangeError>>>(
     delays: &[Duration],
     mut send: impl FnMut() -> F,

@@ -22,7 +22,8 @@ use super::retry::send_with_retries;
 use crate::http::HttpClient;
 use crate::telemetry::LogThrottle;
 
-/// Time for which a successful validation is cached.
+/// Age of a successful validation at which the next event starts a new one in the background. Events are
+/// still admitted meanwhile.
 const VALIDATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum backoff after a failed validation, in seconds.
 const BACKOFF_SECONDS_MAX: u64 = 60;
@@ -38,7 +39,8 @@ const ALLOWED_ORIGIN: HeaderName = HeaderName::from_static("webhook-allowed-orig
 /// cause.
 #[derive(Debug, thiserror::Error)]
 enum ValidationError {
-    /// The response does not list this gateway in `WebHook-Allowed-Origin`.
+    /// The response does not list this gateway in `WebHook-Allowed-Origin`. The values are the gateway's host
+    /// and the response's status.
     #[error(
         "AbuseProtectionResponseMissingAllowedOrigin: the response ({1}) has no WebHook-Allowed-Origin that names {0}"
     )]
@@ -141,6 +143,7 @@ fn is_port(text: &str) -> bool {
 
 /// Caches a handler's validation result, and admits events only if the latest validation succeeded.
 pub(super) struct Validator {
+    /// Runs one validation. The future yields true if the handler allows events.
     validate: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
     state: Arc<Mutex<State>>,
 }
@@ -148,7 +151,8 @@ pub(super) struct Validator {
 #[derive(Default)]
 struct State {
     last_outcome: Option<Outcome>,
-    /// Receives the result of the validation in flight, if any.
+    /// Receives the result of the validation in flight, if any: `None` until it ends, then whether events are
+    /// allowed.
     in_flight: Option<watch::Receiver<Option<bool>>>,
     /// The current backoff, in seconds. It is 1 after the first failure, and doubles with each further one up
     /// to `BACKOFF_SECONDS_MAX`. A success resets it.
@@ -168,7 +172,8 @@ impl Validator {
         Self { validate: Box::new(validate), state: Arc::default() }
     }
 
-    /// Returns true if an event may be sent.
+    /// Returns true if an event may be sent. If the handler has never been validated, starts or joins a
+    /// validation and waits for its result.
     ///
     /// After a successful validation has expired, events are still admitted while revalidation runs in the
     /// background. After a failure, events are refused until the backoff ends. The next event then
@@ -192,7 +197,8 @@ impl Validator {
         result_rx.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
     }
 
-    /// Joins the validation in flight, or starts one. It runs to completion even if all waiters are dropped.
+    /// Returns a receiver for the result of the validation in flight, and starts one if there is none. The
+    /// validation runs to completion even if all waiters are dropped.
     fn join_or_start(&self, state: &mut State) -> watch::Receiver<Option<bool>> {
         if let Some(result_rx) = &state.in_flight {
             return result_rx.clone();

@@ -20,7 +20,8 @@ pub struct ConfigReloader {
     path: Option<PathBuf>,
     /// The settings from the command line and the environment, which take precedence over the file.
     overrides: Overrides,
-    /// The secret files that the last loaded configuration names. They are watched along with `path`.
+    /// The secret files that the configuration named at the last successful `apply`. Empty before the first
+    /// one. They are watched along with `path`.
     secret_files: BTreeSet<PathBuf>,
     /// True if there is no configuration file, or if it was empty when it was last applied.
     was_empty: bool,
@@ -95,7 +96,8 @@ impl ConfigReloader {
     }
 
     /// Puts `config` into effect, including its event handlers, access keys and log filter. Writes the change
-    /// to the audit log, and logs the configuration's new warnings. On error, nothing changes.
+    /// to the audit log, where it is described by `applied_keys`, and logs the warnings that the previous
+    /// configuration did not have. On error, nothing changes.
     fn activate(&self, config: Config, applied_keys: &[String]) -> Result<(), ReloadError> {
         let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
@@ -108,7 +110,8 @@ impl ConfigReloader {
         // This is the last step that can fail, and the first that changes something.
         self.events.reload_with(&config, || self.active_config.set(config.clone()))?;
         self.access_keys.replace(&access_keys);
-        // Log this before the filter changes, so that a reload that disables the audit log is still audited.
+        // Write the audit entry before the log filter changes, so that a reload that disables the audit log
+        // is still audited.
         AuditEntry::start("configuration file", None, "reload", applied_keys.join(", ")).succeeded();
         filter.install();
         for warning in config.warnings().iter().filter(|warning| !previous_warnings.contains(warning)) {

@@ -40,8 +40,8 @@ impl Storage {
                 let hub_config = Arc::clone(config);
                 let durability = move |hub: &HubName| hub_config.hub(hub.as_str()).durability;
                 let store = Arc::new(EmbeddedStore::open(&config.data_dir, durability)?);
-                // Also check the default durability. The empty name selects it, because no hub can have that
-                // name.
+                // Check the durability of each configured hub, and the default durability. The empty name
+                // selects the default, because no hub can have that name.
                 for hub in config.hubs.keys().map(String::as_str).chain([""]) {
                     store.check_durability(config.hub(hub).durability)?;
                 }

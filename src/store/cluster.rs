@@ -20,8 +20,8 @@ pub trait Cluster: Send + Sync + 'static {
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult>;
 
     /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
-    /// Negative if the local clock is behind. The true difference is at least this large, because network
-    /// delay is not counted as skew.
+    /// Negative if the local clock is behind. The true difference is at least this large in magnitude,
+    /// because network delay is not counted as skew.
     fn clock_skew_ms(&self) -> Option<i64>;
 
     /// Returns true if the store has no space left even for heartbeats. All gateways' heartbeats then stop,
@@ -50,7 +50,7 @@ pub struct ClusterReport {
     pub server: String,
     /// The server's version.
     pub version: String,
-    /// The streams that responded.
+    /// The NATS streams whose state could be fetched.
     pub streams: Vec<StreamReport>,
     /// Describes the storage limit that makes gateways refuse publishes, if one is reached.
     pub full_reason: Option<String>,

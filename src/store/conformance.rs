@@ -46,7 +46,8 @@ fn records(times: std::ops::Range<u64>) -> Vec<Arc<Record>> {
     times.map(record).collect()
 }
 
-/// Reads exactly `count` records, and returns their offsets and times.
+/// Reads `count` records, and returns their offsets and times. Panics if the last page read has further
+/// records.
 pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
     let mut read = Vec::new();
     while read.len() < count {

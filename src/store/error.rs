@@ -90,7 +90,7 @@ pub enum StoreErrorCause {
     /// An I/O failure left the stored state unknown, or the store found an internal inconsistency.
     #[error("the store has failed: {0}")]
     Fatal(String),
-    /// Stored data is corrupt.
+    /// Stored data is corrupt, or a file is missing.
     #[error("{location}: {detail}")]
     Damaged {
         /// The file or stream, and the position in it if known.
@@ -158,7 +158,7 @@ pub enum StoreErrorCause {
         "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log backup`"
     )]
     Locked(String),
-    /// The data directory cannot be written to.
+    /// The file system is read-only, or permission was denied. The value is the affected path.
     #[error("{0} cannot be written to")]
     ReadOnly(String),
     /// The queue of pending writes is full. Nothing has changed.

@@ -19,15 +19,15 @@ use crate::watermark::Watermark;
 
 impl Client {
     /// Starts to configure a client for a *client URL*: the `ws` or `wss` URL of a hub, with an access token.
-    /// A resume needs no token, but a new session does, so a long-lived client should use
-    /// [`Client::builder_with`].
+    /// A resume needs no token, but a new session does. The token may have expired by then, so a long-lived
+    /// client should get fresh URLs through [`Client::builder_with`].
     pub fn builder(url: impl Into<String>) -> Builder {
         let url = url.into();
         Self::builder_with(move || std::future::ready(Ok::<_, std::convert::Infallible>(url.clone())))
     }
 
-    /// Like [`Client::builder`], but calls `get_url` before each attempt to connect. If that fails before a
-    /// resume, the previous URL is used.
+    /// Like [`Client::builder`], but calls `get_url` before each attempt to connect. If `get_url` fails and
+    /// the attempt is a resume, the previous URL is used.
     pub fn builder_with<F, E>(get_url: impl Fn() -> F + Send + Sync + 'static) -> Builder
     where
         F: Future<Output = Result<String, E>> + Send + 'static,
@@ -53,7 +53,7 @@ pub struct Builder {
     settings: Settings,
     store: Option<Box<dyn Store>>,
     watermark: Option<Watermark>,
-    /// True if the application keeps a watermark, even if it has none yet.
+    /// True if `Builder::watermark` was called, even if with `None`.
     uses_watermark: bool,
     tls: Option<Arc<ClientConfig>>,
     on_event: Option<EventCallback>,
@@ -61,8 +61,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Keeps the session in `store`, and continues the one that is there. By default, the session ends with
-    /// the process.
+    /// Saves the session in `store`, and resumes the session that an earlier process has saved there, if any.
+    /// By default there is no store, and a later process can't resume the session.
     pub fn store(mut self, store: impl Store) -> Self {
         self.store = Some(Box::new(store));
         self
@@ -74,22 +74,24 @@ impl Builder {
         self
     }
 
-    /// Skips the messages up to and including a watermark that the application has saved itself. The
-    /// watermark is ignored unless it belongs to the session that is saved in the client's store. Using a
-    /// watermark requires [`Acknowledge::Processed`].
+    /// Skips the messages up to and including `watermark`, which identifies the last message that the
+    /// application has processed, and which the application has saved itself. Pass `None` if it has saved
+    /// none yet. The watermark is ignored unless it belongs to the session that is saved in the client's
+    /// store. Calling this method requires [`Acknowledge::Processed`].
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         (self.watermark, self.uses_watermark) = (watermark.into(), true);
         self
     }
 
-    /// Sets the encoding. The default is JSON. A store that holds a session keeps that session's encoding.
+    /// Sets the encoding. The default is JSON. If the store holds a session or outstanding requests, their
+    /// encoding is used instead.
     pub fn protocol(mut self, protocol: Protocol) -> Self {
         self.settings.protocol = protocol;
         self
     }
 
     /// Sets how many requests may be *outstanding*, that is, accepted by the client but not yet answered. The
-    /// range is 1 to [`OUTSTANDING_MAX`]. The default is 100. Their size is limited to
+    /// range is 1 to [`OUTSTANDING_MAX`]. The default is 100. The total size of these requests is limited to
     /// [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Requests that settle a subscription's job
     /// count towards neither limit.
     pub fn max_outstanding(mut self, count: u32) -> Self {
@@ -104,9 +106,10 @@ impl Builder {
         self
     }
 
-    /// Sets how many bytes of messages may wait for the application. Each message counts as the size of its
-    /// frame plus 1 KiB. The default is 32 MiB, like the gateway's outbox. Further messages stay in that
-    /// outbox, and the client fetches them by a resume once the application has caught up.
+    /// Sets how many bytes of received messages may wait for the application to take them. Each message
+    /// counts as the size of its frame plus 1 KiB. The default is 32 MiB, like the gateway's outbox. Once
+    /// this limit is exceeded, the client ignores further messages. They stay in the gateway's outbox, and
+    /// the client fetches them by a resume when the waiting messages are down to half of the limit.
     pub fn backlog_bytes_max(mut self, bytes: usize) -> Self {
         self.settings.backlog_bytes_max = bytes;
         self
@@ -121,17 +124,18 @@ impl Builder {
 
     /// Sets the timeout by which a dead socket is detected. The default is 5 s.
     ///
-    /// The client sends a ping after one timeout of silence while it expects a response, and otherwise after
-    /// three. If the socket stays silent for one more timeout, the client resumes on a new socket. It also
-    /// does so when it has waited six timeouts for any ack, unless it is waiting for an event handler.
+    /// The client sends a ping after one timeout of silence while it expects a response, and after three
+    /// while it expects none. If the socket stays silent for one more timeout, the client resumes on a new
+    /// socket. It also resumes when it has waited six timeouts for any ack, unless it is waiting for an event
+    /// handler.
     pub fn response_timeout(mut self, timeout: Duration) -> Self {
         self.settings.response_timeout = timeout;
         self
     }
 
-    /// Sets how long the client tries to resume before it gives its session up, and how long it tries to open
-    /// its first session. By default, only the gateway ends a session, and the client tries to open the first
-    /// one for 60 s.
+    /// Sets how long the client tries to resume before it gives its session up, and how long it retries
+    /// opening its first session while the gateway is busy. By default, it tries to resume until the gateway
+    /// accepts or refuses the resume, and retries opening the first session for 60 s.
     pub fn reconnect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.reconnect_timeout = Some(timeout);
         self
@@ -139,7 +143,7 @@ impl Builder {
 
     /// Limits the retries of a request that fails with `InternalServerError`. They start after 25 ms, and
     /// slow down to one a second. By default there is no limit, so that no later publish can overtake the
-    /// failed request. An event is retried at most three times in any case.
+    /// failed request. `Client::send_event` retries at most three times, even if `count` is higher.
     pub fn retries_max(mut self, count: u32) -> Self {
         self.settings.retries_max = count;
         self
@@ -183,7 +187,8 @@ impl Builder {
     pub async fn connect(self) -> Result<Client, Error> {
         let Self { get_url, mut settings, store, watermark, uses_watermark, tls, on_event, on_frame } = self;
         if uses_watermark && settings.acknowledge != Acknowledge::Processed {
-            // A message would be acknowledged before the application has saved its effect.
+            // With `Acknowledge::Received`, a message would be acknowledged before the application has saved
+            // the message's effect and watermark.
             return Err(Error::invalid("watermark", "it needs Acknowledge::Processed"));
         }
         if !(1..=OUTSTANDING_MAX).contains(&settings.max_outstanding) {

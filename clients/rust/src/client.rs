@@ -20,7 +20,7 @@ use crate::stream::StreamWriter;
 use crate::subscription::Subscription;
 use crate::transaction::Transaction;
 
-/// The default suffix of the group that carries another group's presence messages.
+/// The default suffix of a companion group, which carries the presence messages of a watched group.
 const PRESENCE_SUFFIX: &str = "!presence";
 
 /// A session with a hub. It survives the loss of a socket. With a [`Store`](crate::Store), it also survives a
@@ -30,11 +30,13 @@ const PRESENCE_SUFFIX: &str = "!presence";
 /// future does not cancel a request that the client has accepted. A call that fails *with the name* `X`
 /// returns [`Error::Refused`], and [`Error::name`] is `X`.
 ///
-/// When the last clone is dropped, and with it all messages, jobs and streams, the client suspends in the
-/// background. Call [`Client::suspend`] or [`Client::close`] to wait for that before the process exits.
+/// When all clones have been dropped, and so have all messages, jobs, streams, subscriptions and `Presence`
+/// values, the client suspends in the background. To wait for the client to stop before the process exits,
+/// call [`Client::suspend`] or [`Client::close`].
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) handle: Arc<Handle>,
+    /// The messages that the driver has handed over and the application has not taken yet.
     pub(crate) inbox: Arc<Mutex<mpsc::UnboundedReceiver<(Received, UnreadBytes)>>>,
     pub(crate) is_resumed: bool,
     pub(crate) restored_state: Option<Bytes>,
@@ -55,7 +57,8 @@ impl Client {
     /// Joins a group. Joining it again changes nothing.
     ///
     /// # Errors
-    /// Fails if the name is invalid, or with the name `Forbidden` if the session lacks the role.
+    /// Fails if `group` is not a valid group name. Fails with the name `Forbidden` if the session lacks the
+    /// permission to join or leave the group.
     pub async fn join(&self, group: &str) -> Result<Ack, Error> {
         self.request(Upstream::JoinGroup { group: group_name(group)?, ack_id: UNASSIGNED, rewind: None })
             .await
@@ -66,8 +69,9 @@ impl Client {
     /// that is in the group already gets none.
     ///
     /// # Errors
-    /// Also fails with the name `Compacted` if the position is older than the history, and `BadRequest` if
-    /// the group has no history or the rewind is invalid or too large. The session has then not joined.
+    /// Fails as [`Client::join`] does. Also fails with the name `Compacted` if the position is older than the
+    /// history, and `BadRequest` if the group has no history or the rewind is invalid or too large. The
+    /// session has then not joined.
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
         let (group, rewind) = (group_name(group)?, Some(rewind.into()));
         self.request(Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind }).await
@@ -83,9 +87,10 @@ impl Client {
 
     /// Publishes a message, and waits until the gateway has stored it.
     ///
-    /// The publish first waits while [`Builder::max_outstanding`](crate::Builder::max_outstanding) requests
-    /// have no outcome. Temporary failures are retried, and keep the order. That includes `TooManyRequests`,
-    /// which says that a subscription's backlog is full.
+    /// The publish first waits until it fits within the limits on outstanding requests and bytes (see
+    /// [`Builder::max_outstanding`](crate::Builder::max_outstanding)). Temporary failures are retried, and
+    /// publishes keep their order. Such failures include `TooManyRequests`, which says that a subscription's
+    /// backlog is full.
     ///
     /// # Errors
     /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with
@@ -104,10 +109,11 @@ impl Client {
         self.handle.enqueue(request, AckIdSource::Counter, state).await
     }
 
-    /// Like [`Client::enqueue`], but does not wait.
+    /// Like [`Client::enqueue`], but fails instead of waiting.
     ///
     /// # Errors
-    /// Also fails with [`Error::OutstandingLimit`] if the request does not fit within those limits.
+    /// Fails if the content is invalid or too large, and with [`Error::OutstandingLimit`] if the request does
+    /// not fit within the limits on outstanding requests and bytes.
     pub fn try_publish(&self, group: &str, content: impl Into<Content>) -> Result<PendingAck, Error> {
         let (request, state) = self.publish_request(group, content.into())?;
         let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
@@ -128,15 +134,17 @@ impl Client {
         self.handle.enqueue(request, AckIdSource::Counter, state).await?.await
     }
 
-    /// Calls the hub's event handler and returns its response. Dropping the future cancels the call.
+    /// Calls the hub's event handler and returns its response. Dropping the future asks the gateway to cancel
+    /// the call, but the handler may have been called already.
     ///
     /// After a resume, the call is repeated under its id, and gets the stored response if the handler has
     /// answered. Calls are not saved in the client's store. To get the response after a restart, give the
     /// call an [id](Content::id) and repeat it.
     ///
     /// # Errors
-    /// Fails as [`Client::publish`] does, but is not retried. With the name `InternalServerError` the handler
-    /// may have been called, and with `NotKept` it was.
+    /// Fails as [`Client::publish`] does, but is not retried. If it fails with the name
+    /// `InternalServerError`, the handler may have been called. If it fails with `NotKept`, the handler was
+    /// called, but the gateway has not kept the response.
     pub async fn invoke(&self, event: &str, content: impl Into<Content>) -> Result<InvokeResponse, Error> {
         let mut content = content.into();
         let id = content.id.take().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
@@ -159,7 +167,7 @@ impl Client {
     /// Opens a stream to a group.
     ///
     /// # Errors
-    /// Fails if the name is invalid, or the gateway refuses the stream.
+    /// Fails if `group` is not a valid group name, or the gateway refuses the stream.
     pub async fn open_stream(&self, group: &str) -> Result<StreamWriter, Error> {
         self.open_stream_with(StreamOptions::new(group_name(group)?)).await
     }
@@ -190,12 +198,14 @@ impl Client {
         Presence::start(&self.handle, group_name(&format!("{group}{suffix}"))?).await
     }
 
-    /// Becomes a worker of a durable subscription, which leases it up to `credit` jobs at a time. The gateway
-    /// lowers a credit that exceeds half of the session's outbox limit.
+    /// Makes this client a worker of a durable subscription. The gateway leases the worker up to `credit`
+    /// messages, called *jobs*, at a time. It lowers a credit that exceeds half of the session's outbox
+    /// limit.
     ///
     /// # Errors
-    /// Fails with the name `Forbidden` if the session lacks the role, with `BadRequest` if there is no such
-    /// subscription or the credit is 0, and if this client is already a worker of it.
+    /// Fails with the name `Forbidden` if the session lacks the role for the subscription, and with the name
+    /// `BadRequest` if there is no such subscription or the credit is 0. Also fails if this client is already
+    /// a worker of the subscription.
     pub async fn subscribe(&self, subscription: &str, credit: u32) -> Result<Subscription, Error> {
         Subscription::start(&self.handle, subscription, credit).await
     }
@@ -230,8 +240,8 @@ impl Client {
     /// ordinary messages instead of as jobs.
     ///
     /// # Errors
-    /// Fails as [`Client::try_publish`] does. The outcome is [`Error::Invalid`] if the ack id is in use, or
-    /// there is neither an ack id nor a socket.
+    /// Fails as [`Client::try_publish`] does. The returned future fails with [`Error::Invalid`] if the ack id
+    /// is in use, or if the request has no ack id and the client is not connected.
     pub fn try_request(&self, request: Upstream) -> Result<PendingAck, Error> {
         let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
         Ok(match request.ack_id() {
@@ -240,8 +250,9 @@ impl Client {
         })
     }
 
-    /// Waits until the store holds all requests that were accepted and all messages that were marked as
-    /// processed before this call. It needs no socket.
+    /// Waits until the client's store holds all requests that were accepted before this call, and has
+    /// recorded the messages that were marked as processed by then. A message is recorded only if all earlier
+    /// ones are processed too. This needs no socket.
     ///
     /// # Errors
     /// Fails if the client has stopped.
@@ -251,7 +262,7 @@ impl Client {
 
     /// Waits until all outstanding requests have an outcome, including those of an earlier process, and then
     /// does what [`Client::save`] does. It does not wait for requests that this process has sent to settle
-    /// jobs.
+    /// jobs, or that the client has made on its own, such as rejoins.
     ///
     /// # Errors
     /// Fails if the client has stopped. The failures of individual requests are not reported here.
@@ -284,10 +295,12 @@ impl Client {
         self.handle.call(|reply| Command::Stop { should_keep_session: false, reply }).await
     }
 
+    /// Submits a request under the next ack id, and waits for its outcome.
     async fn request(&self, request: Upstream) -> Result<Ack, Error> {
         self.handle.enqueue(request, AckIdSource::Counter, None).await?.await
     }
 
+    /// Returns the request that publishes `content`, and the application's state to save with it.
     fn publish_request(&self, group: &str, mut content: Content) -> Result<(Upstream, Option<Bytes>), Error> {
         let state = content.state.take();
         let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } =
@@ -298,6 +311,7 @@ impl Client {
         ))
     }
 
+    /// Validates and returns the name, payload and metadata of an event or invocation.
     fn event_parts(&self, event: &str, content: Content) -> Result<(EventName, Payload, Metadata), Error> {
         let event = EventName::new(event).map_err(|error| Error::invalid("event", error))?;
         let (payload, metadata) = content.into_parts(&self.handle.settings.message_id_key)?;

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::roster::Roster;
 use crate::watermark::Watermark;
 
+/// The channel on which the driver returns a command's result.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
 /// The permits that a request holds while it is outstanding: one from the limit on the number of requests,
@@ -26,21 +27,25 @@ pub(crate) type Capacity = [OwnedSemaphorePermit; 2];
 pub struct Ack {
     /// True if an earlier attempt had already been executed, so that this one changed nothing.
     pub is_duplicate: bool,
-    /// The position (`EPOCH.REVISION`) in the hub's log at which the request took effect, if its group keeps
-    /// history.
+    /// The position (`EPOCH.REVISION`) in the hub's log at which the request took effect, if the request's
+    /// group keeps history.
     pub position: Option<String>,
     /// For a join of a group with history: how many earlier messages follow, and whether any are missing.
     pub rewind: Option<RewindOutcome>,
 }
 
+/// An instruction from the application's side of the client to the driver.
 pub(crate) enum Command {
+    /// Submits a request that is resent until it has an outcome.
     Request(Box<Submission>),
-    /// Sends a request that has no ack id, if there is a socket.
+    /// Sends a request that has no ack id, without resending it. Fails if the client is not connected.
     SendOnce(Box<Upstream>, Reply<Ack>),
-    /// Marks a message as processed, and gives the application's state after it.
+    /// Marks a message as processed. The bytes, if any, are the application's own state after processing the
+    /// message, which is to be saved in the client's store.
     Processed(Watermark, Option<Bytes>),
-    /// Replies once all messages before this one are processed.
+    /// Replies once all messages before the one with this watermark are processed.
     AwaitTurn(Watermark, Reply<()>),
+    /// Calls the event handler. `id` is the invocation id in `request`.
     Invoke {
         id: String,
         request: Box<Upstream>,
@@ -48,21 +53,27 @@ pub(crate) enum Command {
         reply: Reply<InvokeResponse>,
     },
     Stream(StreamId, StreamCommand),
+    /// Makes the client a worker of the subscription `name`. `jobs` gets the worker's jobs, or the error that
+    /// ends the worker.
     Subscribe {
         name: String,
         credit: u32,
         jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
         reply: Reply<()>,
     },
-    /// Abandons the job with this delivery id, which the application has dropped.
+    /// Abandons the job with this delivery id, which the application has dropped. Does nothing if the job is
+    /// settled or its lease is lost.
     AbandonJob(String),
-    /// Applies the presence messages of this companion group to a roster, the list of a group's members.
+    /// From now on, applies the presence messages of this companion group to a roster, the list of the
+    /// watched group's members. This does not join the companion group.
     Watch(GroupName, watch::Sender<Roster>, Reply<()>),
     /// Cancels the invocations, workers and rosters whose receivers the application has dropped.
     RemoveDropped,
     /// Replies once the effects of all earlier commands are in the store.
     Save(Reply<()>),
+    /// Drops the socket, and resumes the session on a new one.
     Reconnect,
+    /// Stops the driver. The session ends, unless `should_keep_session` is true and the client has a store.
     Stop {
         should_keep_session: bool,
         reply: Reply<()>,
@@ -75,9 +86,9 @@ pub(crate) struct Submission {
     pub ack_id: AckIdSource,
     /// The application's own state, to be saved in the same write as the request (`Content::state`).
     pub state: Option<Bytes>,
-    /// `None` for a request that settles a job. Such a request must not wait for permits: they may all be
-    /// held by publishes that the gateway refuses until settlements have shrunk a subscription's full
-    /// backlog.
+    /// The request's permits, or `None` if it settles a job. Such a request must not wait for permits: they
+    /// may all be held by publishes that the gateway refuses until settlements have shrunk a subscription's
+    /// full backlog.
     pub capacity: Option<Capacity>,
     pub reply: Reply<Ack>,
 }
@@ -88,27 +99,27 @@ pub(crate) enum AckIdSource {
     Counter,
     /// The application has chosen the id.
     Given(AckId),
-    /// The request is a transaction that marks this message as processed.
+    /// The request is a transaction that marks this message, its *input*, as processed. The ack id is derived
+    /// from the message's sequence id, so a second transaction for the same input is a duplicate.
     Input(Watermark),
 }
 
 pub(crate) enum StreamCommand {
-    /// Opens the stream. `failure` gets the reason if it ends unexpectedly.
-    Open {
-        options: Box<StreamOptions>,
-        failure: Arc<std::sync::OnceLock<Error>>,
-        reply: Reply<()>,
-    },
+    /// Opens the stream. `failure` gets the reason if the stream ends unexpectedly.
+    Open { options: Box<StreamOptions>, failure: Arc<std::sync::OnceLock<Error>>, reply: Reply<()> },
+    /// Sends the next part, which holds its permits until the gateway has stored it.
     Write(Payload, Capacity),
+    /// Restarts the stream's idle timeout.
     KeepAlive,
     /// Ends the stream. With an error, the stream is aborted.
     End(Option<Box<StreamError>>, Reply<()>),
 }
 
-/// A message as the driver hands it over.
+/// A received message, as the driver passes it to the application's side of the client.
 #[derive(Debug)]
 pub(crate) struct Received {
     pub message: wire::Message,
+    /// The data of the WebSocket frame that carried the message.
     pub frame: Bytes,
     pub watermark: Watermark,
     /// The message's position (`EPOCH.REVISION`), if its group keeps history and this client has joined it.
@@ -142,7 +153,8 @@ impl Drop for UnreadBytes {
     }
 }
 
-/// A subscription's message as the driver hands it over.
+/// A job: a subscription's message that is leased to this client, as the driver passes it to the
+/// application's side of the client.
 pub(crate) struct Lease {
     pub received: Received,
     pub delivery: Delivery,

@@ -1,4 +1,4 @@
-//! What a client sends: data, metadata and options.
+//! The content that a client sends: data, metadata and options.
 
 use bytes::Bytes;
 use oncewire_protocol::wire::{GroupName, Metadata, Payload, PayloadKind, TransactionMessage};
@@ -14,9 +14,12 @@ use crate::error::Error;
 pub struct Content {
     payload: Payload,
     metadata: Vec<(String, String)>,
+    /// The message id, or the id of an invocation.
     pub(crate) id: Option<String>,
     no_echo: bool,
+    /// The message's time to live, or 0 if it does not expire.
     ttl_seconds: u16,
+    /// The application's own state, which is saved in the client's store and is not sent.
     pub(crate) state: Option<Bytes>,
 }
 
@@ -42,8 +45,8 @@ impl Content {
 
     /// Sets the message id, or the id of an invocation.
     ///
-    /// A hub with the rule `message_id_metadata` publishes a message id once, whichever session sends it. It
-    /// does not check the ids in transactions and events.
+    /// A hub with the rule `message_id_metadata` publishes only one message with a given id, whichever
+    /// session sends it. The hub does not check the ids in transactions and events.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
@@ -61,7 +64,8 @@ impl Content {
         self
     }
 
-    /// Sets the time after which the message is no longer delivered, up to 300 seconds.
+    /// Sets the time after which the message is no longer delivered, up to 300 seconds. With the default of
+    /// 0, the message does not expire.
     pub fn ttl_seconds(mut self, seconds: u16) -> Self {
         self.ttl_seconds = seconds;
         self
@@ -75,7 +79,8 @@ impl Content {
         self
     }
 
-    /// Returns the payload, and the metadata with the id under `id_key`.
+    /// Validates and returns the payload and the metadata. The id, if any, is added to the metadata under the
+    /// key `id_key`.
     pub(crate) fn into_parts(self, id_key: &str) -> Result<(Payload, Metadata), Error> {
         let is_valid = match self.payload.kind {
             PayloadKind::Text => Payload::text(self.payload.bytes.clone()).is_some(),
@@ -95,13 +100,16 @@ impl Content {
         Ok((self.payload, Metadata::new(entries).map_err(|error| Error::invalid("metadata", error))?))
     }
 
+    /// Validates the content and converts it to a message for `group`. `id_key` is the metadata key of the
+    /// id.
     pub(crate) fn into_message(self, group: &str, id_key: &str) -> Result<TransactionMessage, Error> {
         let (group, no_echo, ttl_seconds) = (group_name(group)?, self.no_echo, self.ttl_seconds);
         let (payload, metadata) = self.into_parts(id_key)?;
         Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds })
     }
 
-    /// Returns the payload of a stream's part.
+    /// Returns the payload, for use as a part of a stream. Fails if the payload is invalid, or if the content
+    /// has options or metadata.
     pub(crate) fn into_part(self) -> Result<Payload, Error> {
         let has_options = self.no_echo || self.ttl_seconds != 0 || self.id.is_some() || self.state.is_some();
         if has_options || !self.metadata.is_empty() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use oncewire_protocol::wire::{AckError, DecodeError, ErrorName};
 
 /// The reason why a call failed. A request that fails was not executed, unless the error is
-/// [`Error::Unknown`] or the event handler has failed.
+/// [`Error::Unknown`], the event handler has failed, or the error's name is `NotKept`.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -49,7 +49,8 @@ pub enum Error {
     /// The store could not be read or written, or its content is damaged.
     #[error("the session store failed: {0}")]
     Store(Arc<io::Error>),
-    /// The gateway sent a frame that is not valid. The client stops, because the frame may be a message.
+    /// The gateway sent a frame that is not valid. The client stops, because skipping the frame could lose a
+    /// message.
     #[error("the gateway sent an invalid frame: {0}")]
     Protocol(DecodeError),
     /// The client was closed or suspended.
@@ -78,7 +79,8 @@ impl Error {
         Self::Store(Arc::new(error))
     }
 
-    /// Returns this error, as [`Error::Unknown`] if the request may have been executed.
+    /// Wraps this error in [`Error::Unknown`] if `may_have_happened`, that is, if the request may have been
+    /// executed. Otherwise returns it unchanged.
     pub(crate) fn unknown_if(self, may_have_happened: bool) -> Self {
         if may_have_happened { Self::Unknown(Box::new(self)) } else { self }
     }
@@ -119,7 +121,8 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Returns true if the gateway is there, but can't take the client now.
+    /// Returns true if the gateway seems unable to take the client for now: it responded with status 429 or
+    /// 503, closed the socket before the session started, or did not respond in time.
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Refused { status: 429 | 503, .. } | Self::Closed(_) | Self::Timeout)
     }

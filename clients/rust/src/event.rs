@@ -1,4 +1,4 @@
-//! What the client reports besides messages and outcomes.
+//! The events by which the client reports changes in its state to the application.
 
 use std::io;
 use std::sync::Arc;
@@ -34,17 +34,18 @@ pub enum Event {
         connection_id: ConnectionId,
         /// A human-readable reason.
         reason: String,
-        /// The requests that may or may not have been executed, in order. They are not sent again. All other
-        /// outstanding requests were not executed, and are sent in the next session.
+        /// The application's requests that may or may not have been executed, in order, followed by such
+        /// invocations. They are not sent again. Its other outstanding requests were not executed, and are
+        /// sent in the next session.
         unknown: Vec<Upstream>,
     },
     /// After a lost session, the new one has joined a group again.
     Rejoined {
         /// The group.
         group: GroupName,
-        /// True if the group's history has supplied all messages that were published in between. False
-        /// means that some may be missing. If the process ends before it has processed the lost session's
-        /// messages, the next one gets this event again, with false.
+        /// True if the group's history has supplied all messages that were published between the loss of the
+        /// session and the rejoin. False means that some may be missing. If the process ends before it has
+        /// processed the lost session's messages, the next process gets this event again, with false.
         is_complete: bool,
     },
     /// A request was refused for now, and will be sent again.
@@ -57,9 +58,9 @@ pub enum Event {
         /// The reason.
         error: Error,
     },
-    /// Unprocessed messages have reached half of
-    /// [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max). The gateway ends the session when
-    /// they fill its outbox.
+    /// The messages that the client has received but not acknowledged have reached half of
+    /// [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max). The gateway ends the session if
+    /// unacknowledged messages fill the session's outbox.
     Backlog {
         /// The number of messages that are not acknowledged.
         messages: usize,

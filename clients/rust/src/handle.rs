@@ -17,11 +17,12 @@ use crate::settings::{OUTSTANDING_BYTES_MAX, Settings};
 /// be checked with it.
 pub(crate) const UNASSIGNED: Option<AckId> = Some(AckId::MAX);
 
-/// The application's end of the channel to the driver. The driver runs as long as a handle exists.
+/// The application's end of the channel to the driver. Dropping it stops the driver.
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub settings: Settings,
     commands: mpsc::UnboundedSender<Command>,
+    /// Set by the driver when it stops.
     stop_reason: Arc<OnceLock<Error>>,
     /// One permit for each further request that may be outstanding.
     requests: Arc<Semaphore>,
@@ -64,8 +65,8 @@ impl Handle {
         response.await.unwrap_or_else(|_| Err(self.stop_error()))
     }
 
-    /// Returns the size of the request's frame, in bytes. Fails if the frame is too large or invalid, because
-    /// the gateway would end the session.
+    /// Validates a request, and returns the size of its frame, in bytes. Fails if the frame is too large or
+    /// invalid, because the gateway would end the session on receiving such a frame.
     pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
         let Settings { protocol, message_bytes_max: limit, .. } = self.settings;
         let encoding = protocol.subprotocol().encoding();
@@ -78,7 +79,8 @@ impl Handle {
         Ok(frame.len())
     }
 
-    /// Waits until a request of this size fits, and then calls `submit`. Callers are served in order.
+    /// Waits until a request of this size fits within the limits on outstanding requests and bytes, and then
+    /// calls `submit` with the request's permits. Callers are served in order.
     pub async fn with_capacity<T>(
         &self,
         bytes: usize,
@@ -93,6 +95,8 @@ impl Handle {
         Ok(submit([request, bytes]))
     }
 
+    /// Takes the permits for a request of this size without waiting. Fails with `Error::OutstandingLimit` if
+    /// they are not available.
     pub fn try_capacity(&self, bytes: usize) -> Result<Capacity, Error> {
         let request = Arc::clone(&self.requests).try_acquire_owned();
         let bytes = Arc::clone(&self.bytes).try_acquire_many_owned(permits(bytes));
@@ -117,7 +121,7 @@ impl Handle {
         self.with_capacity(bytes, |capacity| self.submit(request, ack_id, state, Some(capacity))).await
     }
 
-    /// Submits a request that has been checked.
+    /// Passes a request that has been checked to the driver. `Submission` describes the arguments.
     pub fn submit(
         &self,
         request: Upstream,
@@ -130,6 +134,7 @@ impl Handle {
         })
     }
 
+    /// Sends the command that `command` builds from a reply channel, and returns a future for the reply.
     pub fn pending_ack(&self, command: impl FnOnce(Reply<Ack>) -> Command) -> PendingAck {
         let (reply, response) = oneshot::channel();
         self.send(command(reply));
@@ -137,8 +142,8 @@ impl Handle {
     }
 }
 
-/// Returns the number of byte permits for a request of this size. A request above the limit takes all of
-/// them, and so is sent alone.
+/// Returns the number of byte permits for a request of this size. A request above `OUTSTANDING_BYTES_MAX`
+/// takes all permits, and so is sent alone.
 fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
 }
@@ -168,8 +173,9 @@ impl Future for PendingAck {
     type Output = Result<Ack, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // A driver that stops cleanly answers each request that it has read. If there is no stop reason, its
-        // task was aborted.
+        // A driver that stops cleanly sets the stop reason, and answers each request that it has read. So a
+        // request without an answer was not executed, unless there is no stop reason. In that case the
+        // driver's task was aborted, and the outcome is unknown.
         Pin::new(&mut self.response).poll(context).map(|response| {
             let aborted = || Error::Closed.unknown_if(true);
             response.unwrap_or_else(|_| Err(self.stop_reason.get().cloned().unwrap_or_else(aborted)))

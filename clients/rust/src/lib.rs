@@ -1,8 +1,8 @@
 //! A client for the Oncewire gateway, for tokio.
 //!
-//! The gateway delivers each acknowledged message to a session exactly once. This crate extends that to the
-//! application: its session survives a restart of the process, and it acknowledges a message only after the
-//! application has processed it.
+//! The gateway delivers each acknowledged message to a session exactly once. This crate can extend that
+//! guarantee to the application: with a store, the session survives a restart of the process, and with
+//! `Acknowledge::Processed`, a message is acknowledged only after the application has processed it.
 //!
 //! ```no_run
 //! use oncewire_client::{Acknowledge, Client, FileStore};
@@ -39,7 +39,7 @@
 //! # Structure
 //!
 //! One task, the *driver*, owns the socket and the state of the session. [`Client`] and the values that it
-//! returns send commands to that task, which runs until all of them are dropped.
+//! returns send commands to that task, which runs until all of them are dropped or the client stops.
 
 mod builder;
 mod client;

@@ -19,7 +19,8 @@ pub struct Message {
 }
 
 impl Message {
-    /// Returns the group, or `None` if the server has sent the message to a connection, a user or everybody.
+    /// Returns the group that the message was sent to, or `None` if the application's server has sent the
+    /// message to a connection, a user or everybody.
     pub fn group(&self) -> Option<&str> {
         match &self.received.message.sender {
             Sender::Group { group, .. } => Some(group.as_str()),
@@ -27,7 +28,8 @@ impl Message {
         }
     }
 
-    /// Returns the publisher's user, if it has one. The protobuf encoding does not carry it.
+    /// Returns the publisher's user id, if it has one. Always returns `None` with the protobuf encoding,
+    /// which does not carry the id.
     pub fn user_id(&self) -> Option<&str> {
         match &self.received.message.sender {
             Sender::Group { user_id, .. } => user_id.as_ref().map(|user_id| user_id.as_str()),
@@ -61,7 +63,7 @@ impl Message {
         &self.received.message.metadata
     }
 
-    /// Returns the id that the publisher gave the message.
+    /// Returns the message id that the publisher put in the metadata, if any.
     pub fn id(&self) -> Option<&str> {
         self.metadata().get_ignoring_case(&self.handle.settings.message_id_key)
     }
@@ -74,12 +76,13 @@ impl Message {
 
     /// Returns the message's position, `EPOCH.REVISION`. Pass it to
     /// [`Client::join_with_rewind`](crate::Client::join_with_rewind) to get the messages of later revisions.
-    /// It is known if the group keeps history and this client has joined it.
+    /// Returns `None` unless the group keeps history and this client has joined it.
     pub fn position(&self) -> Option<&str> {
         self.received.position.as_deref()
     }
 
-    /// Returns the message's place in its stream, if it is a part or the terminal message of one.
+    /// Returns the stream's id and the message's number in that stream, if the message is a part or the
+    /// terminal message of a stream.
     pub fn stream(&self) -> Option<&StreamPart> {
         self.received.message.stream()
     }
@@ -94,15 +97,17 @@ impl Message {
         &self.received.frame
     }
 
-    /// Marks the message as processed. Once all earlier ones are too, the client saves that and then
-    /// acknowledges them. This does not wait; [`Client::save`](crate::Client::save) does.
+    /// Marks the message as processed. Once all earlier messages are processed too, the client saves this
+    /// progress in its store, if it has one, and then acknowledges the messages. This call does not wait for
+    /// the store; [`Client::save`](crate::Client::save) does.
     pub fn processed(self) {
         self.handle.send(Command::Processed(self.received.watermark, None));
     }
 
-    /// Like [`Message::processed`], and saves `state` in the same write. If processing the message changes
-    /// nothing but `state`, the message takes effect exactly once: the next process gets
-    /// [`Client::restored_state`](crate::Client::restored_state), and the messages after it. That needs
+    /// Like [`Message::processed`], and saves the application's own `state` in the same write to the store.
+    /// If processing the message changes nothing but `state`, the message takes effect exactly once: the next
+    /// process gets the last saved state from [`Client::restored_state`](crate::Client::restored_state), and
+    /// receives only the messages that this state does not include yet. That guarantee needs
     /// [`Acknowledge::Processed`](crate::Acknowledge::Processed).
     pub fn processed_with_state(self, state: impl Into<Bytes>) {
         self.handle.send(Command::Processed(self.received.watermark, Some(state.into())));

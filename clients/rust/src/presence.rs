@@ -18,7 +18,8 @@ pub struct Presence {
 }
 
 impl Presence {
-    /// Starts to watch. `group` is the companion group, that is, the watched group's name with the suffix.
+    /// Starts to watch a group by joining its companion group, and waits for the join's ack. `group` is the
+    /// name of the companion group: the watched group's name plus a suffix.
     pub(crate) async fn start(handle: &Arc<Handle>, group: GroupName) -> Result<Self, Error> {
         let (sender, roster) = watch::channel(Roster::default());
         let presence = Self { roster, drop_notifier: DropNotifier(Arc::clone(handle)) };
@@ -32,13 +33,14 @@ impl Presence {
         Ok(presence)
     }
 
-    /// Returns the members, sorted by connection id. Returns `None` until the gateway has sent the list,
-    /// which it does not do while the group is too large, or if no presence rule matches the group.
+    /// Returns the members, sorted by connection id. Returns `None` until the gateway has sent the list in
+    /// the current session, and while the group is suspended for being too large. The gateway sends no list
+    /// if no presence rule matches the group.
     pub fn members(&self) -> Option<Vec<Member>> {
         self.roster.borrow().members()
     }
 
-    /// Waits until the members have changed since the last call. Cancel safe.
+    /// Waits until the result of `members` may have changed since the last call of this method. Cancel safe.
     ///
     /// # Errors
     /// Fails if the client has stopped.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::Deserialize;
 
-/// The number of departures that are remembered, so that an older list which arrives after one does not bring
-/// the member back.
+/// The maximum number of remembered departures (`Left` messages). They are remembered so that a full list
+/// which is older than a departure, but arrives after it, does not bring the member back.
 const DEPARTURES_MAX: usize = 10_000;
 
 /// A session in a watched group.
@@ -18,8 +18,9 @@ pub struct Member {
     pub user_id: Option<String>,
 }
 
-/// The data of a presence message. `at` is an offset in the hub's log. Messages about different members can
-/// overtake each other and the full list, so for each member the largest `at` wins.
+/// The data of a presence message. `at` is the offset in the hub's log at which the change happened, or at
+/// which the list was valid. Messages about one member arrive in order, but they can overtake the full list
+/// or be overtaken by it. If a change and a list disagree, the one with the larger `at` wins.
 #[derive(Deserialize)]
 #[serde(tag = "event", rename_all = "camelCase")]
 enum Notification {
@@ -39,11 +40,13 @@ enum Notification {
     Suspended,
 }
 
+/// The members of one watched group, as far as the presence messages so far have reported them.
 #[derive(Debug, Default)]
 pub(crate) struct Roster {
     /// The offset of the latest full list, or `None` while there is no valid one.
     listed_at: Option<u64>,
-    /// The members by connection id, each with the offset of the latest message about it.
+    /// The members by connection id, each with the offset of the latest join, or else of the full list, that
+    /// reported it.
     members: BTreeMap<String, (u64, Member)>,
     /// The offsets and connection ids of the departures after `listed_at`.
     departures: VecDeque<(u64, String)>,
@@ -55,7 +58,8 @@ impl Roster {
         self.listed_at.map(|_| self.members.values().map(|(_, member)| member.clone()).collect())
     }
 
-    /// Applies the data of a presence message, and returns true if `members` may have changed.
+    /// Applies the data of a presence message, and returns true if the result of `members()` may have
+    /// changed. Ignores data that is invalid or older than the latest full list.
     pub fn apply(&mut self, data: &[u8]) -> bool {
         let is_news = |at| self.listed_at.is_none_or(|listed_at| at > listed_at);
         match serde_json::from_slice(data) {

@@ -6,9 +6,10 @@ use oncewire_protocol::client::{ClientSettings, ProbeSettings};
 use oncewire_protocol::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
 use oncewire_protocol::wire::{FrameKind, Subprotocol};
 
-/// The highest value of [`Builder::max_outstanding`](crate::Builder::max_outstanding).
+/// The highest allowed value of [`Builder::max_outstanding`](crate::Builder::max_outstanding).
 pub const OUTSTANDING_MAX: u32 = 512;
-/// The maximum total size of the outstanding requests, in bytes. A larger request is sent alone.
+/// The maximum total size of the outstanding requests, in bytes. A request that exceeds this size by itself
+/// is sent once no other request is outstanding.
 pub const OUTSTANDING_BYTES_MAX: u32 = 2 * 1024 * 1024;
 
 /// The moment at which a message counts as done, so that the gateway may forget it.
@@ -49,7 +50,7 @@ impl Protocol {
     }
 }
 
-/// The builder's methods of the same names describe the fields.
+/// The client's settings. Each field is described at the `Builder` method of the same name.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub protocol: Protocol,

@@ -36,6 +36,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of characters kept from an error response. A proxy may send a whole page.
 const ERROR_BODY_CHARS_MAX: usize = 300;
 
+/// The application's callback that returns the client URL. It is called before each attempt to connect.
 pub(crate) type UrlSource = Box<
     dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + Sync,
 >;
@@ -47,15 +48,18 @@ pub(crate) struct Resume {
     pub recovery: Recovery,
     /// The sequence id up to which the resume acknowledges messages, so that they are not sent again.
     pub processed: SequenceId,
-    /// The highest sequence id received. The client drops messages up to this id as duplicates. So if the log
-    /// was rolled back and has not assigned this id, the gateway ends the session.
+    /// The highest sequence id received. The gateway ends the session if its log has not assigned this id, as
+    /// after a rollback. It would otherwise give new messages ids up to this one, and the client would drop
+    /// them as duplicates.
     pub received: SequenceId,
 }
 
 /// Opens sockets.
 pub(crate) struct Dialer {
     get_url: UrlSource,
+    /// The latest valid URL from `get_url`. A resume uses it if `get_url` fails.
     last_url: Mutex<Option<Url>>,
+    /// The application's TLS configuration, or else the system's, which is loaded on first use.
     tls: OnceCell<Arc<ClientConfig>>,
     protocol: Protocol,
 }
@@ -65,7 +69,8 @@ impl Dialer {
         Arc::new(Self { get_url, last_url: Mutex::new(None), tls: OnceCell::new_with(tls), protocol })
     }
 
-    /// Starts to connect after `delay`.
+    /// Returns a socket that, when polled, waits for `delay` and then connects. It resumes the session in
+    /// `resume`, or opens a new session if that is `None`.
     pub fn dial(self: &Arc<Self>, delay: Duration, resume: Option<Resume>) -> Socket {
         let dialer = Arc::clone(self);
         let connect = async move {
@@ -75,6 +80,8 @@ impl Dialer {
         Socket::Connecting(connect.boxed())
     }
 
+    /// Gets the client URL and adds this client's query parameters. For a resume, replaces the access token
+    /// with the parameters of the resume.
     async fn url(&self, resume: Option<Resume>) -> Result<Url, ConnectError> {
         let url = (self.get_url)().await.and_then(|text| match Url::parse(&text)? {
             url if matches!(url.scheme(), "ws" | "wss") => Ok(url),
@@ -104,6 +111,7 @@ impl Dialer {
         Ok(url)
     }
 
+    /// Opens a TCP connection, starts TLS if the scheme is `wss`, and performs the WebSocket handshake.
     async fn handshake(&self, url: Url) -> Result<Stream, ConnectError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_or_known_default().unwrap_or_default();
@@ -120,7 +128,8 @@ impl Dialer {
             Ok((stream, _)) => Ok(stream),
             Err(tungstenite::Error::Http(response)) => {
                 let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
-                // The error page of a proxy may quote the URL, and so its tokens.
+                // The error page of a proxy may quote the URL with its tokens, which must not appear in an
+                // error.
                 let body = if quotes_token(&url, &body) { "" } else { body.trim() };
                 Err(ConnectError::Refused {
                     status: response.status().as_u16(),
@@ -140,7 +149,8 @@ impl Dialer {
     }
 }
 
-/// Returns true if `text` contains a token of `url`, or the beginning of one behind its parameter's name.
+/// Returns true if `text` contains one of the tokens in the query of `url`. Also returns true if it contains
+/// `_token=`, because a truncated token may follow.
 fn quotes_token(url: &Url, text: &str) -> bool {
     let mut tokens = url.query_pairs().filter(|(key, token)| key.ends_with("_token") && !token.is_empty());
     text.contains("_token=") || tokens.any(|(_, token)| text.contains(&*token))
@@ -154,7 +164,7 @@ fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// What happened on a socket. The `Socket` must be dropped after `Failed` or `Closed`.
+/// An event on a socket. The `Socket` must be dropped after `Failed` or `Closed`.
 pub(crate) enum SocketEvent {
     Opened,
     Failed(ConnectError),
@@ -167,7 +177,7 @@ pub(crate) enum SocketEvent {
 pub(crate) enum Socket {
     Connecting(BoxFuture<'static, Result<Stream, ConnectError>>),
     /// `send_queue` needs no limit of its own: the client limits its outstanding requests, and drops a socket
-    /// on which nothing moves.
+    /// whose peer neither sends nor accepts bytes.
     Open {
         stream: Box<Stream>,
         send_queue: VecDeque<Message>,
@@ -221,7 +231,8 @@ impl Socket {
         std::mem::take(&mut tcp.has_traffic)
     }
 
-    /// Closes with code 1000, which ends the session, and waits up to `CLOSE_TIMEOUT` for the reply.
+    /// Closes with code 1000, which ends the session, and waits up to `CLOSE_TIMEOUT` for the reply. If the
+    /// socket is still connecting, only cancels the attempt.
     pub async fn close(mut self) {
         let Self::Open { send_queue, .. } = &mut self else { return };
         send_queue.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
@@ -248,11 +259,13 @@ fn poll_write_queue(
 }
 
 /// A TCP stream that records whether its peer is active. Each read counts as activity. A write counts only if
-/// it was blocked before, which shows that the peer has accepted bytes. The kernel accepts other writes on a
-/// dead connection too.
+/// the previous one was blocked by a full send buffer, because the peer must then have accepted bytes in
+/// between. Other writes prove nothing: the kernel accepts them on a dead connection too.
 pub(crate) struct WatchedTcp {
     stream: TcpStream,
+    /// True if the peer has been active since the last call of `Socket::take_traffic`.
     has_traffic: bool,
+    /// True if the latest write found the send buffer full.
     is_write_blocked: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Where a client keeps its session between processes.
+//! The storage in which a client keeps its session between processes.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// Holds one value: the client's session, its groups, its outstanding requests and its watermark.
 ///
 /// The value is opaque, and contains the secret that resumes the session. Only one client may use a store at
-/// a time. The methods may block, because the client calls them on tokio's blocking threads. Changes made
-/// during one write are saved together by the next.
+/// a time. The methods may block, because the client calls them on tokio's blocking threads. If the client's
+/// state changes while `save` is running, the next call of `save` includes all of those changes.
 pub trait Store: Send + 'static {
     /// Returns the value that was saved last, or `None` if there is none.
     ///
@@ -26,6 +26,7 @@ pub trait Store: Send + 'static {
 
 const LOCK_FILE: &str = "lock";
 const VALUE_FILE: &str = "session";
+/// The temporary file to which a new value is written. It is then renamed to `VALUE_FILE`.
 const NEW_VALUE_FILE: &str = "session.new";
 
 /// A store in a directory. It survives a power failure, at the price of two syncs per write.
@@ -39,7 +40,7 @@ pub struct FileStore {
 
 impl FileStore {
     /// Opens the store in `directory`, and locks it until the store is dropped. Creates the directory if it
-    /// is missing. On Unix, only the owner may read the files.
+    /// is missing. On Unix, the store's files are readable only by the user who created them.
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::ResourceBusy`] if the store is open elsewhere, and on I/O errors.
@@ -86,6 +87,8 @@ impl Store for FileStore {
     }
 }
 
+/// Creates or truncates a file, and opens it for writing. On Unix, only the current user may access a new
+/// file.
 fn create_private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     #[cfg(unix)]
@@ -93,7 +96,8 @@ fn create_private(path: &Path) -> io::Result<File> {
     options.write(true).create(true).truncate(true).open(path)
 }
 
-/// Makes the directory's entries durable. Only Unix can open a directory as a file.
+/// Makes the directory's entries durable. Does nothing on systems other than Unix, which can't open a
+/// directory as a file.
 fn sync_directory(path: &Path) -> io::Result<()> {
     if cfg!(unix) { File::open(path)?.sync_all() } else { Ok(()) }
 }

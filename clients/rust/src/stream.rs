@@ -11,8 +11,8 @@ use crate::content::Content;
 use crate::error::Error;
 use crate::handle::Handle;
 
-/// An open stream, from [`Client::open_stream`](crate::Client::open_stream). Members get each part once and
-/// in order, and then one terminal message.
+/// An open stream, from [`Client::open_stream`](crate::Client::open_stream). The group's members get each
+/// part once and in order, and then one terminal message.
 ///
 /// Dropping the writer aborts the stream. A stream continues after a resume, but the client does not save it
 /// in its own store. If this process crashes, the gateway ends the stream at its idle timeout.
@@ -20,7 +20,7 @@ use crate::handle::Handle;
 pub struct StreamWriter {
     id: StreamId,
     handle: Arc<Handle>,
-    /// The reason why the stream has ended unexpectedly.
+    /// The reason why the stream has ended unexpectedly. The driver sets it if that happens.
     failure: Arc<OnceLock<Error>>,
 }
 
@@ -35,18 +35,20 @@ impl StreamWriter {
         Ok(writer)
     }
 
-    /// Returns the id that members see.
+    /// Returns the stream's id, which the group's members see in its messages.
     pub fn id(&self) -> &str {
         self.id.as_str()
     }
 
     /// Sends a part, without waiting for the gateway to store it. Until it is stored, the part counts against
-    /// the client's limits on outstanding requests and bytes. This call waits only while those are reached.
+    /// the client's limits on outstanding requests and bytes. This call waits only until the part fits within
+    /// those limits.
     ///
     /// # Errors
     /// Fails if the part is invalid or has options or metadata of its own, or if the stream has ended.
     pub async fn write(&mut self, part: impl Into<Content>) -> Result<(), Error> {
         let payload = part.into().into_part()?;
+        // The driver numbers the parts. This large number is a placeholder for checking the frame's size.
         let action = StreamAction::Part { number: u64::from(u32::MAX), payload: payload.clone() };
         let bytes =
             self.handle.check(&Upstream::Stream { stream_id: self.id.clone(), action, ack_id: None })?;
@@ -78,6 +80,7 @@ impl StreamWriter {
         self.finish(Some(user_error(message))).await
     }
 
+    /// Ends the stream, or aborts it if `error` is set, and waits for the outcome.
     async fn finish(&self, error: Option<Box<StreamError>>) -> Result<(), Error> {
         let result = self
             .handle
@@ -86,6 +89,7 @@ impl StreamWriter {
         result.map_err(|error| self.failure.get().cloned().unwrap_or(error))
     }
 
+    /// Fails if the stream has ended unexpectedly or the client has stopped.
     fn check_open(&self) -> Result<(), Error> {
         self.failure.get().or(self.handle.stop_reason()).cloned().map_or(Ok(()), Err)
     }
@@ -96,7 +100,7 @@ impl StreamWriter {
 }
 
 impl Drop for StreamWriter {
-    /// The driver ignores this end if the stream already has one.
+    /// Aborts the stream. The driver ignores the command if the stream is already ending or has ended.
     fn drop(&mut self) {
         self.send(StreamCommand::End(Some(user_error("The writer was dropped.")), oneshot::channel().0));
     }

@@ -14,7 +14,7 @@ use crate::message::Message;
 /// One worker of a durable subscription, from [`Client::subscribe`](crate::Client::subscribe).
 ///
 /// It subscribes again after each resume and in each new session. Dropping it unsubscribes, and abandons the
-/// jobs that were not taken.
+/// jobs that have arrived but that `next` has not returned yet.
 #[derive(Debug)]
 pub struct Subscription {
     leases: mpsc::UnboundedReceiver<Result<Lease, Error>>,
@@ -31,7 +31,7 @@ impl Subscription {
         Ok(subscription)
     }
 
-    /// Waits for the next job. Cancel safe.
+    /// Waits for the next job, and skips those that are already cancelled. Cancel safe.
     ///
     /// # Errors
     /// Fails if the client has stopped, or if the gateway refuses to subscribe again, for example because the
@@ -64,12 +64,14 @@ impl Drop for Subscription {
 /// Dropping a job abandons it. After a crash, the next process that uses the client's store abandons the jobs
 /// that were not settled.
 ///
-/// A message may be processed more than once: its effects happen once if they are
-/// in the [`Transaction`](crate::Transaction) that completes it, or are saved together with [`Job::key`].
+/// A message may be processed more than once. Its effects still happen only once if they are in the
+/// [`Transaction`](crate::Transaction) that completes it, or are saved together with [`Job::key`].
 #[derive(Debug)]
 pub struct Job {
     message: Message,
     delivery: Delivery,
+    /// Becomes true when this client has settled the job. The driver closes the channel when the lease ends,
+    /// so a channel that is closed while the value is false means that the job is cancelled.
     is_settled: watch::Receiver<bool>,
 }
 
@@ -93,19 +95,21 @@ impl Job {
         self.delivery.id.rsplit_once('.').map_or(&self.delivery.id, |(key, _lease)| key)
     }
 
-    /// Returns true if the lease is lost or the client has stopped. Another worker may then have the message.
+    /// Returns true if the lease was lost, or the client stopped, before the job was settled. Another worker
+    /// may then have the message.
     pub fn is_cancelled(&self) -> bool {
         self.is_settled.has_changed().is_err() && !*self.is_settled.borrow()
     }
 
-    /// Completes when [`Job::is_cancelled`] becomes true. Race it against the work, as in `tokio::select!`.
+    /// Completes when [`Job::is_cancelled`] becomes true. Never completes for a job that was settled. Race it
+    /// against the work, as in `tokio::select!`.
     pub async fn cancelled(&self) {
         if self.is_settled.clone().wait_for(|is_settled| *is_settled).await.is_ok() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Reports that the job is done.
+    /// Reports that the job is done, and waits for the gateway's ack.
     ///
     /// # Errors
     /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
@@ -113,8 +117,9 @@ impl Job {
         self.settle(Outcome::Complete, None).await
     }
 
-    /// Gives the message back for another attempt, after `delay` or else after the subscription's backoff.
-    /// The delay is rounded up to seconds. After its last attempt, the message is dead-lettered.
+    /// Gives the message back for another attempt, after `delay` or, if that is `None`, after the
+    /// subscription's backoff. The delay is rounded up to seconds. If this was its last attempt, the message
+    /// is dead-lettered instead.
     ///
     /// # Errors
     /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
@@ -122,7 +127,8 @@ impl Job {
         self.settle(Outcome::Abandon, delay).await
     }
 
-    /// Sends the message to the subscription's dead-letter group, without further attempts.
+    /// Sends the message to the subscription's dead-letter group, without further attempts. If the
+    /// subscription has no such group, the message is dropped.
     ///
     /// # Errors
     /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
@@ -135,6 +141,7 @@ impl Job {
         self.message.handle.submit(request, AckIdSource::Counter, None, None).await.map(drop)
     }
 
+    /// Builds the settlement of this job, without sending it. `delay` is rounded up to seconds.
     pub(crate) fn settlement(&self, outcome: Outcome, delay: Option<Duration>) -> Settle {
         let Delivery { id, subscription, .. } = self.delivery.clone();
         let to_seconds =

@@ -20,6 +20,7 @@ pub struct Transaction<'a> {
     handle: &'a Handle,
     messages: Vec<(String, Content)>,
     settlements: Vec<Settle>,
+    /// The messages that were passed to `processed`. `commit` fails if there is more than one.
     inputs: Vec<&'a Message>,
 }
 
@@ -62,13 +63,14 @@ impl<'a> Transaction<'a> {
         self.settle(job.settlement(Outcome::DeadLetter, None))
     }
 
-    /// Sends the transaction and waits for its outcome. If it fails, its input stays unprocessed, and the
-    /// transactions of later messages wait for it.
+    /// Sends the transaction and waits for its outcome. If it fails, its input stays unprocessed, and
+    /// transactions whose input is a later message wait until that input is processed.
     ///
     /// # Errors
-    /// Fails as [`Client::publish`](crate::Client::publish) does, with the name
+    /// Fails in the same cases as [`Client::publish`](crate::Client::publish). Also fails with the name
     /// [`Stale`](crate::ErrorName::Stale) if a job's lease was lost, and with [`Error::Invalid`] if the input
-    /// is already processed.
+    /// is already acknowledged, there is more than one input, or a published `Content` carries application
+    /// state.
     pub async fn commit(self) -> Result<Ack, Error> {
         let Self { handle, messages, settlements, inputs } = self;
         if inputs.len() > 1 || messages.iter().any(|(_, content)| content.state.is_some()) {
@@ -90,12 +92,15 @@ impl<'a> Transaction<'a> {
         Ok(ack)
     }
 
+    /// Adds a settlement to the transaction.
     fn settle(mut self, settlement: Settle) -> Self {
         self.settlements.push(settlement);
         self
     }
 }
 
+/// Submits a transaction and waits for its outcome. With an `input`, first waits until all earlier messages
+/// are processed. A transaction that settles jobs is exempt from the limits on outstanding requests.
 async fn submit(
     handle: &Handle,
     messages: Vec<TransactionMessage>,

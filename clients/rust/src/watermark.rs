@@ -1,4 +1,4 @@
-//! The mark up to which a session's messages are processed.
+//! Watermarks, by which an application records up to which message of a session it has processed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use oncewire_protocol::wire::{ConnectionId, SequenceId};
 
 use crate::error::Error;
 
-/// The place of a message in its session, written as `CONNECTIONID:SEQUENCEID`.
+/// Identifies a message by its session and its sequence id. The text form is `CONNECTIONID:SEQUENCEID`.
 ///
 /// To process each message exactly once, process them in order, and save the watermark of each in the same
 /// database transaction as its effect. After a restart, pass the saved one to

@@ -48,7 +48,8 @@ pub(super) struct OpenSocket {
     ping_at: Option<ClientTime>,
     /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
-    /// True while requests wait for proof that the gateway has accepted the resume.
+    /// True while requests wait for proof that the gateway has accepted the resume (`confirm_resume`). Any
+    /// frame other than `disconnected` is such proof.
     awaits_confirmation: bool,
     probe: Probe,
 }
@@ -58,11 +59,13 @@ pub(super) struct OpenSocket {
 pub(super) struct Session {
     connection_id: ConnectionId,
     reconnection_token: Option<ReconnectionToken>,
+    /// The time at which the `connected` message arrived, or at which the session was restored.
     started_at: ClientTime,
     sequence: SequenceTracker,
 }
 
 impl Session {
+    /// Recreates the session of an earlier process, which has processed the messages up to `acknowledged`.
     pub(super) fn restore(now: ClientTime, recovery: Recovery, acknowledged: SequenceId) -> Self {
         Self {
             connection_id: recovery.connection_id,
@@ -114,7 +117,8 @@ impl Client {
         }
     }
 
-    /// Notes that a frame was sent to which the gateway must respond.
+    /// Notes that a frame was sent to which the gateway must respond, so that the probe pings sooner if the
+    /// socket stays silent.
     pub(super) fn expect_response(&mut self, now: ClientTime) {
         if let State::Open(open) = &mut self.state {
             open.probe.expect_response(now);
@@ -135,7 +139,8 @@ impl Client {
         }
     }
 
-    /// Closes the socket, abandons the session and reports an outcome for the pending requests.
+    /// Closes the socket, reports an outcome for each pending request, and gives up the session. The client
+    /// is then idle.
     pub(super) fn stop(&mut self) {
         if let Some(socket) = self.current_socket() {
             self.outputs.push_back(Output::CloseSocket { socket, code: self.settings.stop_code });
@@ -148,7 +153,9 @@ impl Client {
         }
     }
 
-    /// Handles a successful handshake. Resends the pending requests if the socket resumes a session.
+    /// Handles a successful handshake. If the socket resumes a session, resends the pending requests, or,
+    /// with `confirm_resume`, sends a ping and leaves them until a frame arrives. For a new session, sends
+    /// them only with `requests_before_connected`.
     pub(super) fn on_opened(&mut self, now: ClientTime, socket: SocketId) {
         let State::Connecting { socket: expected_socket, deadline } = self.state else { return };
         if socket != expected_socket {
@@ -347,11 +354,13 @@ impl Client {
         self.rejoin(now);
     }
 
-    /// Records a message's sequence id. Returns `None` if there is no session.
+    /// Records a message's sequence id, and schedules a sequence ack if the message is to be acknowledged on
+    /// arrival. Returns whether the id is new and whether it is a jump, or `None` if there is no session.
     fn record_sequence_id(&mut self, now: ClientTime, id: SequenceId) -> Option<Arrival> {
         let sequence = &mut self.session.as_mut()?.sequence;
         let arrival = sequence.record(id);
-        // A duplicate is acknowledged again, because the earlier ack may not have arrived.
+        // A duplicate of an acknowledged message is acknowledged again, because the earlier sequence ack may
+        // not have arrived.
         if self.settings.acknowledge_on_receipt || sequence.is_acknowledged(id) {
             sequence.acknowledge(now, id, self.settings.sequence_ack_ms);
         }
@@ -422,7 +431,8 @@ impl Client {
         self.send_message(&Upstream::Ping);
     }
 
-    /// Closes an unresponsive socket, or cancels an attempt that has timed out.
+    /// Closes an unresponsive socket, or cancels an attempt that has timed out, and then handles it as a lost
+    /// socket.
     fn abandon_socket(&mut self, now: ClientTime) {
         if let Some(socket) = self.current_socket() {
             self.outputs.push_back(Output::CloseSocket { socket, code: None });
@@ -430,6 +440,7 @@ impl Client {
         }
     }
 
+    /// Returns the probe's next action and the time at which it is due, or `None` if probing is disabled.
     fn next_probe(&self, open: &OpenSocket) -> Option<(ClientTime, ProbeAction)> {
         let settings = self.settings.probe?;
         let awaits_ack_since = self.requests.awaits_gateway_since().filter(|_| !open.awaits_confirmation);

@@ -80,8 +80,8 @@ pub enum Input {
         /// The message.
         received: ServerMessage,
     },
-    /// Bytes have arrived, or the peer has made room for more. This keeps a socket that is slowly carrying a
-    /// large message from being taken for dead.
+    /// Bytes have arrived, or the peer has accepted bytes of a write that was blocked. This keeps a socket
+    /// that is slowly carrying a large message from being taken for dead.
     Traffic {
         /// The socket that carried the bytes.
         socket: SocketId,
@@ -128,9 +128,10 @@ pub enum Output {
         /// The session's user, or `None` if it is anonymous.
         user_id: Option<UserId>,
     },
-    /// A socket for resuming the session has opened, and the pending requests have been resent. If the
-    /// gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`] follows. With
-    /// [`confirm_resume`](super::ClientSettings::confirm_resume), this waits for the socket's first frame.
+    /// A socket for resuming the session has opened, and the pending requests are resent in the following
+    /// outputs. If the gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`]
+    /// follows. With [`confirm_resume`](super::ClientSettings::confirm_resume), this output and the resending
+    /// wait for the socket's first frame other than `disconnected`.
     Recovered,
     /// The client has given up the session: it could not be resumed, the gateway replaced it, or the client
     /// was stopped. A new session follows unless the client was stopped.
@@ -203,8 +204,8 @@ pub enum RequestError {
     /// A request with the same ack id is pending.
     #[error("a request with this ack id is pending")]
     AckIdPending,
-    /// There is no open socket or no session, and the request has no ack id. Only requests with an ack id can
-    /// be queued.
+    /// The request has no ack id and can't be sent now: there is no open socket or no session, or a resume is
+    /// not confirmed yet. Only requests with an ack id can be queued.
     #[error("the client is not connected")]
     NotConnected,
     /// The join would exceed `ClientSettings::rejoin_groups_max`.

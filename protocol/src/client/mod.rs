@@ -34,9 +34,10 @@ use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
 };
 
-/// The first of the ack ids for transactions that acknowledge a received message, their *input*. Such a
-/// transaction uses this number plus the input's sequence id, so the gateway recognises a second transaction
-/// for the same input as a duplicate. [`Client::allocate_ack_id`] stays below it.
+/// The start of the range of ack ids for transactions that acknowledge a received message. That message is
+/// the transaction's *input*. The transaction's ack id is this number plus the input's sequence id, so the
+/// gateway recognises a second transaction for the same input as a duplicate. [`Client::allocate_ack_id`]
+/// stays below this range.
 pub const INPUT_ACK_ID_BASE: AckId = 1 << 52;
 
 /// The state that a client takes over from an earlier process.
@@ -57,9 +58,11 @@ pub struct SavedState {
 pub struct Client {
     settings: ClientSettings,
     state: State,
+    /// The id of the latest connection attempt, or 0 before the first.
     last_socket_id: u64,
     session: Option<Session>,
-    /// The deadline for resuming the session. Cleared when a frame arrives.
+    /// The time after which the client stops trying to resume the session. Set when a socket is lost, and
+    /// cleared when a frame arrives on a new one.
     recovery_deadline: Option<ClientTime>,
     next_ack_id: AckId,
     requests: RequestQueue,
@@ -84,8 +87,8 @@ impl Client {
         }
     }
 
-    /// Like [`Client::new`], but continues where an earlier process stopped. Requests without an ack id are
-    /// dropped, and the limits on pending requests are not checked.
+    /// Like [`Client::new`], but continues where an earlier process stopped. Saved requests without an ack id
+    /// are dropped, and the limits on pending requests are not checked.
     pub fn restore(settings: ClientSettings, now: ClientTime, saved: SavedState) -> Self {
         let mut client = Self::new(settings);
         client.next_ack_id = saved.next_ack_id.max(1);
@@ -136,7 +139,7 @@ impl Client {
     ///
     /// An [`Upstream::Transaction`] can carry a `sequence_id`, to acknowledge received messages only if the
     /// transaction succeeds. That needs [`ClientSettings::acknowledge_on_receipt`] to be off. Such a
-    /// transaction is never sent in a later session, where the id would name another message.
+    /// transaction is never sent in a later session, where the sequence id would name another message.
     ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be
@@ -185,7 +188,7 @@ impl Client {
         self.outputs.pop_front()
     }
 
-    /// Returns the time at which [`Input::Timeout`] is due.
+    /// Returns the time at which [`Input::Timeout`] is due, or `None` if no timer is running.
     pub fn poll_timeout(&self) -> Option<ClientTime> {
         [self.next_connection_deadline(), self.requests.next_deadline()].into_iter().flatten().min()
     }
@@ -230,6 +233,7 @@ impl Client {
         self.send(frame);
     }
 
+    /// Queues an `Output::Send` for the open socket. Drops the frame if no socket is open.
     fn send(&mut self, frame: Frame) {
         if let Some(socket) = self.open_socket() {
             self.outputs.push_back(Output::Send { socket, frame });

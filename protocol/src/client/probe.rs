@@ -4,18 +4,19 @@
 use super::ClientTime;
 use super::settings::ProbeSettings;
 
-/// What to do about a socket that may be dead. The order of the variants matters: if both are due at the same
-/// time, `Reconnect` wins.
+/// The action to take on a socket that may be dead. The order of the variants matters: if both are due at the
+/// same time, `Reconnect` wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ProbeAction {
     Reconnect,
     Ping,
 }
 
-/// The times of one socket's latest activity.
+/// Tracks the activity on one socket, to decide when to ping it and when to replace it.
 #[derive(Debug)]
 pub(super) struct Probe {
     last_traffic_at: ClientTime,
+    /// The time of the latest ack of a request, initially the time the socket opened.
     last_ack_at: ClientTime,
     /// The time since which a response has been expected and no traffic has been seen.
     awaits_response_since: Option<ClientTime>,
@@ -32,6 +33,8 @@ impl Probe {
         self.awaits_response_since.get_or_insert(now);
     }
 
+    /// Notes that the peer has sent or accepted bytes. If requests are pending, a response is still expected,
+    /// and the wait for it restarts.
     pub(super) fn on_traffic(&mut self, now: ClientTime, has_pending_requests: bool) {
         (self.last_traffic_at, self.pinged_at) = (now, None);
         self.awaits_response_since = has_pending_requests.then_some(now);
@@ -46,7 +49,7 @@ impl Probe {
     }
 
     /// Returns what to do next and when, unless traffic comes first. `awaits_ack_since` is the send time of
-    /// the first request that is waiting for its ack.
+    /// the first request that is waiting for its ack, or `None` if the ack timeout is not to run.
     pub(super) fn next_action(
         &self,
         settings: ProbeSettings,

@@ -18,9 +18,9 @@ pub(super) enum RequestKind {
     Leave(GroupName),
     /// An event. Its ack, and those of later requests, wait for the event handler.
     Event,
-    /// A request that settles a delivery. It is sent even while other requests wait for a retry. Its lease
-    /// could run out otherwise, and those requests may be refused until settlements have shrunk a
-    /// subscription's full backlog.
+    /// A request that settles a delivery. It is sent even while other requests wait for a retry. If it waited
+    /// too, the delivery's lease could run out. Also, a subscription's backlog may be full, and the gateway
+    /// then refuses those other requests until settlements have shrunk it.
     Settlement,
     /// A transaction that names a sequence id, and so is valid only in the current session.
     SessionBound,
@@ -41,12 +41,12 @@ impl RequestKind {
     }
 }
 
-/// The event that a pending request is waiting for.
+/// The reason why a pending request is waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitReason {
-    /// The gateway's ack. The request's timer is the ack timeout.
+    /// It waits for the gateway's ack, or has not been sent yet. Its timer, if any, is the ack timeout.
     Ack,
-    /// The end of the pause after a failure.
+    /// It has failed, and waits for the end of the pause before its retry.
     Retry,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct PendingRequest {
     unacked_copies: u32,
     /// The retries used so far, counted against `request_retries_max`.
     retries: u32,
-    /// The pause before the latest retry, in milliseconds.
+    /// The latest result of `back_off`, in milliseconds, or `None` if the request has not failed.
     retry_pause_ms: Option<u64>,
     /// The time at which the ack timeout or the retry pause ends (see `wait_reason`), or `None` if no timer
     /// is running.
@@ -103,7 +103,8 @@ impl PendingRequest {
         has_retry
     }
 
-    /// Starts to wait for a retry, and returns the pause before it, in milliseconds.
+    /// Marks the request as waiting for a retry, and returns the pause before that retry, in milliseconds.
+    /// The caller sets the timer.
     fn back_off(&mut self, settings: &ClientSettings) -> u64 {
         self.wait_reason = WaitReason::Retry;
         let pause_ms = self.retry_pause_ms.map(|ms| ms.saturating_mul(2)).or(settings.first_retry_ms);
@@ -132,6 +133,7 @@ pub(super) struct RequestQueue {
     /// The end of the pause that follows an ack with a temporary error. The failed requests are then
     /// resent in order, before any new one.
     retry_at: Option<ClientTime>,
+    /// The total size of the pending requests' frames.
     bytes: usize,
 }
 
@@ -215,8 +217,8 @@ impl RequestQueue {
         self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(self.retry_at).min()
     }
 
-    /// Returns true during the pause after a failure. New requests must wait, or they would overtake the
-    /// failed ones.
+    /// Returns true during the pause after a failure. New requests other than settlements must wait, or they
+    /// would overtake the failed ones.
     pub(super) fn is_backing_off(&self) -> bool {
         self.retry_at.is_some()
     }
@@ -255,7 +257,7 @@ impl RequestQueue {
 }
 
 impl Client {
-    /// Sends a request and starts its ack timeout.
+    /// Sends a request and starts its ack timeout, if one is configured.
     pub(super) fn send_pending(&mut self, now: ClientTime, position: QueuePosition) {
         let Some(pending) = self.requests.get_mut(position) else { return };
         pending.mark_sent(now);
@@ -301,8 +303,9 @@ impl Client {
         self.send_unsent_requests(now);
     }
 
-    /// Completes the acknowledged request, or schedules a retry if it failed temporarily and has retries
-    /// left.
+    /// Handles an ack: reports the request's outcome, or schedules a retry. `InternalServerError` is retried
+    /// while the request has retries left, and `TooManyRequests` without limit if `retry_too_many_requests`
+    /// is set. Requests that fail during a pause are all retried at the end of that pause.
     pub(super) fn on_ack(&mut self, now: ClientTime, ack_id: AckId, error: Option<AckError>) {
         let Some(position) = self.requests.find_sent(ack_id) else { return };
         let Some(pending) = self.requests.get_mut(position) else { return };
@@ -354,8 +357,9 @@ impl Client {
         self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
     }
 
-    /// Resends the requests whose timer has expired, or completes them as `Unknown` if no retry is left. Also
-    /// sends the requests that waited for the end of the pause after a failure.
+    /// Resends the requests whose timer has expired. An expired ack timeout uses up a retry; if none is left,
+    /// the request is completed as `Unknown`. When the pause after a failure ends, also sends the new
+    /// requests that were held back during it.
     pub(super) fn fire_request_timers(&mut self, now: ClientTime) {
         for position in self.requests.expired(now) {
             let may_send = self.requests.get_mut(position).is_some_and(|pending| match pending.wait_reason {
@@ -373,9 +377,10 @@ impl Client {
         }
     }
 
-    /// Handles the loss of the session. The next session can't recognize the old session's ack ids as
-    /// duplicates. Requests that were definitely not executed stay queued, unless they name a sequence id.
-    /// The others become `Unknown`, unless `resend_to_new_session` allows a retry. Pending rejoins are
+    /// Decides which requests stay queued after the session is lost. Those that were definitely not executed
+    /// stay. Those that may have been executed become `Unknown`, because the next session would not recognize
+    /// them as duplicates; with `resend_to_new_session`, they stay if they have a retry left. A transaction
+    /// that names a sequence id never stays, and becomes `Unknown` or `NotExecuted`. Pending rejoins are
     /// dropped, and a group with a pending leave is not rejoined.
     pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
@@ -399,7 +404,8 @@ impl Client {
         }
     }
 
-    /// Completes all pending requests when the client stops.
+    /// Empties the queue when the client stops. Reports each request other than a rejoin as `Unknown` if it
+    /// may have been executed, and otherwise as `NotExecuted`.
     pub(super) fn abandon_requests(&mut self) {
         for pending in self.requests.drain() {
             if !pending.is_rejoin() {

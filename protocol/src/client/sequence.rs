@@ -17,9 +17,11 @@ pub(super) struct Arrival {
 /// The sequence state of one session. It survives reconnects.
 #[derive(Debug, Default)]
 pub(super) struct SequenceTracker {
+    /// The largest id received. A message with this id or a lower one is a duplicate.
     largest: SequenceId,
     /// The id that the next sequence ack carries.
     acknowledged: SequenceId,
+    /// The time at which the next sequence ack is due, or `None` if none is scheduled.
     ack_deadline: Option<ClientTime>,
 }
 
@@ -34,7 +36,7 @@ impl SequenceTracker {
         self.largest
     }
 
-    /// Records a message's id.
+    /// Records a message's sequence id, and returns whether the id is new and whether it is a jump.
     pub(super) fn record(&mut self, id: SequenceId) -> Arrival {
         let is_new = id > self.largest;
         let is_jump = is_new && id - self.largest > QUICK_ACK_JUMP;
@@ -47,7 +49,8 @@ impl SequenceTracker {
         id <= self.acknowledged
     }
 
-    /// Schedules an ack that covers `id` in `ack_ms` milliseconds, or sooner if one is already scheduled.
+    /// Schedules an ack for the messages up to `id`, but not beyond the largest id received. It is due in
+    /// `ack_ms` milliseconds, unless an ack is already scheduled, whose time is then kept.
     pub(super) fn acknowledge(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) {
         self.acknowledged = self.acknowledged.max(id.min(self.largest));
         self.ack_deadline.get_or_insert(now.plus_ms(ack_ms));
@@ -60,7 +63,7 @@ impl SequenceTracker {
         }
     }
 
-    /// Returns the time at which the next ack is due.
+    /// Returns the time at which the next ack is due, or `None` if none is scheduled.
     pub(super) fn ack_deadline(&self) -> Option<ClientTime> {
         self.ack_deadline
     }

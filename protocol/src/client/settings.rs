@@ -11,22 +11,23 @@ pub struct ClientSettings {
     /// The time allowed for resuming a session after its socket is lost.
     pub recovery_window_ms: u64,
     /// The pause after a failed attempt to connect or resume. The first attempt after the start, or the first
-    /// resume after losing a working socket, is immediate.
+    /// resume after losing a socket that had received a frame or was open for this long, is immediate.
     pub connect_retry_ms: u64,
     /// The timeout for one attempt, including the `connected` message of a new session.
     pub connect_timeout_ms: u64,
     /// If true, requests are resent after a resume only once a frame has arrived, which the client asks for
     /// with a ping. That costs a round trip. In return, a request that was submitted while disconnected is
-    /// never sent into a session that has ended, so its outcome does not become unknown.
+    /// not sent into a session that has already ended, which would make its outcome unknown.
     pub confirm_resume: bool,
     /// If true, each message is acknowledged on arrival. If false, only
     /// [`Client::acknowledge`](super::Client::acknowledge) acknowledges messages.
     pub acknowledge_on_receipt: bool,
     /// The delay before a sequence id is acknowledged. Without an open socket, the ack waits for the resume.
     pub sequence_ack_ms: u64,
-    /// If true, a jump in sequence ids is acknowledged immediately. See [`QUICK_ACK_JUMP`].
+    /// If true, a jump in sequence ids is acknowledged immediately, provided that `acknowledge_on_receipt` is
+    /// set too. See [`QUICK_ACK_JUMP`].
     pub quick_ack: bool,
-    /// If true, the sequence ack timer restarts with each new socket.
+    /// If true, the delay of a scheduled sequence ack starts again when a socket opens for a resume.
     pub restart_ack_timer_on_resume: bool,
     /// The timeout after which an unacknowledged request is resent with the same ack id. `None` waits
     /// forever.
@@ -34,9 +35,11 @@ pub struct ClientSettings {
     /// The pause before a request is sent again under the same ack id, after `InternalServerError` or, with
     /// `retry_too_many_requests`, after `TooManyRequests`. With `first_retry_ms`, this is the longest pause.
     pub request_retry_ms: u64,
-    /// If set, a request's first retry comes after this pause, which then doubles up to `request_retry_ms`.
+    /// The pause before a request's first retry. It doubles with each further retry, up to
+    /// `request_retry_ms`. If `None`, every pause is `request_retry_ms`.
     pub first_retry_ms: Option<u64>,
-    /// The maximum number of retries after a failure or timeout. Resending after a resume does not count.
+    /// The maximum number of retries of one request after `InternalServerError`, an ack timeout or, with
+    /// `resend_to_new_session`, a lost session. Resending after a resume or `TooManyRequests` does not count.
     pub request_retries_max: u32,
     /// A further limit on the retries of an event, each of which calls the event handler again.
     pub event_retries_max: u32,
@@ -46,7 +49,8 @@ pub struct ClientSettings {
     pub pending_requests_max: usize,
     /// The maximum total size of the pending requests' frames, in bytes.
     pub pending_bytes_max: usize,
-    /// The ping interval. `None` disables pings.
+    /// The interval of periodic pings. `None` disables them, but not the pings that `probe` and
+    /// `confirm_resume` send.
     pub ping_interval_ms: Option<u64>,
     /// The idle timeout: the socket is abandoned if nothing arrives for this long. `None` disables it.
     pub idle_timeout_ms: Option<u64>,
@@ -64,7 +68,8 @@ pub struct ClientSettings {
     /// know their ack ids, so they may execute twice. If false, they are reported as
     /// [`Unknown`](super::Outcome::Unknown).
     pub resend_to_new_session: bool,
-    /// The close code sent on stop, if any. Only 1000 makes a gateway end the session immediately.
+    /// The close code sent on `Input::Stop`. `None` closes without a code. Only 1000 makes a gateway end the
+    /// session immediately.
     pub stop_code: Option<u16>,
 }
 
@@ -76,12 +81,14 @@ pub struct ProbeSettings {
     /// The silence after which the client sends a ping while it expects a response. If the socket stays
     /// silent for this long after a ping, it is replaced.
     pub response_timeout_ms: u64,
-    /// The time without an ack after which a socket is replaced even though pings are answered, because its
-    /// gateway may be cut off from the log. The time does not run while an event handler is being waited for.
+    /// The time for which a request may wait without any ack arriving. The socket is then replaced even if
+    /// pings are answered, because its gateway may be cut off from the log. The time does not run while an
+    /// event handler is being waited for.
     pub ack_timeout_ms: u64,
 }
 
-/// The largest gap between consecutive sequence ids that does not trigger a quick (immediate) ack.
+/// The largest difference between the sequence ids of consecutive messages that does not trigger a quick
+/// (immediate) ack.
 pub const QUICK_ACK_JUMP: u64 = 300;
 
 impl Default for ClientSettings {

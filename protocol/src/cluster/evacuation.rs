@@ -24,7 +24,9 @@ pub enum EvacuationScope {
 /// The schedule on which an isolated gateway closes its clients' sockets.
 #[derive(Debug)]
 pub struct Evacuation {
+    /// The time from the start of an isolation to its first round.
     close_after_seconds: u64,
+    /// The time from the start of an isolation after which no round is repeated.
     retention_seconds: u64,
     last_round_at: Option<Time>,
 }
@@ -36,8 +38,9 @@ impl Evacuation {
         Self { close_after_seconds, retention_seconds, last_round_at: None }
     }
 
-    /// Returns the sockets to close now, if any. `isolated_since` comes from
-    /// [`Liveness::isolated_since`](super::Liveness::isolated_since).
+    /// If a round is due, records it as done and returns which sockets the caller must close.
+    /// `isolated_since` is the start of the current isolation, or `None` if the gateway is not isolated. It
+    /// comes from [`Liveness::isolated_since`](super::Liveness::isolated_since).
     pub fn poll(&mut self, now: Time, isolated_since: Option<Time>) -> Option<EvacuationScope> {
         let since = isolated_since.filter(|since| now >= since.plus_seconds(self.close_after_seconds))?;
         let scope = match self.last_round_at.filter(|last| *last > since) {

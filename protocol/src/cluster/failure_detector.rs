@@ -2,7 +2,7 @@
 //!
 //! There are two reasons to do so. A gateway is *suspected* if `Liveness` reports that its heartbeats have
 //! stopped. A gateway is *stuck* if it owns a session that has moved here, and takes too long to release it.
-//! Time is counted in this gateway's own heartbeats.
+//! Time is measured by the number of its own heartbeats that this gateway has read back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::log::{BootId, Offset};
 /// gateway that is older than itself. Each gateway thus waits a different time, so that usually only one
 /// gateway appends the `NodeGone` record.
 const HEARTBEATS_PER_RANK: u64 = 2;
-/// Heartbeats after which an owner that has not released a moved session counts as stuck.
+/// The number of heartbeats after which an owner that has not released a moved session counts as stuck.
 pub(super) const STUCK_HEARTBEATS: u64 = 15;
 
 /// One gateway's failure detector for the other gateways in one hub.
@@ -31,18 +31,20 @@ pub struct HubFailureDetector {
 }
 
 impl HubFailureDetector {
-    /// Returns true if a session has moved here and its previous owner has yet to release it (R7). The caller
-    /// must then read the hub's log to its end before the next `check`. Otherwise the owner could count as
-    /// stuck only because the log has stalled, or because this gateway has not read the release yet.
+    /// Returns true if, as of the last `check`, a session has moved here and its owner has yet to release it
+    /// (R7). The caller must then read the hub's log to its end before the next `check`. Otherwise the owner
+    /// could count as stuck only because the log has stalled, or because this gateway has not read the
+    /// release yet.
     pub fn has_pending_release(&self) -> bool {
         !self.pending_releases.is_empty()
     }
 
-    /// Checks the hub and returns the boots to declare gone, each only once. Call it about once a second.
+    /// Checks the hub and returns the boots to declare gone, with the reason for each. A boot is returned
+    /// only once. Call it about once a second.
     ///
     /// `live_boots` lists, in start order, the boots that have joined the hub's log and are not gone.
-    /// `pending_releases` lists the owners that have yet to release a session, each with the offset of the
-    /// `Attached` record that moved it.
+    /// `pending_releases` lists the owners that have yet to release a session that has moved to this gateway,
+    /// each with the offset of the `Attached` record that moved it.
     pub fn check(
         &mut self,
         liveness: &mut Liveness,

@@ -16,8 +16,8 @@ pub const SILENT_HEARTBEATS: u64 = 10;
 /// A peer that probes find absent is suspected sooner, after this many of our heartbeats without a heartbeat
 /// from the peer.
 const MISSED_HEARTBEATS: u64 = 2;
-/// The number of consecutive probes that must find a peer absent before it is suspected. Four probes span at
-/// least three seconds.
+/// The number of consecutive probes that must find a peer absent for it to be suspected after only
+/// `MISSED_HEARTBEATS`. Four probes span at least three seconds.
 const ABSENT_PROBES: u64 = 4;
 /// If our own heartbeat has been in flight for longer than this, in milliseconds, the fault may be local.
 /// Probes are then not trusted: whatever a probe's result, it counts as finding the peer connected.
@@ -47,7 +47,7 @@ pub struct Liveness {
     heartbeats: u64,
     /// The time to send the next heartbeat. `None` while one is in flight.
     next_heartbeat_at: Option<Time>,
-    /// The time at which the outstanding heartbeat was first sent.
+    /// The time of the first attempt to send the heartbeat that has not been read back yet, if there is one.
     in_flight_since: Option<Time>,
     /// The boots that `check_peer` has been asked about, until they expire.
     peers: BTreeMap<BootId, Peer>,
@@ -75,8 +75,8 @@ impl Liveness {
         }
     }
 
-    /// Returns the number of the heartbeat to append now, if one is due. Only one is in flight at a time, so
-    /// a stall is not followed by a burst.
+    /// If a heartbeat is due, marks it as in flight and returns its number. The caller must append it. Only
+    /// one is in flight at a time, so a stall is not followed by a burst.
     pub fn poll_heartbeat(&mut self, now: Time) -> Option<u64> {
         self.next_heartbeat_at.take_if(|at| *at <= now)?;
         self.in_flight_since.get_or_insert(now);
@@ -91,8 +91,8 @@ impl Liveness {
     /// Applies the next heartbeat from the cluster's log. That log is separate from the hubs' logs.
     ///
     /// A new heartbeat of our own schedules the next one, ends any isolation, and forgets the peers that no
-    /// hub lists any more. A peer's heartbeat resets that peer's counts of missed heartbeats and absent
-    /// probes.
+    /// hub has listed as live for `PEER_EXPIRY_HEARTBEATS`. A peer's heartbeat resets that peer's counts of
+    /// missed heartbeats and absent probes.
     pub fn apply_heartbeat(&mut self, now: Time, boot: BootId, number: u64) {
         if boot == self.own_boot && number > self.heartbeats {
             self.heartbeats = number;
@@ -124,14 +124,15 @@ impl Liveness {
         self.heartbeats
     }
 
-    /// Returns the time since which the cluster has been unreachable, or `None` if this gateway is not
-    /// isolated.
+    /// If this gateway is isolated, returns the time at which it first sent the heartbeat that it has been
+    /// unable to read back.
     pub fn isolated_since(&self, now: Time) -> Option<Time> {
         self.in_flight_since.filter(|since| now >= since.plus_ms(ISOLATED_MS))
     }
 
     /// Returns true if `boot` has been silent for more than `MISSED_HEARTBEATS` of our heartbeats. A shorter
-    /// silence can result from timing differences between healthy gateways.
+    /// silence can result from timing differences between healthy gateways. Returns false for a boot that
+    /// `check_peer` has not started to track.
     pub fn is_missing_heartbeats(&self, boot: BootId) -> bool {
         self.peers.get(&boot).is_some_and(|peer| self.heartbeats - peer.last_heartbeat > MISSED_HEARTBEATS)
     }

@@ -4,9 +4,9 @@
 //! second, and reads all heartbeats. That log is separate from the hubs' logs. A gateway *suspects* a *peer*
 //! (another gateway) of having failed if the peer stays silent for too long. It measures the silence not in
 //! seconds, but by counting its own heartbeats that it has read back. A stall of the store delays all
-//! heartbeats equally, so it causes no suspicion. A false suspicion forces the suspected gateway to restart
-//! but loses no data, because a hub's fold ignores every record that a boot appends after its `NodeGone`
-//! record.
+//! heartbeats equally, so it causes no suspicion. A suspected peer is declared gone by a `NodeGone` record in
+//! a hub's log. If the suspicion was false, the peer must restart, but no data is lost: the fold ignores
+//! every record that the peer's boot appends after the `NodeGone`.
 //!
 //! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
 //! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.

@@ -45,6 +45,7 @@ pub struct ShardDriver {
 /// Records that go to the log in one call, and fail together.
 #[derive(Debug)]
 struct MergedAppend {
+    /// The ids of the shard's appends that were merged into this one.
     ids: Vec<AppendId>,
     records: Vec<Arc<Record>>,
     /// True if further records may be added. See `ShardDriver::merge_append`.
@@ -61,7 +62,9 @@ struct Startup {
     replay_start: Offset,
     /// The offset after the last record to replay.
     replay_end: Offset,
+    /// True once `ShardOutput::Replayed` has been returned.
     is_replayed: bool,
+    /// True once `ShardOutput::Live` has been returned.
     is_live: bool,
 }
 
@@ -121,8 +124,8 @@ pub enum ShardOutput {
     CommandDone(CommandId, Result<CommandOutcome, CommandError>),
     /// The result of a pull.
     Pulled(CommandId, PullResult),
-    /// Pass the log's records from [`LogScan::start`] on to [`LogScan::read`]. Then return the scan with
-    /// [`Input::Scanned`], even if the log could not be read.
+    /// Read the log starting at [`LogScan::start`], and pass each record to [`LogScan::read`]. Then return
+    /// the scan with [`Input::Scanned`], even if the log could not be read.
     Scan(Box<LogScan>),
     /// Send a user event to its handler, and report the result with [`Input::CallDone`].
     Call(CallId, Box<UserEvent>),
@@ -174,7 +177,7 @@ impl ShardDriver {
         &self.shard
     }
 
-    /// Returns the shard's stats since the last call.
+    /// Returns the shard's statistics since the last call, and resets them.
     pub fn take_stats(&mut self) -> Stats {
         self.shard.take_stats()
     }
@@ -235,7 +238,8 @@ impl ShardDriver {
     }
 
     /// Returns the next output. A turn's appends come after its other outputs, except `Replayed` and `Live`.
-    /// If an append completes immediately, handling its result may produce further outputs.
+    /// If an append completes immediately, handling its result may produce further outputs, so keep calling
+    /// this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<ShardOutput> {
         while let Some(output) = self.shard.poll_output() {
             return Some(match output {
@@ -291,7 +295,8 @@ impl ShardDriver {
         }
     }
 
-    /// Returns true if the shard is live and has applied the log at least up to `min_offset`.
+    /// Returns true if the shard is live and has applied the log at least up to `min_offset`. If `min_offset`
+    /// is `None`, the shard only has to be live.
     pub fn has_applied(&self, min_offset: Option<Offset>) -> bool {
         let applied = self.shard.applied_offset().filter(|_| self.shard.is_live());
         applied.is_some() && applied >= min_offset
@@ -357,8 +362,8 @@ impl ShardDriver {
             && are_notifications_done
     }
 
-    /// Returns true if the shard is idle, with no append or checkpoint work in flight. The hub may be closed
-    /// when this holds for all its shards.
+    /// Returns true if the shard is live, and has no sessions, no pending work, and no append or checkpoint
+    /// work in flight. The hub may be closed when this holds for all its shards.
     pub fn is_idle(&self) -> bool {
         self.shard.is_idle()
             && self.appends_in_flight == 0

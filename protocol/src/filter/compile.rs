@@ -29,7 +29,7 @@ enum Value {
     Text(TextId),
     Number(NumberId),
     Bool(BoolId),
-    /// The identifier `groups`, which stands for the session's groups.
+    /// The identifier `groups`, which stands for the connection's groups.
     Groups,
 }
 
@@ -41,7 +41,7 @@ struct Compiler {
     texts: BTreeMap<TextNode, TextId>,
     numbers: BTreeMap<NumberNode, NumberId>,
     bool_nodes: BTreeMap<BoolNode, BoolId>,
-    /// The estimated cost of evaluating each boolean node and its operands for one session, in the unit of
+    /// The estimated cost of evaluating each boolean node and its operands for one connection, in the unit of
     /// `FILTER_COST_MAX`. Used to put the cheapest operand of an `and` or `or` first.
     costs: Vec<usize>,
     /// Maps a string node to the index of the set of literals that it is compared with.
@@ -348,22 +348,22 @@ impl Compiler {
             }
             (Function::Concat, [Value::Text(text), _] | [_, Value::Text(text)]) => Value::Text(*text),
             (Function::IndexOf, [Value::Text(a), Value::Text(b)]) => {
-                match self.fold_literals(*a, *b, index_of) {
+                match self.eval_literals(*a, *b, index_of) {
                     Some(index) => self.number(NumberNode::Literal(index)),
                     None => self.number(NumberNode::IndexOf(*a, *b)),
                 }
             }
             (Function::IndexOf, _) => self.number(NumberNode::Literal(-1)),
             (Function::Contains, [Value::Text(a), Value::Text(b)]) => {
-                let result = self.fold_literals(*a, *b, |text, part| text.contains(part));
+                let result = self.eval_literals(*a, *b, |text, part| text.contains(part));
                 Value::Bool(self.constant_or(result, BoolNode::Contains(*a, *b)))
             }
             (Function::StartsWith, [Value::Text(a), Value::Text(b)]) => {
-                let result = self.fold_literals(*a, *b, |text, part| text.starts_with(part));
+                let result = self.eval_literals(*a, *b, |text, part| text.starts_with(part));
                 Value::Bool(self.constant_or(result, BoolNode::StartsWith(*a, *b)))
             }
             (Function::EndsWith, [Value::Text(a), Value::Text(b)]) => {
-                let result = self.fold_literals(*a, *b, |text, part| text.ends_with(part));
+                let result = self.eval_literals(*a, *b, |text, part| text.ends_with(part));
                 Value::Bool(self.constant_or(result, BoolNode::EndsWith(*a, *b)))
             }
             (Function::Contains | Function::StartsWith | Function::EndsWith, _) => {
@@ -383,7 +383,7 @@ impl Compiler {
     }
 
     /// Calls `evaluate` at compile time if both strings are literals.
-    fn fold_literals<T>(&self, a: TextId, b: TextId, evaluate: impl Fn(&str, &str) -> T) -> Option<T> {
+    fn eval_literals<T>(&self, a: TextId, b: TextId, evaluate: impl Fn(&str, &str) -> T) -> Option<T> {
         Some(evaluate(self.text_literal(a)?, self.text_literal(b)?))
     }
 

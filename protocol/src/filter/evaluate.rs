@@ -116,13 +116,15 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         }
     }
 
-    /// Returns the connections in `mask` whose string equals the given literal of `literal_set`. Each
-    /// connection's string is looked up in the set only once, which gives the result for all of its literals.
+    /// Returns the connections in `mask` whose string equals the literal at index `literal` of the set at
+    /// index `literal_set`. Each connection's string is looked up in the set only once, which gives the
+    /// result for all of its literals.
     fn equals_literal(&mut self, literal_set: usize, literal: usize, mask: u64) -> u64 {
         let set = &self.program.literal_sets[literal_set];
         for index in set_bit_indexes(mask & !self.searched_masks[literal_set]) {
             let text = self.text(set.text, index);
-            // A binary search of a thousand literals takes ten comparisons, which count as four steps.
+            // Every search counts as four steps, enough for the ten comparisons of a set of a thousand
+            // literals.
             self.steps += 4;
             if let Some(literal) = set.find(text.as_deref()) {
                 self.match_masks[literal_set][literal] |= 1 << index;

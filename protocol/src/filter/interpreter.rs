@@ -1,7 +1,8 @@
 //! A simple tree-walking interpreter. Tests use it as the reference for compiled filters.
 //!
 //! The parser has already checked the arguments of functions, so an argument of an unexpected type can only
-//! be null. The operands of `eq`, `ne` and `in` may differ in type, and are then unequal.
+//! be null. The operands of `eq`, `ne` and `in` may differ in type. They are then unequal, unless both are
+//! null.
 
 use std::borrow::Cow;
 

@@ -123,7 +123,8 @@ pub enum IndexLookup<'f> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid filter at position {position}: {kind}.")]
 pub struct FilterError {
-    /// The position of the error, in characters from 0.
+    /// The position of the error in the text, in characters from 0. It is 0 if the filter is too long or too
+    /// costly.
     pub position: usize,
     /// The kind of error.
     pub kind: FilterErrorKind,
@@ -259,7 +260,7 @@ impl Filter {
         }
     }
 
-    /// Returns the lookup for a test of one literal group, connection id or user id.
+    /// Returns the lookup for `node` if it tests for one literal group, connection id or user id.
     fn single_lookup<'f>(&'f self, node: &'f BoolNode) -> Option<IndexLookup<'f>> {
         match node {
             BoolNode::InGroup(group) => Some(IndexLookup::Group(&self.program.groups[*group])),

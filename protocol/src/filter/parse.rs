@@ -26,7 +26,7 @@ struct ParseError {
 
 type ParseResult<T> = Result<T, ParseError>;
 
-/// An expression with its type and byte offset.
+/// An expression with its type, and the byte offset in the filter's text at which it starts.
 struct TypedExpression {
     expression: Expression,
     result_type: Type,
@@ -78,7 +78,8 @@ fn and_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
 }
 
 /// Parses boolean operands joined by `operator` into a flat list, so that a long chain adds no depth.
-/// `operand` parses one operand, and `combine` builds the expression from the list.
+/// `operand` parses one operand, and `combine` builds the expression from the list. If no `operator` follows
+/// the first operand, returns that operand, whatever its type.
 fn chain(
     input: &mut Input<'_>,
     operator: &str,
@@ -188,7 +189,8 @@ fn primary(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
     Ok(TypedExpression { expression, result_type, offset })
 }
 
-/// Parses an expression that starts with a word: a literal, an identifier or a call.
+/// Parses an expression that starts with a word: a literal, an identifier or a call. `offset` is the byte
+/// offset of that word.
 fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Expression, Type)> {
     let name = word(input)?;
     if let Some(function) = Function::from_name(name).filter(|_| next_char(input) == Some('(')) {
@@ -304,7 +306,8 @@ fn int(input: &mut Input<'_>) -> ParseResult<i32> {
     number.parse().map_err(|_| error_at(offset, FilterErrorKind::NotInt32))
 }
 
-/// Returns the next word without consuming it, or an empty string if there is none.
+/// Returns the next word without consuming it, or an empty string if there is none or a quote directly
+/// follows it.
 fn next_word<'s>(input: &mut Input<'s>) -> &'s str {
     let start = input.checkpoint();
     let word = word(input).unwrap_or("");
@@ -330,7 +333,7 @@ fn expect_closing_paren(input: &mut Input<'_>) -> ParseResult<()> {
     if consume(input, ')') { Ok(()) } else { Err(error_here(input, FilterErrorKind::Expected("')'"))) }
 }
 
-/// Consumes `symbol` and returns true if it is the next token.
+/// Consumes `symbol` if it is the next token. Returns true if it was.
 fn consume(input: &mut Input<'_>, symbol: char) -> bool {
     let result: ParseResult<Option<char>> = opt(preceded(skip_whitespace, symbol)).parse_next(input);
     matches!(result, Ok(Some(_)))

@@ -52,7 +52,8 @@ pub enum TextNode {
     Upper(TextId),
     /// The operand without leading and trailing whitespace.
     Trim(TextId),
-    /// A substring, given by its start and optional length.
+    /// A substring, given by its start and optional length in UTF-16 code units. Null if an operand is null
+    /// or the range is out of bounds.
     Substring(TextId, NumberId, Option<NumberId>),
     /// A concatenation. Null only if both operands are null.
     Concat(TextId, TextId),
@@ -75,9 +76,10 @@ pub enum NumberNode {
     Literal(i64),
     /// The number of groups that the connection is in.
     GroupCount,
-    /// The length of a string, or null if the string is null.
+    /// The length of a string in UTF-16 code units, or null if the string is null.
     Length(TextId),
-    /// The position of the second string in the first, or -1 if it is absent or either is null.
+    /// The index of the second string in the first, in UTF-16 code units, or -1 if it is absent or either is
+    /// null.
     IndexOf(TextId, TextId),
 }
 
@@ -120,7 +122,7 @@ pub struct LiteralSet {
     pub text: TextId,
     /// The literals. `None` means null.
     pub literals: Vec<Option<Box<str>>>,
-    /// Indexes into `literals`, sorted by [`LiteralSet::compare`].
+    /// Indexes into `literals`, in the order that [`LiteralSet::compare`] gives those literals.
     pub sorted_indexes: Vec<usize>,
 }
 

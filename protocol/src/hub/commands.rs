@@ -122,9 +122,11 @@ fn starts_epoch(producer: &Producer) -> bool {
 }
 
 /// Returns the outcome of a command that repeats an earlier one, by its `request` id or by its message id.
-/// The outcome is based on the offset of the earlier command's record, if that is known. So the retry of a
-/// request that started a producer's epoch gets that epoch and not the current one, which may belong to a
-/// newer instance of the producer.
+/// The outcome is based on the offset of the earlier command's record. If that offset is unknown, or was
+/// remembered as 0, the outcome is a plain `Duplicate`.
+///
+/// A producer epoch is the offset of the record that started it. So the retry of a request that started an
+/// epoch gets that epoch and not the current one, which may belong to a newer instance of the producer.
 fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&IdempotencyKey>) -> CommandOutcome {
     let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
     match offset.or_else(|| ctx.state.offset_of_message_id(body)).filter(|offset| offset.0 > 0) {
@@ -143,9 +145,13 @@ fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> Co
     CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
 }
 
-/// Checks the rewind of an action that adds sessions to groups. A rewind may fill at most half of the free
-/// space in a session's outbox. If the action can select several sessions, their outboxes are assumed to be
-/// empty.
+/// Builds the rewind plan to store in the record of an action that adds sessions to groups. Fails if the
+/// requested rewind is not possible. A rewind may fill at most half of the free space in a session's outbox.
+/// If the action can select several sessions, their outboxes are assumed to be empty.
+///
+/// Returns `None` for other actions, and if no rewind is requested and none of the groups has a history rule.
+/// If the action can select several sessions, also returns `None` if no rewind is requested and none applies
+/// by default.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
     let session =
@@ -179,8 +185,8 @@ pub fn on_resolved(
     }
 }
 
-/// Answers a command that needed no record. If it succeeded, it is a duplicate that the fold never sees, so
-/// it is counted for the delivery audit in the next `Report` record.
+/// Answers a command for which no record is appended. If `outcome` is a success, the command is a duplicate
+/// that the fold never sees, so it is counted for the delivery audit in the next `Report` record.
 fn respond_without_record(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
     if outcome.is_ok() {
         reports::count_duplicate(ctx);
@@ -195,8 +201,8 @@ fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
 }
 
 /// Reserves memory for the group memberships or the permission that an action adds. Fails if the budget has
-/// no room, or the action would add too many memberships. Other actions, including a revocation, reserve
-/// nothing.
+/// no room, or the action would add too many memberships. Returns `None` for other actions, including a
+/// revocation.
 fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservation>, CommandError> {
     let (audience, bytes) = match action {
         Action::Add { selection, groups, .. } => {
@@ -318,6 +324,8 @@ pub fn check_memberships(
     }
 }
 
+/// Converts an action to the body of its record. `rewind` is used only for `Action::Add`, and
+/// `notify_disconnected` only for `Action::Close`.
 fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnected: bool) -> Body {
     match action {
         Action::Send(sent) => Body::Sent(sent),

@@ -100,7 +100,8 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Builds one of the record's messages. A record may contain several, and `part` is the index of this
-    /// one. `source` is the part of the record's body that holds them.
+    /// one. `source` refers to them in the record's body. Returns `None` if there is no message at that
+    /// index.
     pub fn build_message(&self, source: MessageSource<'_>, part: u32) -> Option<Arc<SharedMessage>> {
         let has_history = |group: &GroupName| self.rules().history_rule(group.as_str()).is_some();
         source.build(MessageRef { offset: self.offset, part }, self.record.time, has_history, self.budget)
@@ -145,7 +146,8 @@ impl<'a> ApplyContext<'a> {
         self.report(Change::Ended(Box::new(EndedSession { key, session, cause, time: self.time, notifier })));
     }
 
-    /// Queues a change for the live side, which reacts once the record has been applied.
+    /// Queues a change for the live side, which reacts once the record has been applied. For a bulk record,
+    /// it reacts after each batch.
     pub fn report(&mut self, change: Change) {
         self.effects.changes.push(change);
     }
@@ -190,7 +192,8 @@ pub struct EndedSession {
     pub cause: EndCause,
     /// The fold's time when the session ended.
     pub time: Time,
-    /// The boot that notifies the application: the session's holder, or the leader if it had none.
+    /// The boot that notifies the application: the session's holder, or the leader if it had no holder.
+    /// `None` if there is no leader either.
     pub notifier: Option<BootId>,
 }
 
@@ -254,7 +257,7 @@ impl Effects {
 /// The view of a shard for making this gateway's decisions. State that all gateways share must be changed
 /// only by proposing a record.
 pub struct LiveContext<'a> {
-    /// The current time on this gateway.
+    /// The hub's time: this gateway's clock for the hub, which never goes backwards.
     pub now: Time,
     /// This gateway's boot.
     pub boot: BootId,
@@ -322,7 +325,8 @@ impl<'a> LiveContext<'a> {
         self.proposals.insert(key.append.counter, Proposal { record, purpose, is_in_doubt: false });
     }
 
-    /// Asks the driver to append `records`, unless there are none.
+    /// Asks the driver to append `records`, unless there are none. The driver reports a failure under the id
+    /// `append`.
     pub fn append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         debug_assert!(
             records.iter().all(|record| self.state.may_write(record.version(), &record.body)),

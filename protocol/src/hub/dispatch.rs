@@ -37,9 +37,10 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Runs the reactions to a record that need to see the sessions as they were before it: detaches the
-    /// socket of a session that has resumed elsewhere, and notes whether this boot has now started, become
-    /// the leader or been declared gone.
+    /// Runs the reactions to a record that need to see the sessions as they were before it. Detaches an
+    /// unconfirmed socket if the record shows that another gateway has executed a request of the same
+    /// session. Notes whether this boot has now started, become the leader or been declared gone. Also passes
+    /// the record to the subscriptions.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
@@ -48,7 +49,9 @@ impl Dispatcher<'_> {
     }
 
     /// Reacts to a record that was applied or ignored: handles the changes that it caused, advances handoffs,
-    /// and resolves the append if it is this shard's, which answers any request waiting for it.
+    /// and resolves the append if it is this shard's, which answers any request waiting for it. Also passes a
+    /// step of a stream to the streams feature, lets the socket send the messages that a join has rewound,
+    /// and schedules the retry guard's ping.
     pub fn after_apply(&mut self, validated: &ValidatedRecord) {
         self.react_to_changes();
         if let Body::Streamed(streamed) = &validated.record.body {
@@ -71,8 +74,8 @@ impl Dispatcher<'_> {
     ///
     /// `was_live` is true if the shard already accepted sockets before those records. If it has only now
     /// begun to, it first completes its startup. It joins the eviction rounds, and raises the memory budget
-    /// by the size of the restored messages (R14). It also proposes the `Ended` records that an earlier boot
-    /// did not get into the log.
+    /// by the size of the restored data, for one retention period (R14). It also proposes the `Ended` records
+    /// that an earlier boot did not get into the log.
     pub fn after_batch(&mut self, was_live: bool, applied: Option<Offset>) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
@@ -159,8 +162,8 @@ impl Dispatcher<'_> {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
         proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
-        // Never give up a record with `Purpose::Background`, or an `Ended` or `Attached` record that a
-        // session still waits for.
+        // Never give up a record with `Purpose::Background`, the `Ended` record of a session that still
+        // exists, or the `Attached` record of a session that this boot already holds.
         let must_retry = match &proposal.purpose {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
             Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),
@@ -242,7 +245,7 @@ impl Dispatcher<'_> {
     }
 }
 
-/// Appends the records of `append` that are still unresolved again, with the same keys (R8).
+/// Retries `append`: asks the driver to append its unresolved records, with the same keys as before (R8).
 fn retry(ctx: &mut LiveContext, append: AppendId) {
     let records = match append {
         AppendId::Batch { session, number } => {

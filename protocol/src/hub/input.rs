@@ -32,7 +32,7 @@ pub enum Input {
         requests: Vec<Request>,
     },
     /// A client has answered a ping, which proves that earlier acks and ends of streams have reached it. Pass
-    /// it after the requests that preceded the pong.
+    /// this input after the requests that preceded the pong.
     Pong(SessionHandle, Ping),
     /// A socket ended.
     SocketClosed {
@@ -48,7 +48,7 @@ pub enum Input {
     Pull(Box<PullRequest>),
     /// Ends a pull's wait early. The pull is still answered, and may still get messages.
     CancelPull(CommandId),
-    /// Returns the scan from an [`Output::Scan`](super::Output::Scan), whether it is complete or not.
+    /// Hands back the scan from an [`Output::Scan`](super::Output::Scan), whether it is complete or not.
     Scanned(Box<LogScan>),
     /// An event handler call has completed or failed.
     CallDone {
@@ -68,7 +68,7 @@ pub enum Input {
     SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
     SetRateLimits(Box<RateLimits>),
-    /// Sets the epoch of the hub's log, which is part of every position. Pass it before any socket or
+    /// Sets the epoch of the hub's log, which is part of every position. Pass this input before any socket or
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
     /// Sequence acks or eviction work are waiting:
@@ -133,7 +133,7 @@ pub enum AppendId {
     AckFloors(u64),
 }
 
-/// A socket's handle to its session. It becomes stale once another socket is attached (R6).
+/// A socket's handle to its session. The handle becomes stale once another socket is attached (R6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionHandle {
     /// The session.
@@ -199,7 +199,8 @@ pub struct ResumeRequest {
 pub struct ResumeOptions {
     /// A sequence ack, which takes effect before any message is sent again.
     pub acknowledged: Option<SequenceId>,
-    /// The highest sequence id that the client would drop as a duplicate, if that is above `acknowledged`.
+    /// The highest sequence id that the client has received, and would therefore drop as a duplicate, if that
+    /// id is above `acknowledged`.
     pub received: Option<SequenceId>,
     /// True if the client retries only under its original ack ids. It then needs no retry guard, which could
     /// mistake a new request for a retry.
@@ -239,7 +240,7 @@ pub struct Command {
     /// The key for detecting duplicates. Without one, the command is always treated as new.
     pub idempotency_key: Option<IdempotencyKey>,
     /// The producer epoch under which the request publishes. The request fails unless that epoch is current.
-    /// It applies to sends and transactions only.
+    /// The epoch applies to sends and transactions only.
     pub producer: Option<ProducerEpoch>,
     /// The operation to perform.
     pub action: Action,
@@ -285,7 +286,7 @@ pub enum Action {
     ChangeProducer(Producer),
     /// Raise the hub's feature level. See [`RulesStatus::next_action`](super::RulesStatus::next_action).
     RaiseLevel(u8),
-    /// Replace the hub's rules, unless they have changed since `previous`.
+    /// Replace the hub's rules, unless they have changed since the record at `previous` set them.
     Configure {
         /// The new rules.
         rules: Rules,
@@ -340,8 +341,8 @@ pub struct CallId {
     pub session: SessionKey,
     /// The kind of request that caused the call.
     pub kind: CallKind,
-    /// For an event, the number of the session's batch that contains it. For an invocation, its number among
-    /// the session's calls.
+    /// For an event, the number of the session's batch that contains it. For an invocation, the call's number
+    /// among the session's calls for invocations.
     pub number: u64,
 }
 

@@ -138,7 +138,7 @@ pub struct Shard {
     /// The unresolved records that this shard has proposed, other than batches of client requests.
     proposals: Proposals,
     timers: Timers,
-    /// The unfinished steps of moving sessions to or from this gateway.
+    /// The unfinished work of moving sessions to or from this gateway.
     handoffs: PendingHandoffs,
     /// The facts that only this gateway has seen, such as the acks that have reached their clients, while
     /// they wait to be logged in a `Report` record.
@@ -232,8 +232,9 @@ impl Shard {
         self.observer = Some(observer);
     }
 
-    /// Sets the limit on the work of applying records without interruption, replacing [`FOLD_STEPS_MAX`]. The
-    /// limit does not affect the resulting state. Tests lower it to interleave other inputs with that work.
+    /// Sets the number of *steps*, the unit of a shard's work, after which applying records is interrupted,
+    /// replacing [`FOLD_STEPS_MAX`]. The limit does not affect the resulting state. Tests lower it to
+    /// interleave other inputs with that work.
     pub fn set_fold_steps_max(&mut self, steps_max: usize) {
         self.scheduler.steps_max = steps_max.max(1);
     }
@@ -336,7 +337,8 @@ impl Shard {
     }
 
     /// Applies waiting records until none is left or the limit on uninterrupted work ([`FOLD_STEPS_MAX`] by
-    /// default) is reached.
+    /// default) is reached. Pruning of history that is due comes before the next record. Afterwards runs the
+    /// live side's `after_batch`, unless no work was completed.
     fn fold(&mut self, now: Time) {
         let was_live = self.role.is_live();
         let mut has_applied = false;
@@ -374,8 +376,8 @@ impl Shard {
     }
 
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
-    /// sessions, is only validated here, and `fold` applies it in slices. `recipients` are the sessions that
-    /// match the record's selection, if it has one.
+    /// sessions or delivers many messages, is only validated and started here, and `fold` applies it in
+    /// batches. `recipients` are the sessions that match the record's selection, if it has one.
     fn fold_record(&mut self, now: Time, offset: Offset, record: Arc<Record>, recipients: Vec<SessionKey>) {
         let previous_offset = self.state.applied();
         let validated = apply::validate(&mut self.state, &mut self.sessions, offset, record, recipients);

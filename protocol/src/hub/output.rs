@@ -16,7 +16,7 @@ use crate::wire::{ConnectionId, EventName, Message, Metadata, Payload, RewindOut
 /// An action or event for the driver.
 #[derive(Debug)]
 pub enum Output {
-    /// Append these records, in this order, after all earlier ones.
+    /// Append these records, in this order, after the records of all earlier `Append` outputs.
     Append {
         /// The id to report in [`Input::AppendFailed`](super::Input::AppendFailed).
         append: AppendId,
@@ -50,7 +50,7 @@ pub enum Output {
     PresenceEvent(Box<PresenceNotification>),
     /// This boot's start record had no effect, because another boot with the same gateway name started or
     /// ended after the record's `observed_end`, the end of the log as the driver saw it before the append.
-    /// The driver must append a new one with a later `observed_end`.
+    /// The driver must append a new start record with a later `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
     DeclaredGone,
@@ -90,7 +90,7 @@ pub struct Attachment {
 impl Attachment {
     /// Declares that the client retries each refused publish, in order and under its old ack id. If a
     /// subscription's `backlog_max` refuses a publish, the later ones are then refused too, so that they
-    /// can't overtake it. Call it before passing any request.
+    /// can't overtake it. Call this before passing any of the socket's requests to the shard.
     pub fn require_strict_order(&self) {
         self.outbox.lock().is_order_strict = true;
     }
@@ -175,7 +175,7 @@ pub enum CommandOutcome {
     Executed,
     /// The command has created a subscription.
     Created {
-        /// True if the command repeated the one that created it.
+        /// True if the command was a duplicate of the one that created the subscription.
         is_duplicate: bool,
     },
     /// The command repeated an earlier one and changed nothing.

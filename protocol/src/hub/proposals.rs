@@ -18,8 +18,8 @@ pub type Proposals = BTreeMap<u64, Proposal>;
 pub struct Proposal {
     pub record: Arc<Record>,
     pub purpose: Purpose,
-    /// Set once an attempt has failed with an unknown outcome. That attempt may have stored the record, so
-    /// the record stays unresolved even if a retry definitely fails.
+    /// True once an attempt to append the record has failed with an unknown outcome. That attempt may have
+    /// stored the record, so the record stays unresolved even if a retry definitely fails.
     pub is_in_doubt: bool,
 }
 
@@ -34,7 +34,7 @@ pub enum Purpose {
     /// holds. The socket, or its requests, wait for the outcome.
     Attach(ConnectionId),
     /// Executes a command, that is, a request of the application, whose caller waits for the outcome.
-    /// `_memory` is reserved for the data that the command adds to sessions.
+    /// `_memory` reserves memory for the data that the command adds to sessions.
     Command { command: CommandId, _memory: Option<Reservation> },
     /// Stores the response to a session's invocation. The `AckKey` identifies the invocation.
     Invoke(SessionKey, AckKey),
@@ -52,7 +52,7 @@ pub enum Purpose {
 /// `Opened` record is resolved. Released on drop.
 #[derive(Debug)]
 pub struct SessionReservation {
-    /// Counts the session towards the process's total while it is opening.
+    /// Counts the session towards the process's number of sessions while it is opening.
     pub _charge: SessionCharge,
     /// The memory for the session's initial state.
     pub _memory: Reservation,

@@ -33,7 +33,7 @@ pub enum Timer {
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
-    /// A message in a group's history may have reached its maximum age without being pruned.
+    /// A message in a group's history may have reached its maximum age, and be due for pruning.
     History,
     /// The log start may be due to rise.
     LogStart,
@@ -45,7 +45,7 @@ pub enum FeatureTimer {
     /// This shard is due to try again to send presence messages. It held them back because the hub's other
     /// shards had not applied the log as far as it has.
     Presence,
-    /// A pull's wait has ended.
+    /// The time for which a pull waits for messages has run out.
     Pull(CommandId),
     /// The shard's next `Report` record is due.
     Report,
@@ -60,7 +60,8 @@ pub enum FeatureTimer {
 /// The delay before a failed append is retried, in milliseconds.
 pub const APPEND_RETRY_MS: u64 = 100;
 
-/// The minimum interval between the ends of two session pauses in a shard, in milliseconds.
+/// The minimum length of a session's pause (`Timer::Pause`), in milliseconds. Also the minimum interval
+/// between the ends of two such pauses in a shard.
 pub const PAUSE_MS: u64 = 4;
 
 /// A shard's timers, ordered by due time. Ties are broken deterministically.
@@ -72,9 +73,9 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Schedules the end of a session's pause, `PAUSE_MS` after the end of all other pauses. Requests that
-    /// are expensive to validate thus get a bounded share of the shard's time, however many sessions send
-    /// them.
+    /// Schedules the end of a session's pause, `PAUSE_MS` after the end of all other pauses, or after `now`
+    /// if that is later. Requests that are expensive to validate thus get a bounded share of the shard's
+    /// time, however many sessions send them.
     pub fn set_pause(&mut self, now: Time, session: SessionKey) {
         let deadline = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
         self.last_pause_end = Some(deadline);
@@ -85,9 +86,10 @@ impl Timers {
         self.entries.insert((deadline, timer));
     }
 
-    /// Sets a timer, unless it is already set to fire by `deadline`. `current` holds its deadline, and is
-    /// updated. The timer never moves to a later time, so frequent calls can't keep it from firing. Clear
-    /// `current` when the timer fires.
+    /// Sets `timer` to fire at `deadline`, unless it is already set to fire by then. `current` is the
+    /// caller's copy of the timer's deadline, or `None` if the timer is not set. This function updates it.
+    /// The timer never moves to a later time, so frequent calls can't keep it from firing. Clear `current`
+    /// when the timer fires.
     pub fn set_earlier(&mut self, current: &mut Option<Time>, deadline: Time, timer: Timer) {
         if current.is_none_or(|current| deadline < current) {
             current.replace(deadline).into_iter().for_each(|later| self.cancel(later, timer));

@@ -2,8 +2,9 @@
 //!
 //! The *boot's clock* reads the wall clock once, at process start, and is monotonic from there. When a hub is
 //! opened, the latest timestamp in its log may be ahead of that clock. The *hub's time* is the boot's clock
-//! plus that lead, if any. While the hub is open, its time therefore never jumps, never goes backwards, and
-//! is never earlier than the timestamps that the log held when it was opened.
+//! plus the amount by which the log was ahead, if it was. While the hub is open, its time therefore never
+//! jumps, never goes backwards, and is never earlier than the timestamps that the log held when it was
+//! opened.
 //!
 //! Without this correction, one timestamp from a wall clock that was briefly ahead would stall all timeouts
 //! until the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock

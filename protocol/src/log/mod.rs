@@ -49,7 +49,7 @@ pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 use std::cell::LazyCell;
 use std::fmt;
 
-/// Position of a record in its log: strictly increasing, may have gaps.
+/// The number that locates a record in its log. Offsets strictly increase along the log, but may have gaps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Offset(pub u64);
 
@@ -122,7 +122,7 @@ impl fmt::Debug for BootId {
     }
 }
 
-/// Tells a failed append that stored nothing from one that may have stored records.
+/// Distinguishes a failed append that stored nothing from one that may have stored records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureCertainty {
     /// None of the append's records is in the log, now or later.

@@ -4,9 +4,9 @@ use super::{BootId, Offset};
 
 /// The ownership of a session, according to the log.
 ///
-/// The *holder* has the session's socket, or waits for the client to resume, and sends messages. Only the
-/// *owner* may append the session's requests (R7). Both are identified by boot. In the diagram, A and B are
-/// boots, and the arrows are calls of this type's methods.
+/// The *holder* has the session's socket, or waits for the client to resume. It sends the session's messages.
+/// Only the *owner* may append the session's requests (R7). Both are identified by boot. In the diagram, A
+/// and B are boots, and the arrows are calls of this type's methods.
 ///
 /// ```text
 ///                      attach(B)                  release(A), remove_boot(A)
@@ -54,8 +54,8 @@ impl Ownership {
         self.owner == Some(boot)
     }
 
-    /// Makes `boot` the holder from `offset` on. It also becomes the owner, unless another owner has yet to
-    /// release the session. Returns true if the holder changed.
+    /// Makes `boot` the holder from `offset` on. It also becomes the owner, unless another boot owns the
+    /// session and has yet to release it. Returns true if the holder changed.
     pub fn attach(&mut self, boot: BootId, offset: Offset) -> bool {
         let has_changed = !self.is_held_by(boot);
         self.holder = Some(boot);
@@ -67,12 +67,13 @@ impl Ownership {
         has_changed
     }
 
-    /// Passes ownership from `owner` to the holder at `offset`. Returns true if the release took effect.
+    /// Passes the role of owner from `owner` to the holder. Returns true if the release took effect.
     ///
     /// An owner releases a session once it has read another boot's `Attached` record, and none of its own
     /// appends for the session is in flight. `attach_offset` is the offset of that `Attached` record, and
-    /// `offset` that of the `Released` record. The release is ignored if `owner` is not the owner, or has
-    /// attached again since `attach_offset`.
+    /// `offset` that of the `Released` record. The release is ignored if `owner` is not the owner, or if
+    /// `attach_offset` is not after `owner_since`. The latter means that the session has not moved, or has
+    /// since come back to `owner`.
     pub fn release(&mut self, owner: BootId, attach_offset: Offset, offset: Offset) -> bool {
         let is_effective = self.is_owned_by(owner) && attach_offset > self.owner_since;
         if is_effective {
@@ -82,8 +83,8 @@ impl Ownership {
         is_effective
     }
 
-    /// Takes the roles of holder and owner from a boot that is gone. If it was the owner, ownership passes to
-    /// the holder, if there is one. Returns true if the boot had either role.
+    /// Takes the roles of holder and owner from `boot`, which the record at `offset` declares gone. If it was
+    /// the owner, that role passes to the holder, if there is one. Returns true if the boot had either role.
     pub fn remove_boot(&mut self, boot: BootId, offset: Offset) -> bool {
         let (was_holder, was_owner) = (self.is_held_by(boot), self.is_owned_by(boot));
         if was_holder {

@@ -37,7 +37,7 @@ impl Position {
         self.offset
     }
 
-    /// Returns the position's text. Acks carry it, so this avoids the cost of `format!`.
+    /// Returns the position's text. It is built without `format!` for speed, because acks carry it.
     pub fn to_text(self) -> String {
         let digit = |index: u32| {
             char::from(b"0123456789abcdef"[(self.epoch_prefix >> (60 - 4 * index)) as usize % 16])

@@ -4,7 +4,7 @@
 
 use super::{AckKey, AppendKey, BootId, CounterSet, Key, Time};
 
-/// Generates unique record keys and timestamps that never decrease.
+/// Generates unique keys for a shard's records, and timestamps that never decrease.
 #[derive(Debug)]
 pub struct Proposer {
     boot: BootId,
@@ -32,8 +32,9 @@ impl Proposer {
         self.boot
     }
 
-    /// Returns the key and timestamp for a new record. Its counter is unresolved until `resolve` is called.
-    /// `ack` identifies the client request that the record executes, if that request has an ack id.
+    /// Returns the key and timestamp for a new record. The timestamp is `now`, or `last_time` if that is
+    /// later. The key's counter is unresolved until `resolve` is called. `ack` identifies the client request
+    /// that the record executes, if that request has an ack id.
     pub fn next_key(&mut self, now: Time, ack: Option<AckKey>) -> (Key, Time) {
         let counter = self.next_counter;
         self.next_counter += 1;
@@ -54,7 +55,7 @@ impl Proposer {
         self.last_time = self.last_time.max(time);
     }
 
-    /// Returns the latest time observed or used as a timestamp.
+    /// Returns the latest time that was passed to `next_key` or `advance_time`.
     pub fn last_time(&self) -> Time {
         self.last_time
     }

@@ -51,7 +51,7 @@ impl fmt::Display for Rewind {
 /// The reason why a join is refused because of its rewind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RewindError {
-    /// The text is not a rewind.
+    /// The text is not a count, a duration or a position.
     #[error("a rewind must be a string with a count (20), a time (90s, 15m, 2h) or a position")]
     Invalid,
     /// The count is above [`REWIND_MESSAGES_MAX`].
@@ -60,7 +60,7 @@ pub enum RewindError {
     /// No history rule matches any of the groups.
     #[error("the group keeps no history")]
     NoHistory,
-    /// The messages exceed half of what is free in the session's outbox, by count or by bytes.
+    /// The requested messages exceed half of the free space in the session's outbox, by count or by bytes.
     #[error("the rewind would take more than half of the free space in the connection's outbox")]
     TooLarge,
     /// The group's history does not reach back to the requested position, or that position is not from this

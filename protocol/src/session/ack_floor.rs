@@ -2,8 +2,8 @@
 //!
 //! A session's ack floor is the sequence id up to which it needs no redelivery. Writing it to the log is an
 //! *ack floor update*. An outbox *frees* a message when the client acknowledges it or its time-to-live
-//! expires. The socket's reader or writer does that, without the shard noticing. So each outbox counts the
-//! messages freed since its last update, and adds its session once to a queue that the shard drains.
+//! expires. That happens in the socket's reader or writer, without the shard noticing. So each outbox counts
+//! the messages freed since its last update, and adds its session once to a queue that the shard drains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use super::OutboxLimits;
 use crate::log::Offset;
 
 /// An ack floor update becomes urgent once the freed messages exceed the outbox's message limit or byte
-/// limit, divided by this number. An urgent update is written without the usual delay. Until the update is in
-/// the log, a restart would restore those messages.
+/// limit, divided by this number. An urgent update is written without the usual delay. That limits the number
+/// of freed messages that a restart would restore.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
 /// The queue of a shard's sessions that need an ack floor update, each identified by the offset of its
@@ -35,7 +35,8 @@ struct QueueState {
 }
 
 impl AckFloorQueue {
-    /// Returns `Ready` when the queue becomes non-empty, when an update becomes urgent, or after `notify`.
+    /// Returns `Ready` if, since it last did so, the queue has become non-empty, an update has become urgent,
+    /// or `notify` was called. If not, registers the waker of `context` for those events.
     pub fn poll_notified(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if std::mem::take(&mut state.is_notified) {
@@ -84,7 +85,8 @@ impl AckFloorQueue {
         self.0.lock().is_urgent
     }
 
-    /// Adds `session`, if any, and wakes the shard if the queue was empty or has become urgent.
+    /// Adds `session`, and marks the queue as urgent if `is_urgent` is true. `session` is `None` if the
+    /// caller's session is queued already. Wakes the shard if the queue has become non-empty or urgent.
     fn push(&self, session: Option<Offset>, is_urgent: bool) {
         let mut state = self.0.lock();
         let is_first = session.is_some() && state.sessions.is_empty();
@@ -126,7 +128,9 @@ impl AckFloorTracker {
         self.bytes += bytes;
     }
 
-    /// Counts freed messages and their content bytes, and queues the session for an ack floor update.
+    /// Counts freed messages and their bytes of payload and metadata, and queues the session for an ack floor
+    /// update. The update becomes urgent if the counts exceed `limits` divided by `URGENT_LIMIT_DIVISOR`.
+    /// Does nothing if `messages` is 0.
     pub fn on_freed(&mut self, messages: usize, bytes: usize, limits: &OutboxLimits) {
         if messages == 0 {
             return;
@@ -138,14 +142,15 @@ impl AckFloorTracker {
         self.enqueue(is_urgent);
     }
 
-    /// Resets the counters and the urgent flag. Returns true if any message was freed since the last update.
+    /// Resets the counters and the urgent flag. Returns true if an update is needed: a message was freed
+    /// since the last update, or that update may have been lost.
     pub fn take_pending(&mut self) -> bool {
         self.is_urgent = false;
         self.bytes = 0;
         std::mem::take(&mut self.messages) > 0
     }
 
-    /// Records that the shard has removed the session from its queue.
+    /// Notes that the shard has removed the session from its queue.
     pub fn on_dequeued(&mut self) {
         self.is_queued = false;
     }
@@ -156,8 +161,8 @@ impl AckFloorTracker {
         self.enqueue(false);
     }
 
-    /// Adds the session to the shard's queue unless it is there already, and marks the queue as urgent if
-    /// `is_urgent` is set.
+    /// Adds the session to the shard's queue unless it is there already, and marks the queue as urgent if the
+    /// session's update has just become urgent (`is_urgent`). Does nothing if the tracker has no queue.
     fn enqueue(&mut self, is_urgent: bool) {
         let Some((session, queue)) = &self.queue else { return };
         let becomes_urgent = is_urgent && !self.is_urgent;

@@ -1,8 +1,8 @@
 //! A session's state for the application's event handlers, and the numbering of its events.
 //!
-//! A handler is called only while none of the session's requests is being appended (R7). A successful
-//! response is recorded in the log with the event's ack id, if it has one. A resent event is then recognised
-//! as a duplicate, while a failed event can be retried.
+//! The handler of a *user event*, an event that the client sends, is called only while the session's batch
+//! has no records in flight (R7). A successful response is recorded in the log with the event's ack id, if it
+//! has one. A resent event is then recognised as a duplicate, while a failed event can be retried.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub struct SessionEvents {
 }
 
 impl SessionEvents {
-    /// Records that the session continues in another boot.
+    /// Counts that the session has passed to another boot, which gives it a new range of event numbers.
     pub fn on_new_boot(&mut self) {
         self.boot_count = (self.boot_count + 1).min(EventId::BOOTS_MAX);
     }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use super::{AckIdStatus, AckWindow, SharedMessage};
 use crate::log::{AckKey, MessageRef};
 
-/// The number of executed invocation ids that a session remembers. The fold depends on this limit,
+/// The maximum number of executed invocation ids that a session remembers. The fold depends on this limit,
 /// `RESPONSES_MAX` and `RESPONSES_BYTES_MAX`, so they never change within a record version.
 pub const INVOCATION_IDS_MAX: usize = 10_000;
-/// The number of responses that a session stores.
+/// The maximum number of responses that a session stores.
 pub const RESPONSES_MAX: usize = 256;
 /// The maximum total size of the payloads and metadata of a session's stored responses, in bytes.
 pub const RESPONSES_BYTES_MAX: usize = 4 << 20;
@@ -55,7 +55,7 @@ pub struct Invocations {
     response_bytes: usize,
     /// The invocations in flight on this gateway. They are not part of the fold.
     pub running: Vec<RunningInvocation>,
-    /// The number of handler calls that this gateway has started.
+    /// The number of handler calls that this gateway has started for the session's invocations.
     pub call_count: u64,
 }
 
@@ -73,7 +73,8 @@ impl Invocations {
         Self { executed, responses, response_bytes, running: Vec::new(), call_count: 0 }
     }
 
-    /// Returns the executed invocations and the stored responses, for a checkpoint.
+    /// Returns the executed invocations and the stored responses, for a checkpoint. A response is the hash of
+    /// its invocation id, and the place of its body in the log if it has one.
     pub fn to_checkpoint(&self) -> (Vec<AckKey>, Vec<(u64, Option<MessageRef>)>) {
         let responses = self.responses.iter().map(|(id, body)| (*id, body.as_ref().map(|b| b.message_ref())));
         (self.executed.iter().collect(), responses.collect())
@@ -115,8 +116,8 @@ impl Invocations {
     }
 
     /// Remembers an executed invocation and its response. `response` is `None` if the response is not to be
-    /// stored, and `Some(None)` if it has no body. Evicts the oldest ids and responses at their limits. An id
-    /// that is already known keeps its first response.
+    /// stored, and `Some(None)` if it has no body. Forgets the oldest ids and responses that exceed their
+    /// limits. An id that is already known keeps its first response.
     pub fn insert(&mut self, key: AckKey, response: Option<ResponseBody>) {
         if self.executed.contains(key.ack_id) {
             return;
@@ -124,8 +125,8 @@ impl Invocations {
         self.executed.insert(key.ack_id, key.fingerprint);
         self.response_bytes += response.as_ref().map_or(0, content_bytes);
         self.responses.extend(response.map(|body| (key.ack_id, body)));
-        // Drop a response when its id is evicted. If the id is used again, the old response could otherwise
-        // be replayed for the new invocation.
+        // Also drop a response when its id is forgotten. If the response stayed and the id were used again,
+        // the old response could be replayed for the new invocation.
         while let Some((oldest, body)) = self.responses.front()
             && (self.responses.len() > RESPONSES_MAX
                 || self.response_bytes > RESPONSES_BYTES_MAX

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 pub struct OutboxLimits {
     /// The maximum number of unacknowledged messages.
     pub messages_max: usize,
-    /// The maximum total size of their payloads and metadata, in bytes.
+    /// The maximum total size of the payloads and metadata of the unacknowledged messages, in bytes.
     pub bytes_max: usize,
 }
 
@@ -25,7 +25,8 @@ pub struct RequestLimits {
     pub reply_bytes_max: usize,
 }
 
-/// The capacity that an empty queue may keep, so that a quiet session does not allocate for each message.
+/// The capacity, in elements, that an empty queue may keep, so that a quiet session does not allocate for
+/// each message.
 pub(super) const IDLE_CAPACITY_MAX: usize = 16;
 
 /// Frees an empty queue's buffer if its capacity exceeds `IDLE_CAPACITY_MAX`. Such buffers add up over tens

@@ -7,8 +7,8 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocation_bytes};
 
 /// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
-/// entry in `Memberships`, and the session's entry in the shard's group index. It is a compromise. A member
-/// of a large group really costs about half of this. A group's only member costs about 1.5 times this,
+/// entry in `Memberships`, and the session's entry in the shard's group index. The value is a compromise. A
+/// member of a large group really costs about half of this. A group's only member costs about 1.5 times this,
 /// because it alone bears the group's own entry in the index.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
 
@@ -110,8 +110,9 @@ pub fn membership_bytes(group: &GroupName) -> usize {
     MEMBERSHIP_BYTES + group.as_str().len()
 }
 
-/// Returns the total length of the names in bytes. A client's own joins are limited to
-/// [`GROUP_NAMES_BYTES_MAX`], and the application's additions to twice that.
+/// Returns the total length of the names in bytes. A client's own joins may raise this total for its
+/// session's groups to [`GROUP_NAMES_BYTES_MAX`]. The application may add the session to groups up to twice
+/// that.
 pub fn group_name_bytes<'a>(groups: impl Iterator<Item = &'a GroupName>) -> usize {
     groups.map(|group| group.as_str().len()).sum()
 }

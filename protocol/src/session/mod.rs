@@ -4,7 +4,7 @@
 //! * `requests`: queues, validates and batches a client's requests, and detects duplicates.
 //! * `outbox`: messages and replies on their way to the client. `ack_floor` tracks how far they are
 //!   acknowledged.
-//! * `memberships` and `permissions`: the session's groups, and the groups that it may use.
+//! * `memberships` and `permissions`: the session's groups, and the groups and subscriptions that it may use.
 //! * `events`: the session's state for the application's event handlers.
 //! * `invocations`: executed invocations and their responses.
 //! * `receipts`: the positions of joins and publishes in groups with history.

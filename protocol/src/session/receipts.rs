@@ -7,7 +7,8 @@ use super::AckWindow;
 use crate::log::{Offset, Receipt, ReceiptsCheckpoint};
 use crate::wire::AckId;
 
-/// The number of receipts that a session keeps for joins without an ack id.
+/// The maximum number of receipts that a session keeps for joins without an ack id. The oldest is dropped
+/// first.
 const JOINS_WITHOUT_ACK_MAX: usize = 64;
 
 /// The receipts of one session, oldest first.
@@ -31,7 +32,8 @@ impl Receipts {
         self.acks.extend(numbers.last().map(|number| (number, receipt)));
     }
 
-    /// Returns the receipt of the request with this ack id.
+    /// Returns the receipt of the request with this ack id, or `None` if it has none or the id has left
+    /// `window`.
     pub fn for_ack(&self, window: &AckWindow, ack_id: AckId) -> Option<Receipt> {
         let number = window.insertion_number(ack_id)?;
         let search = || self.acks.get(self.acks.binary_search_by_key(&number, |(number, _)| *number).ok()?);
@@ -60,7 +62,8 @@ impl Receipts {
             + self.joins_without_ack.capacity() * size_of::<Receipt>()
     }
 
-    /// Returns the valid receipts in checkpoint form.
+    /// Returns the receipts in checkpoint form, except those whose ack id has left `window`. Insertion
+    /// numbers are shifted so that the window's oldest id has number 0.
     pub fn to_checkpoint(&self, window: &AckWindow) -> ReceiptsCheckpoint {
         let first = window.insertion_numbers().start;
         let acks =

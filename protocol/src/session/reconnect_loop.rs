@@ -1,8 +1,8 @@
 //! Slows down reconnect loops.
 //!
 //! A client that cannot handle a queued message may close its socket, resume its session and receive the same
-//! message again, forever. Such a client has to wait before each further resume. A client that loses its
-//! network is not delayed: it did not close the socket, and may need to resume quickly.
+//! message again, forever. After a few such resumes, the client has to wait before each further one. A client
+//! that loses its network is not delayed: it did not close the socket, and may need to resume quickly.
 //!
 //! A resume makes *no progress* if the client soon closes the socket again, without having acknowledged the
 //! first queued message.
@@ -37,7 +37,8 @@ struct ResumedSocket {
 }
 
 impl ReconnectLoopDetector {
-    /// Records that a socket has resumed the session.
+    /// Records that a socket has resumed the session. `first_unacknowledged` is the id of the oldest message
+    /// in the outbox, if any.
     pub fn on_resume(&mut self, now: Time, first_unacknowledged: Option<SequenceId>) {
         let resumed_socket =
             |first_unacknowledged| Box::new(ResumedSocket { resumed_at: now, first_unacknowledged });
@@ -46,6 +47,7 @@ impl ReconnectLoopDetector {
 
     /// Records that the socket was closed or lost. The resume counts as making no progress if the client
     /// closed the socket within `STABLE_SOCKET_MS` and the first unacknowledged message is still the same.
+    /// Any other disconnect resets the count of such resumes.
     pub fn on_disconnect(
         &mut self,
         now: Time,
@@ -61,8 +63,8 @@ impl ReconnectLoopDetector {
             if made_no_progress { self.resumes_without_progress.saturating_add(1) } else { 0 };
     }
 
-    /// Returns the delay for the next resume in milliseconds, and true if it is the first delay of this loop.
-    /// Returns `None` if there is no delay.
+    /// Returns the delay for the next resume in milliseconds, and a flag that is true if this is the loop's
+    /// first delay. Returns `None` if there is no delay.
     pub fn resume_delay(&self) -> Option<(u64, bool)> {
         let excess = self.resumes_without_progress.checked_sub(RESUMES_WITHOUT_PROGRESS_MAX)?;
         let ms = RESUME_DELAY_MS_MIN.checked_shl(excess.min(16)).unwrap_or(RESUME_DELAY_MS_MAX);

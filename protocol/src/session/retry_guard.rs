@@ -39,7 +39,8 @@ const SUSPECT_BYTES: usize = 96;
 pub struct RetryGuard {
     /// The socket whose requests are being executed.
     socket: AttachId,
-    /// The start of the guard period. It is moved forward by the time for which the socket was not read.
+    /// The start of the guard period. It is moved forward by the time for which the gateway had stopped
+    /// reading the socket, so that this time does not count.
     period_start: Time,
     /// `None` while no request is unconfirmed, which is always the case if the guard is off.
     list: Option<Box<Unconfirmed>>,
@@ -66,7 +67,7 @@ struct Unconfirmed {
 
 impl RetryGuard {
     /// Restores the unconfirmed requests from a checkpoint, all as suspects. Keeps the newest
-    /// `2 * UNCONFIRMED_MAX`.
+    /// `2 * UNCONFIRMED_MAX`. None can be claimed before `switch_socket` has changed the socket.
     pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
         let suspects: BTreeMap<_, _> = requests.into_iter().rev().take(2 * UNCONFIRMED_MAX).collect();
         let list =
@@ -74,13 +75,14 @@ impl RetryGuard {
         Self { list, ..Self::default() }
     }
 
-    /// Returns the unconfirmed requests, oldest first.
+    /// Returns the unconfirmed requests, including the suspects, oldest first. Each has the offset of its
+    /// record.
     pub fn to_checkpoint(&self) -> Vec<(Offset, AckKey)> {
         let Some(list) = &self.list else { return Vec::new() };
         list.suspects.iter().map(|(offset, ack)| (*offset, *ack)).chain(list.recent.iter().copied()).collect()
     }
 
-    /// Returns true if no request is unconfirmed.
+    /// Returns true if no request is unconfirmed or a suspect.
     pub fn is_empty(&self) -> bool {
         self.list.is_none()
     }
@@ -92,7 +94,8 @@ impl RetryGuard {
         })
     }
 
-    /// Adds a request that the record at `offset` has executed.
+    /// Adds a request as unconfirmed, once its record at `offset` is applied. At `UNCONFIRMED_MAX`, forgets
+    /// the current socket's oldest request.
     pub fn insert(&mut self, offset: Offset, ack: AckKey) {
         let recent = &mut self.list.get_or_insert_default().recent;
         if recent.len() == UNCONFIRMED_MAX {
@@ -119,7 +122,8 @@ impl RetryGuard {
         self.list.iter_mut().for_each(|list| list.stopped_at = None);
     }
 
-    /// Returns the last time at which a request may arrive and still claim a suspect.
+    /// Returns the last time at which a request may arrive and still claim a suspect, or time 0 if the guard
+    /// is off. `period_ms` is the length of the guard period.
     fn period_end(&self, period_ms: u64) -> Time {
         if self.is_off { Time(0) } else { self.period_start.plus_ms(period_ms) }
     }
@@ -190,7 +194,8 @@ impl RetryGuard {
         if arrived_at > self.period_end(period_ms) {
             return None;
         }
-        // The Python client leaves `noEcho` out of its retries.
+        // The Python client leaves `noEcho` out of its retries, so also look for a suspect that differs only
+        // in that flag.
         let mut with_other_echo = request.clone();
         if let Upstream::SendToGroup { no_echo, .. } = &mut with_other_echo {
             *no_echo = !*no_echo;
@@ -223,8 +228,8 @@ impl RetryGuard {
         }
     }
 
-    /// Pauses or continues the guard period. The period is paused while the gateway does not read the socket,
-    /// because a retry may be waiting unread.
+    /// Records that the gateway has stopped reading the socket, or reads it again. If it stops during the
+    /// guard period, the period is paused meanwhile, because a retry may be waiting unread.
     pub fn set_reading_stopped(&mut self, now: Time, is_stopped: bool, period_ms: u64) {
         let Some(list) = &mut self.list else { return };
         if let Some(stopped_at) = list.stopped_at.take() {
@@ -233,7 +238,8 @@ impl RetryGuard {
         list.stopped_at = (is_stopped && now <= self.period_start.plus_ms(period_ms)).then_some(now);
     }
 
-    /// Returns the ping to send now, if its pong would let the guard forget a request.
+    /// Returns the ping to send now, or `None` if a pong would not let the guard forget any request.
+    /// `period_ms` is the length of the guard period.
     pub fn next_ping(&self, now: Time, period_ms: u64) -> Option<Ping> {
         let list = self.list.as_ref()?;
         let last_suspect = list.suspects.keys().next_back().filter(|_| now > self.period_end(period_ms));
@@ -241,7 +247,8 @@ impl RetryGuard {
         Some(Ping { through: *through, sent_at: now })
     }
 
-    /// Returns the offsets of the requests that the pong to `ping` confirms.
+    /// Returns the range of record offsets whose requests the pong to `ping` confirms, or `None` if it
+    /// confirms none.
     ///
     /// The suspects are included only if no retry can claim them any more: the ping was sent after the guard
     /// period, and no request that arrived within that period is pending. `oldest_pending` is the arrival

@@ -41,7 +41,8 @@ pub struct Session {
     pub groups: Memberships,
     /// The ack ids of recently executed requests, for detecting duplicates.
     pub ack_window: AckWindow,
-    /// The outcomes of the session's joins and publishes in groups with history. Created by the first one.
+    /// The offsets at which the session's joins and publishes took effect in groups with history, and the
+    /// outcomes of its rewinds. They are kept to answer duplicates. `None` until there is one.
     pub receipts: Option<Box<Receipts>>,
     /// Requests that are queued or being appended.
     pub requests: RequestQueue,
@@ -49,7 +50,8 @@ pub struct Session {
     pub outbox: SharedOutbox,
     /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
-    /// The expiry time. Set while the session has no socket and this boot is responsible for ending it (R5).
+    /// The time at which the session ends unless its client resumes. Set while the session has no socket and
+    /// this boot is responsible for ending it (R5).
     pub expires_at: Option<Time>,
     /// Set if the session must end when its access token expires.
     pub token_expiry: Option<TokenExpiry>,
@@ -76,7 +78,7 @@ pub struct Session {
     pub retry_guard: RetryGuard,
     /// The producer epoch that the session's publishes carry, if its roles name one.
     pub producer: Option<ProducerEpoch>,
-    /// The number of messages that were addressed to the session, for the delivery audit.
+    /// The basis for the number of messages that were addressed to the session, for the delivery audit.
     ///
     /// A shard counts publishes once per group, not once per member. So while the session is in a shard's
     /// `SessionTable`, this field has no meaning by itself. `SessionTable::owed_to` adds the counts of the
@@ -88,7 +90,8 @@ pub struct Session {
     pub user_permit: Option<UserPermit>,
     /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,
-    /// The time at which the session was opened or last had a request executed. Not stored in checkpoints.
+    /// The time at which the session was opened or last had a publish, a stream part or a request with an ack
+    /// id executed. Not stored in checkpoints, so it is 0 after a restore.
     pub last_active_at: Time,
     /// Identifies a socket that the holder has reported as lost, by the offset of the record that attached
     /// it. `ownership.attach_offset` identifies the newest socket in the same way. If the two are equal, the
@@ -207,7 +210,8 @@ impl Session {
         self.charge.principal()
     }
 
-    /// Returns the approximate size of the session's state, in bytes.
+    /// Returns the approximate size of the session's state as of the last `charge_state`, in bytes, without
+    /// its outbox.
     pub fn state_bytes(&self) -> usize {
         self.charge.bytes()
     }
@@ -264,8 +268,8 @@ impl Session {
         }
     }
 
-    /// Restores a session from a checkpoint, with no socket attached. `find` returns the messages that
-    /// the checkpoint refers to.
+    /// Restores a session from a checkpoint, with no socket attached. `find` returns the messages that the
+    /// checkpoint refers to. A message that it can't find is left out of the outbox.
     pub fn restore(
         stored: SessionCheckpoint,
         find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
@@ -360,7 +364,8 @@ impl Session {
     }
 
     /// Refuses later publishes until those of the current batch are retried, or the wait times out. Only
-    /// publishes with an ack id are tracked. Call it when the batch's append has definitely failed.
+    /// publishes with an ack id are tracked. Also restarts the retry guard's period, and lets the suspects
+    /// that the batch had claimed be claimed again. Call it when the batch's append has definitely failed.
     pub fn expect_retries(&mut self, now: Time) {
         let batch = self.requests.batch_number();
         let attempt = |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
@@ -387,8 +392,8 @@ impl Session {
         }
     }
 
-    /// Records that a socket has resumed the session: continues the timeout for expected retries, and
-    /// notifies the retry guard and the rate limiter.
+    /// Records that a socket has resumed the session: continues the timeout for expected retries, starts the
+    /// retry guard's period, and lets the client spend the rate allowance that it saved while offline.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
         self.retry_guard.on_resume(now);
         if let Some(order) = &mut self.retry_order {
@@ -474,7 +479,7 @@ impl Session {
                 if let Upstream::Stream { stream_id, action, ack_id } = message {
                     // `resume_token` is kept for a second `Connected` message, which is needed only if an
                     // earlier socket started a stream. Once a request of the current socket gets here, those
-                    // of earlier sockets are resolved and can't start one any more, so drop the token.
+                    // of earlier sockets are resolved and can't start a stream any more, so drop the token.
                     resume_token.take_if(|_| outbox.lock().is_current(socket));
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
@@ -567,7 +572,7 @@ impl Session {
                     // `TooManyRequests` means that a subscription's `backlog_max` was reached. That limit
                     // blocks only the subscription's groups, and many clients don't retry after this error.
                     // So in that case, later publishes wait for the retry only if the client asked for strict
-                    // order, or if they are already waiting for one.
+                    // order, or if they are already waiting for another retry.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()
                         || retry_order.as_ref().is_some_and(|order| !order.is_finished(now, socket));
@@ -608,9 +613,10 @@ impl Session {
         Disconnected { subject: self.event_subject(), number, time, reason }
     }
 
-    /// Processes the event handler's response to the event in batch `batch_number`. A success is appended as
-    /// a `Handled` record if it has a reply or a new connection state, or if the event had an ack id. An
-    /// error is reported to the client, if the event had an ack id.
+    /// Processes the event handler's response to the event in batch `batch_number`. For a success, it returns
+    /// a `Handled` record for the caller to append, if the response has a reply or a new connection state, or
+    /// if the event had an ack id. An error becomes the event's ack, if the event had an ack id. Does nothing
+    /// if that batch no longer waits for its handler.
     pub fn complete_call(
         &mut self,
         now: Time,
@@ -657,7 +663,7 @@ fn new_retry_order(outbox: &SharedOutbox, socket: AttachId, now: Time) -> Box<Re
 pub struct NextBatch {
     /// The records to append.
     pub records: Vec<Arc<Record>>,
-    /// The event whose handler is to be called.
+    /// The user event whose handler is to be called, if the batch consists of one.
     pub call: Option<EventCall>,
     /// Set if a frame was refused and no ack can report that, so the socket must be closed. The batch's
     /// requests after that frame are dropped: they get neither a record nor a response.

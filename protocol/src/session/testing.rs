@@ -44,7 +44,8 @@ pub(crate) fn expiring_message(payload: &str, expires_at: Time) -> Arc<SharedMes
     )
 }
 
-/// Transmits until nothing is left. Returns the summaries of the messages, and the last status.
+/// Transmits until nothing is left. Returns a summary of each message, as `read_frames` describes, and the
+/// last status.
 pub(crate) fn drain(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> (Vec<String>, TransmitStatus) {
     let mut received = Vec::new();
     loop {
@@ -66,10 +67,10 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
 
 /// Decodes complete frames into summaries: `7 hi` for a message with sequence id 7, `hi` for one without,
 /// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`, `response id hi`, `replay id hi`, `response id NotKept`,
-/// and `ping <offset> <time>` for a WebSocket ping. A revision or the offset of a position follows after
-/// `@`, and the number of rewound messages after `+`.
-/// For a stream `s`: `7 s#1 hi`, `8 s#2 end`,
-/// `8 s#2 end Cancelled`, `next s 2` for its ack, `nack s 2`, `closed s` and `closed s Forbidden`.
+/// and `ping <offset> <time>` for a WebSocket ping. A revision or the offset of a position follows after `@`,
+/// and the number of rewound messages after `+`. A subscription's message is `7 <subscription>/<attempt> hi`.
+/// For a stream `s`: `7 s#1 hi` for part 1, `8 s#2 end` or `8 s#2 end Cancelled` for its terminal message,
+/// `next s 2` for its ack, `nack s 2`, `closed s` and `closed s Forbidden`.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
     while !bytes.is_empty() {

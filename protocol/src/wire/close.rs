@@ -107,7 +107,7 @@ impl Close {
     /// The client's partially received message was aborted to free memory.
     pub const NO_MEMORY_FOR_MESSAGE: Self =
         Self::new(CloseCode::TryAgainLater, "The gateway has no room for the message now. Send it again.");
-    /// A raw client's frame could not be appended to the log.
+    /// A raw client's frame could not be appended to the log, or a subscription's full backlog refused it.
     pub const NOT_STORED: Self = Self::new(CloseCode::InternalError, "The message could not be stored.");
     /// The application ended the session, or the gateway is responding to the client's close.
     pub const NORMAL: Self = Self::new(CloseCode::Normal, "");

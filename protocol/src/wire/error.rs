@@ -18,7 +18,7 @@ pub enum ErrorName {
     PayloadMismatch,
     /// The request is not supported, or exceeds a limit.
     BadRequest,
-    /// One of these limits was reached. An Oncewire extension.
+    /// An Oncewire extension, for a request that has reached one of these limits:
     ///
     /// * The client is so far above its rate limit that its requests can't be delayed any further. Its
     ///   session ends.
@@ -39,7 +39,8 @@ pub enum ErrorName {
     Compacted,
     /// The session has no open stream with this id.
     StreamNotFound,
-    /// A stream's part has a higher number than the stream expects next, so an earlier part is missing.
+    /// A stream's part has a higher number than the stream expects next, so an earlier part is missing. Also
+    /// the error for the number 0, because parts are numbered from 1.
     InvalidSequenceId,
     /// The stream had no part or keepalive within its idle timeout.
     IdleTimeout,

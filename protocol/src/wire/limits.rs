@@ -23,8 +23,8 @@ pub const METADATA_BYTES_MAX: usize = 8192;
 /// The bytes by which a dead letter's metadata, and each of its values, may exceed their limits. The gateway
 /// adds a percent-encoded group name, with up to 9 bytes per UTF-16 code unit, and four short entries.
 pub const METADATA_ADDED_BYTES_MAX: usize = 9 * GROUP_NAME_UTF16_MAX + 1024;
-/// The maximum length of an invocation id or stream id that can be decoded, in bytes. Responses echo the id,
-/// so this limits their size.
+/// The maximum length of an invocation id or stream id, in bytes. A longer id is a decoding error. Responses
+/// echo the id, so this limits their size.
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
 /// The maximum length of a new stream's id, in bytes. A start request with a longer id is refused. Above
 /// `CLIENT_OPERATION_ID_BYTES_MAX`, it is a decoding error instead, which ends the session.
@@ -35,8 +35,8 @@ pub const OPEN_STREAMS_MAX: usize = 64;
 pub const STREAM_IDLE_MS_RANGE: std::ops::RangeInclusive<u32> = 1_000..=3_600_000;
 /// The idle timeout of a stream whose start request does not set one, in milliseconds.
 pub const STREAM_IDLE_MS_DEFAULT: u32 = 300_000;
-/// A publisher may end a stream with an error. Its message and its code are each truncated to this many
-/// bytes.
+/// The maximum length of the message, and of the code, of the error with which a publisher ends a stream, in
+/// bytes. Longer texts are truncated.
 pub const STREAM_ERROR_BYTES_MAX: usize = 1024;
 /// The maximum number of messages in a transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;

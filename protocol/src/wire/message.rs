@@ -21,8 +21,9 @@ pub enum Upstream {
         group: GroupName,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
-        /// The text that says which earlier messages the client wants. It is parsed only when the request is
-        /// validated, so that an invalid one does not end the session. An Oncewire extension.
+        /// The earlier messages that the client wants, as text: a count (`20`), a time (`90s`) or a position.
+        /// It is parsed only when the request is validated, so that an invalid one does not end the session.
+        /// An Oncewire extension.
         rewind: Option<Box<str>>,
     },
     /// Leaves a group.
@@ -48,8 +49,8 @@ pub enum Upstream {
         /// With the default of 0 the message does not expire.
         ttl_seconds: u16,
     },
-    /// Publishes several messages and acknowledges the received messages that led to them, all or nothing. An
-    /// Oncewire extension.
+    /// Publishes several messages, settles deliveries from subscriptions, and acknowledges the received
+    /// messages that led to them, all or nothing. An Oncewire extension.
     Transaction {
         /// The messages, in order. Decoding keeps at most one more than
         /// [`TRANSACTION_MESSAGES_MAX`](super::limits::TRANSACTION_MESSAGES_MAX), which is enough to refuse
@@ -103,7 +104,7 @@ pub enum Upstream {
         /// The largest sequence id that the client has received.
         sequence_id: SequenceId,
     },
-    /// Requests a pong.
+    /// Requests a `Downstream::Pong`. This is a message of the subprotocol, not a WebSocket ping frame.
     Ping,
     /// Calls the event handler and expects its response.
     Invoke {
@@ -116,7 +117,7 @@ pub enum Upstream {
         /// Key-value pairs sent with the payload.
         metadata: Metadata,
     },
-    /// Cancels an invocation. It gets no response.
+    /// Cancels an invocation. This request has no response of its own.
     CancelInvocation {
         /// The client's id for the call.
         invocation_id: String,
@@ -228,7 +229,7 @@ pub enum Downstream {
         /// Set for a join or a publish in a group with history. Also set if the error is `Compacted`.
         position: Option<Box<PositionFields>>,
     },
-    /// The response to a ping.
+    /// The response to `Upstream::Ping`.
     Pong,
     /// The response to a successful invocation.
     InvokeResponse(Box<InvokeResponse>),
@@ -243,7 +244,7 @@ pub enum Downstream {
     StreamAck {
         /// The client's id for the stream.
         stream_id: StreamId,
-        /// The number of the next part.
+        /// The number that the stream's next part must have.
         next_number: u64,
     },
     /// Refuses a part of a stream. The stream stays open.
@@ -286,12 +287,12 @@ impl PositionFields {
     }
 }
 
-/// The earlier messages that a join has delivered.
+/// The result of a join's *rewind*: the delivery of the group's earlier messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RewindOutcome {
-    /// The number of messages.
+    /// The number of earlier messages that were delivered.
     pub rewound: u32,
-    /// False if messages of the wanted range may be missing.
+    /// False if some of the messages that the rewind asked for may be missing.
     pub is_complete: bool,
 }
 
@@ -309,8 +310,8 @@ pub struct InvokeResponse {
 }
 
 impl InvokeResponse {
-    /// Returns the payload to encode, or `None` if it is JSON `null`. The official JavaScript client drops a
-    /// response whose data is JSON `null`, and its call then hangs.
+    /// Returns the payload to encode, or `None` if there is none or it is JSON `null`. The official
+    /// JavaScript client drops a response whose data is JSON `null`, and its call then hangs.
     pub(super) fn wire_payload(&self) -> Option<&Payload> {
         let is_null =
             |payload: &Payload| payload.kind == PayloadKind::Json && payload.bytes.trim_ascii() == b"null";
@@ -369,7 +370,8 @@ pub enum MessageDetail {
 }
 
 impl MessageDetail {
-    /// Combines the fields as they are decoded. No message has both, since subscriptions skip streams.
+    /// Builds the detail from a message's decoded fields, or returns `None` if it has neither. No message has
+    /// both, because subscriptions don't queue the messages of streams.
     pub(crate) fn decode(stream: Option<StreamPart>, delivery: Option<Delivery>) -> Option<Box<Self>> {
         stream.map(Self::Stream).or(delivery.map(Self::Delivery)).map(Box::new)
     }
@@ -416,7 +418,8 @@ impl Message {
         self.payload.bytes.len() + self.metadata.bytes()
     }
 
-    /// Returns the size of the message's other texts, such as the names of its group and user, in bytes.
+    /// Returns the size of the message's texts other than payload and metadata, in bytes: the names of its
+    /// group and user, and the texts of its detail.
     pub fn name_bytes(&self) -> usize {
         let detail_bytes = self.detail.as_ref().map_or(0, |detail| detail.text_bytes());
         let Sender::Group { group, user_id } = &self.sender else { return detail_bytes };

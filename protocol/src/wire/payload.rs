@@ -47,7 +47,7 @@ impl Payload {
         std::str::from_utf8(&text).is_ok().then_some(Self { kind: PayloadKind::Text, bytes: text })
     }
 
-    /// Returns the size of a message with this payload and `metadata`, in bytes.
+    /// Returns the size of this payload plus that of the keys and values of `metadata`, in bytes.
     pub fn content_bytes(&self, metadata: &Metadata) -> usize {
         self.bytes.len() + metadata.bytes()
     }
@@ -75,8 +75,8 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
 }
 
 /// Returns a copy of `bytes` if it is less than half of the buffer that it is a slice of, so that it does not
-/// keep that buffer allocated. `buffer_bytes` is the size of the buffer. Small slices are returned unchanged,
-/// because decoding copies their payloads anyway.
+/// keep that buffer allocated. `buffer_bytes` is the size of the buffer. A larger slice is returned
+/// unchanged. So is one of at most `COPY_BYTES_MAX` bytes, because decoding copies its payload anyway.
 #[inline]
 pub fn unshare(bytes: Bytes, buffer_bytes: usize) -> Bytes {
     let is_wasteful = bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);
@@ -101,14 +101,16 @@ pub enum MetadataError {
 }
 
 /// A flat map of strings sent with a payload. Keys are case-sensitive. Entries are sorted by key, so that a
-/// resent request with the same entries in another order is still the same request.
+/// resent request with the same entries in another order has the same fingerprint, and so counts as a
+/// duplicate.
 ///
 /// The entries are packed into one block that all clones share. A map of `String`s would take about 70 bytes
 /// for a two-letter key.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Metadata(Option<Arc<PackedEntries>>);
 
-/// The concatenated keys and values, and the end offset of each.
+/// The entries of a `Metadata`. `text` has each key followed by its value, without separators. `ends` has the
+/// byte index in `text` at which each key and each value ends.
 #[derive(PartialEq, Eq)]
 struct PackedEntries {
     text: Box<str>,

@@ -55,7 +55,7 @@ pub fn decode_send_to_group(
 }
 
 /// Decodes a frame that a raw client receives. The frame does not name its origin, so the message is reported
-/// as sent by the server. JSON appears as text.
+/// as sent by the server. A JSON payload is reported as text.
 pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerMessage, DecodeError> {
     let payload = payload(kind, data)?;
     let message = Message {

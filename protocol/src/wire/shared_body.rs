@@ -22,14 +22,15 @@ pub struct SharedBody {
     bytes: Bytes,
 }
 
-/// The content of a shared body, which determines how a sequence id is added.
+/// The format of a shared body, which determines how a sequence id is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BodyFormat {
     /// A complete, non-empty JSON object. A sequence id is inserted as its first property.
     Json,
     /// The fields of a protobuf data message. A sequence id is appended as its last field.
     Protobuf,
-    /// A bare payload, which has no place for a sequence id.
+    /// Bytes that are sent unchanged, without a sequence id: a raw client's payload, or an encoded control
+    /// message.
     Raw(Opcode),
 }
 
@@ -67,8 +68,8 @@ impl SharedBody {
         self.bytes.is_empty()
     }
 
-    /// Appends the whole message: one frame, or several if it is larger than
-    /// [`FRAME_PAYLOAD_BYTES_MAX`]. Only receivers on a reliable subprotocol have a sequence id.
+    /// Appends the whole message: one frame, or several if it is larger than [`FRAME_PAYLOAD_BYTES_MAX`].
+    /// `sequence_id` is `None` unless the receiver uses a reliable subprotocol.
     pub fn write_message(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
         let shared = self.shared_slice(sequence_id);
         let payload_bytes = self.prefix_bytes(sequence_id) + shared.len() + self.suffix_bytes(sequence_id);

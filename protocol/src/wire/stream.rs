@@ -20,9 +20,9 @@ pub enum StreamAction {
     KeepAlive,
     /// Ends the stream. The error, if any, is the publisher's own, and has the name `UserError`.
     End(Option<Box<StreamError>>),
-    /// A start that the gateway refuses: it carries data, or is addressed to the event handler. This variant
-    /// does not record which of the two it was. When it is encoded as a request, it is always a start that is
-    /// addressed to the event handler.
+    /// A start that the gateway refuses: it is a `sendToGroup` request with data, or an `event` or `invoke`
+    /// request. The variant does not record which of these it was, and is always encoded as an `event`
+    /// request.
     UnsupportedStart,
 }
 

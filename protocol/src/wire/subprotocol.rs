@@ -61,8 +61,8 @@ impl Subprotocol {
     }
 }
 
-/// Selects the first known subprotocol in a `Sec-WebSocket-Protocol` header. A resume needs a reliable
-/// subprotocol, so it prefers the first reliable one.
+/// Selects the first known subprotocol in a `Sec-WebSocket-Protocol` header. For a resume, which needs a
+/// reliable subprotocol, selects the first reliable one if there is any.
 ///
 /// Also returns the client's spelling of the name, which the response must echo because browsers compare it
 /// case-sensitively. Returns `None` if no name is known; the client is then raw.

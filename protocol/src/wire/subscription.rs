@@ -10,7 +10,7 @@ pub struct Delivery {
     /// The id with which the worker settles this delivery: `EPOCH.REVISION.PART.LEASE`. The first three
     /// components are the upper 64 bits of the log's epoch, the offset of the message's record, and the
     /// message's index in that record. They are the same for all attempts of one message, so they can serve
-    /// as an idempotency key.
+    /// as an idempotency key. The last component distinguishes the attempts.
     pub id: String,
     /// The subscription's name.
     pub subscription: String,
@@ -27,14 +27,14 @@ pub struct Settle {
     pub subscription: String,
     /// The [`Delivery::id`].
     pub delivery: String,
-    /// What is to happen to the message.
+    /// The outcome of the delivery.
     pub outcome: Outcome,
-    /// The time until an abandoned message is delivered again, in seconds. `None` for the subscription's
-    /// backoff.
+    /// The time until an abandoned message is delivered again, in seconds. If `None`, the subscription's
+    /// backoff applies.
     pub delay_seconds: Option<u32>,
 }
 
-/// What happens to a message when its delivery is settled.
+/// The outcome that a worker reports for a delivery. It decides what happens to the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The message was processed, and is not delivered again.

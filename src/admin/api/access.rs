@@ -30,7 +30,7 @@ pub(super) const REQUESTS_MAX: usize = 16;
 /// The state of the [`authorize`] middleware.
 pub(super) struct Access {
     config: ActiveConfig,
-    /// One permit for each request in progress, up to `REQUESTS_MAX`.
+    /// Has `REQUESTS_MAX` permits. Each request holds one while it is in progress.
     permits: Semaphore,
     /// Limits how often a wrong key is logged.
     wrong_key_throttle: LogThrottle,
@@ -77,7 +77,8 @@ impl Access {
     }
 }
 
-/// Hashes a key. Comparing digests instead of keys takes constant time, even for keys of different lengths.
+/// Hashes a key for comparison. Digests have a fixed length, so they can be compared in constant time even if
+/// the keys have different lengths.
 fn digest(key: &str) -> CtOutput<Sha256> {
     CtOutput::new(Sha256::digest(key))
 }

@@ -17,7 +17,8 @@ use crate::admin::client_state_name;
 use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
 use crate::telemetry::{AuditEntry, truncate_with_ellipsis};
 
-/// The reason sent to the client and to the `disconnected` event handler.
+/// The reason given when an operator closes a session. The client gets it, and so does the event handler, in
+/// the `disconnected` event.
 const CLOSE_REASON: &str = "Closed by an operator.";
 
 /// Handles `GET /admin/api/hubs/{hub}/connections/{id}`.
@@ -67,7 +68,7 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
 }
 
 /// Returns the hub. Fails with `NoSuchConnection` if the hub does not exist, or is *closed*: stored but not
-/// running.
+/// running, which means that it has no sessions.
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
     let hub = engine.hub_with_sessions(name).await.map_err(|_| AdminError::Unavailable)?;
     hub.ok_or(AdminError::NoSuchConnection)

@@ -1,8 +1,8 @@
 //! The admin API's lists of connections, groups, subscriptions, delivery audits and ended sessions.
 //!
-//! Ended sessions come from a list in memory. The other lists need a *scan*, which queries the hubs one after
-//! another. Only one such scan runs at a time, however many requests there are. A scan keeps only the rows
-//! that sort first, and has a timeout.
+//! Ended sessions come from a list in memory. The other lists need a *scan*, which here means querying the
+//! hubs one after another, not reading the log. Only one such scan runs at a time, however many requests
+//! there are. A scan keeps only the rows that sort first, and has a timeout.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub(super) const ROWS_MAX: usize = 500;
 const ROWS_DEFAULT: usize = 50;
 /// The timeout for one scan. After it, the list is returned as incomplete.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The error message for an unknown query parameter, without its start: "The parameter NAME".
+/// The end of the error message for an unknown query parameter. It follows "The parameter NAME".
 const UNKNOWN_PARAMETER: &str = "is unknown. All lists accept hub, search and limit; connections also accepts \
                                  group and order; ended-sessions also accepts reason";
 
@@ -43,7 +43,8 @@ pub(super) struct Lists {
     throttle: Mutex<ScanThrottle>,
 }
 
-/// Handles `GET /admin/api/connections`. Rows are sorted by user, or with the fullest outbox first.
+/// Handles `GET /admin/api/connections`. Rows are sorted by user, or, with `order=outbox`, with the fullest
+/// outbox first.
 pub(super) async fn connections(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Connection>> {
     let (mut throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
@@ -86,8 +87,8 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
     }))
 }
 
-/// Handles `GET /admin/api/subscriptions`. Rows are sorted by the whole percent of their backlog limit that
-/// they use, largest first, and then by name.
+/// Handles `GET /admin/api/subscriptions`. Rows are sorted by their backlog's size in whole percent of its
+/// byte limit, largest first, and then by name.
 pub(super) async fn subscriptions(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
@@ -108,9 +109,9 @@ pub(super) async fn subscriptions(
     Json(top_rows.into_list(is_complete, subscription_row))
 }
 
-/// Handles `GET /admin/api/audits`, for the hubs that are running. Rows are sorted by *imbalance*, the number
-/// of messages that the delivery audit can't account for, and then by messages delivered. The largest comes
-/// first.
+/// Handles `GET /admin/api/audits`, for the running hubs whose feature level supports the audit. Rows are
+/// sorted by *imbalance*, the number of messages that the delivery audit can't account for, and then by
+/// messages delivered. The largest comes first.
 pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<HubAudit>> {
     let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
@@ -183,6 +184,7 @@ pub(super) struct ListQuery {
     reason: Option<SessionEnd>,
     /// The search text, in lower case.
     search: String,
+    /// True for `order=outbox`, which lists the connections with the fullest outbox first.
     is_sorted_by_outbox: bool,
     limit: usize,
 }

@@ -1,7 +1,9 @@
-//! The admin API and the admin page, served on the admin listener. Operators use them to inspect and close
-//! sessions, and to replace a hub's stored rules with those in the configuration.
+//! The admin API and the admin page, served on the admin listener. Operators use them to inspect sessions,
+//! groups and subscriptions, to close sessions, and to replace a hub's stored rules with those in the
+//! configuration.
 //!
-//! This module checks the admin key and limits the cost of each request. It never sees message payloads.
+//! This module checks the admin key and limits the cost of each request. Its responses never contain message
+//! payloads.
 
 mod access;
 mod connection;

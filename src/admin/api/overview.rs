@@ -41,7 +41,7 @@ impl Sampler {
         Self { health, started_at: Instant::now(), history: Mutex::default(), by_hub: Mutex::default() }
     }
 
-    /// Takes a sample every second while an admin key is configured.
+    /// Takes a sample every second, but skips it while no admin key is configured. Never returns.
     pub(super) async fn run(self: Arc<Self>) {
         let mut meter = ThroughputMeter::default();
         loop {
@@ -128,8 +128,8 @@ impl Sampler {
     }
 }
 
-/// Converts the last status that a gateway has reported to a row of the overview. A gateway whose heartbeats
-/// have ceased shows no counts.
+/// Converts the last status that a gateway has reported to a row of the overview. For a gateway whose
+/// heartbeats have ceased, all counts are 0.
 fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
     let (name, version) = (name.to_string(), status.version);
     if is_silent {

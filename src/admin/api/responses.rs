@@ -22,7 +22,8 @@ pub struct Overview {
     /// The setting `message_memory_bytes_max`. Besides `memory_bytes`, session state and partially received
     /// messages count against it.
     pub memory_bytes_max: u64,
-    /// Sessions of all hubs, with or without a socket. In a cluster, those of all gateways.
+    /// The number of sessions in all hubs, with or without a socket. In a cluster, it includes those that
+    /// other gateways hold.
     pub sessions: u64,
     /// Current sockets and throughput. In a cluster, the sums over this gateway and all others that still
     /// send heartbeats.
@@ -66,7 +67,7 @@ pub struct List<Row> {
 pub struct Hub {
     /// The hub's name.
     pub name: String,
-    /// The number of sessions. In a cluster, those of all gateways.
+    /// The number of sessions. In a cluster, it includes those that other gateways hold.
     pub sessions: u64,
     /// The hub's sockets and throughput on the responding gateway.
     pub current: Sample,
@@ -116,10 +117,11 @@ pub struct Connection {
     pub groups: usize,
     /// The number of messages waiting to be sent or acknowledged.
     pub outbox_messages: usize,
-    /// The size of those messages' payloads and metadata, in bytes.
+    /// The size of the payloads and metadata of the messages in the outbox, in bytes.
     pub outbox_bytes: usize,
     /// The outbox's fill level in percent. It is computed for both the message limit and the byte limit, and
-    /// this is the higher value. It can exceed 100 while the limits are doubled after a crash (R14).
+    /// this is the higher value. It can exceed 100 while the limits are doubled after a restart or a move to
+    /// another gateway (R14).
     pub outbox_percent: f64,
 }
 
@@ -146,7 +148,7 @@ pub struct Group {
     pub members: usize,
 }
 
-/// A durable subscription. Its totals count from its creation.
+/// A durable subscription. The fields that are described as totals count from its creation.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Subscription {
@@ -180,7 +182,8 @@ pub struct Subscription {
     pub backlog_bytes: u64,
     /// The value of `backlog_bytes` at which the backlog is full and `on_backlog_full` applies.
     pub backlog_bytes_max: u64,
-    /// `refuse` (the hub refuses publishes) or `skip` (the oldest messages are dropped).
+    /// The policy for a full backlog: `refuse` (the hub refuses publishes) or `skip` (the oldest messages are
+    /// dropped).
     pub on_backlog_full: String,
 }
 

@@ -13,8 +13,9 @@ use crate::admin::rules::{RulesOutcome, RulesRequest};
 use crate::engine::Engine;
 use crate::query::{Parameter, parameters};
 
-/// Handles `/admin/api/rule-changes`. `POST` changes the rules that differ from the configuration, and `GET`
-/// only lists the differences. The query parameter `hub` restricts this to one hub.
+/// Handles `/admin/api/rule-changes`. `POST` replaces each hub's stored rules if they differ from the
+/// configuration, and `GET` only lists the differences. The query parameter `hub` restricts either to one
+/// hub.
 pub(super) async fn changes(
     State(engine): State<Engine>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

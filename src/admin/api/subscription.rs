@@ -63,7 +63,8 @@ fn message_row(message: &OpenMessage, now: Time) -> OutstandingMessage {
         OpenState::Backoff { until } => ("backoff", Some(until)),
         OpenState::Dead(_) => ("dead", None),
     };
-    // Leave out the delivery id's last part. With it, a caller could settle the message.
+    // Leave out the delivery id's last component, which identifies the lease. With the whole id, a caller
+    // could settle the message.
     let delivery = message.delivery.to_string();
     OutstandingMessage {
         id: delivery.rsplit_once('.').map(|(key, _lease)| key.to_owned()).unwrap_or_default(),

@@ -15,9 +15,9 @@ pub(super) struct CachedMetric<T> {
 }
 
 impl<T> CachedMetric<T> {
-    /// Calls `spawn_task` unless a task is already running, waits up to `COLLECT_TIMEOUT`, and returns the
-    /// newest value. Returns `None` if no task has finished yet, or the last one to finish panicked or was
-    /// cancelled.
+    /// Calls `spawn_task` unless a task is already running, and waits up to `COLLECT_TIMEOUT` for the task's
+    /// value. On a timeout, the task keeps running and the previous value is returned. Returns `None` if no
+    /// task has finished yet, or the last one to finish panicked or was cancelled.
     pub(super) async fn get(&mut self, spawn_task: impl FnOnce() -> JoinHandle<T>) -> Option<&T> {
         if let Some(finished_task) = self.task.take_if(|task| task.is_finished()) {
             self.last_value = finished_task.await.ok();

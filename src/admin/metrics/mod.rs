@@ -49,9 +49,9 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Maximum number of hubs with their own series in a metric. Most metrics choose the hubs with the most
-/// sessions. `hub_damaged` lists only damaged hubs, `audit_imbalance` prefers hubs whose delivery audit
-/// failed, and `hub_feature_level` and `hub_rules_differ` prefer hubs whose stored rules differ from the
-/// configuration.
+/// sessions. `hub_damaged` lists only damaged hubs, `log_retained_bytes` lists only hubs with a retained log,
+/// `audit_imbalance` prefers hubs whose delivery audit failed, and `hub_feature_level` and `hub_rules_differ`
+/// prefer hubs whose stored rules differ from the configuration.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].
@@ -66,6 +66,7 @@ pub fn router(engine: Engine, config: &Config, data_dir: Option<PathBuf>) -> Rou
 /// Collects the metrics and renders the response to a scrape.
 struct Exporter {
     engine: Engine,
+    /// The value of the setting `message_memory_bytes_max`.
     memory_bytes_max: u64,
     data_dir: Option<PathBuf>,
     session_counts: CachedMetric<SessionCounts>,
@@ -188,7 +189,8 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
 }
 
 /// Registers each hub's feature level, and a flag for stored rules that differ from the configuration. If
-/// there are too many hubs, those with differing rules are preferred, and then those with the lowest level.
+/// there are more than `LABELLED_HUBS_MAX` hubs, those with differing rules are preferred, and then those
+/// with the lowest level.
 fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules)>) {
     hubs.sort_by_key(|(_, rules)| (rules.difference.is_none(), rules.level));
     hubs.truncate(LABELLED_HUBS_MAX);

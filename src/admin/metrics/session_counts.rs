@@ -1,7 +1,7 @@
 //! Metrics for sessions by state and subprotocol, and for outbox sizes.
 //!
 //! Keeping these totals up to date would add cost to every delivery. So they are computed when Prometheus
-//! requests the metrics, by scanning the sessions in batches.
+//! requests the metrics, by visiting the sessions in batches.
 
 use oncewire_protocol::hub::{ClientState, SessionSummary};
 use oncewire_protocol::wire::Subprotocol;
@@ -22,10 +22,11 @@ const SUBPROTOCOLS: [(Subprotocol, &str); 5] = [
     (Subprotocol::Raw, "raw"),
 ];
 
-/// The totals from one scan of all hubs.
+/// The totals over the sessions of all running hubs.
 #[derive(Debug, Default)]
 pub(super) struct SessionCounts {
-    /// The number of sessions, indexed like `STATES` and `SUBPROTOCOLS`.
+    /// The number of sessions for each state and subprotocol. The outer index is into `STATES`, and the inner
+    /// one into `SUBPROTOCOLS`.
     sessions: [[i64; SUBPROTOCOLS.len()]; STATES.len()],
     outbox_messages: usize,
     outbox_bytes: usize,
@@ -35,7 +36,7 @@ pub(super) struct SessionCounts {
 }
 
 impl SessionCounts {
-    /// Scans the sessions of the hubs that are running. The outbox totals leave out sessions that another
+    /// Counts the sessions of the hubs that are running. The outbox totals leave out sessions that another
     /// gateway holds.
     pub(super) async fn collect(engine: Engine) -> Self {
         let (mut totals, mut throttle) = (Self::default(), ScanThrottle::default());

@@ -1,5 +1,5 @@
-//! Metrics for each durable subscription. They come from hub state, so all gateways of a cluster report the
-//! same values, and a restart does not reset the counters.
+//! Metrics for each durable subscription. They are computed from the records in the hub's log, so all
+//! gateways of a cluster report the same values, and a restart does not reset the counters.
 
 use std::cmp::Reverse;
 use std::sync::atomic::AtomicU64;

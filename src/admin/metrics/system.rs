@@ -16,6 +16,7 @@ use crate::store;
 /// A snapshot of the operating system metrics.
 #[derive(Debug, Default)]
 pub(super) struct SystemMetrics {
+    /// The user and system CPU time that the process has used.
     cpu_seconds: Option<f64>,
     /// The full name, help text and value of each gauge.
     gauges: Vec<(&'static str, &'static str, u64)>,
@@ -45,7 +46,8 @@ impl SystemMetrics {
 
     fn read_process(&mut self) {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        // Fields are numbered as in proc(5). Field 2, the program name in parentheses, may contain spaces.
+        // Fields are numbered as in proc(5). Field 2, the program name in parentheses, may contain spaces, so
+        // splitting starts after its closing parenthesis, at field 3.
         let field =
             |number: usize| stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
         let ticks_per_second = clock_ticks_per_second();

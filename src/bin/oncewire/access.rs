@@ -23,7 +23,8 @@ pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<S
     Ok(config.endpoint(*scheme, *address))
 }
 
-/// Formats the output line with the connection string. It contains the access key, so never log it.
+/// Returns the line that is printed for the user: the label `connection string:` and then the connection
+/// string. The line contains the access key, so never log it.
 pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
     format!("connection string: Endpoint={endpoint};AccessKey={};Version=1.0;", access_key.expose())
 }
@@ -61,8 +62,8 @@ pub fn check_development_key(config: Config) -> Result<Config, Failure> {
     Ok(Config { is_key_public: true, ..config })
 }
 
-/// Validates the access keys. The error names the environment variable, flag and setting that supply the
-/// invalid key.
+/// Validates the access keys. If a key is invalid, the error names the environment variable, flag and setting
+/// that it may have come from.
 pub fn parse_access_keys(primary: &Secret, secondary: Option<&Secret>) -> Result<AccessKeys, Failure> {
     AccessKeys::new(primary.expose(), secondary.map(Secret::expose)).map_err(|error| {
         let (AccessKeyError::TooShort(name) | AccessKeyError::BadCharacter(name)) = error;

@@ -91,7 +91,8 @@ pub struct RuleArgs {
 }
 
 impl RuleArgs {
-    /// Returns the value that overrides the general `retry_guard_seconds`, if any.
+    /// Returns the value that `--retry-guard` gives the configuration's top-level `retry_guard_seconds`, or
+    /// `None` without that flag.
     pub fn retry_guard_seconds(&self) -> Option<u32> {
         self.retry_guard.then_some(RETRY_GUARD_FLAG_SECONDS)
     }

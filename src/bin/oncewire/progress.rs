@@ -23,7 +23,7 @@ pub fn new_bar(label: &'static str, total: u64) -> ProgressBar {
 
 /// A progress bar that a background thread updates by polling.
 pub struct PolledBar {
-    /// The bar itself.
+    /// The underlying bar, so that callers can suspend it while they print.
     pub bar: ProgressBar,
     /// Dropping this stops the polling thread.
     _stop_tx: mpsc::Sender<()>,
@@ -62,8 +62,8 @@ impl Drop for PolledBar {
     }
 }
 
-/// Returns the disk blocks used by the files under `directory`. Does not follow symbolic links, and skips
-/// files deleted during the scan.
+/// Returns the number of 512-byte blocks used by the files under `directory`. Does not follow symbolic links,
+/// and skips entries that can't be read, such as files that have just been deleted.
 fn disk_blocks(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries

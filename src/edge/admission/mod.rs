@@ -5,8 +5,9 @@
 //! [`SocketRegistry`] once it is a WebSocket.
 //!
 //! At a limit, the client with the most connections loses one, so that one client can't lock out the others.
-//! A pool closes only *evictable* connections: those that are waiting for their client, such as idle ones. It
-//! picks the address that has the most of them. The registry picks the principal that has the most sockets.
+//! A pool closes only *evictable* connections: those that are waiting for their client, such as idle ones.
+//! The pool picks the address that has the most of them. The registry picks the principal that has the most
+//! sockets.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
@@ -16,9 +17,9 @@
 //! * From 98 %, nobody is admitted.
 //!
 //! WebSockets and the files of open hubs share a budget of descriptors that is lower than 95 % of the limit
-//! ([`SocketBudget`]). The rest is for HTTP requests and handshakes. So even if one principal holds all
-//! sockets, health checks are answered, and a new client can authenticate and then replace one of that
-//! principal's sockets.
+//! ([`SocketBudget`]). The descriptors between that budget and 95 % are for HTTP requests, handshakes and the
+//! process itself. So even if one principal holds all sockets, health checks are answered, and a new client
+//! can authenticate and then replace one of that principal's sockets.
 
 mod pool;
 mod ranked_groups;
@@ -51,7 +52,7 @@ const HTTP_DESCRIPTORS_MIN: u64 = 16;
 /// The maximum number of descriptors kept for HTTP requests and handshakes.
 const HTTP_DESCRIPTORS_MAX: u64 = 512;
 
-/// The age at which the cached count of open descriptors is refreshed, at the latest.
+/// The maximum age at which the cached count of open descriptors is still used.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The directory that lists the process's descriptors on Linux.
@@ -82,7 +83,7 @@ pub struct Admission {
     address_limiter: Option<AddressLimiter>,
     /// The listeners' pools. When descriptors run short, their evictable connections are closed first.
     pools: Mutex<Vec<Weak<Pool>>>,
-    /// The WebSockets. When descriptors run short, they are evicted only if no pool has an evictable
+    /// The WebSockets. When descriptors run short, a WebSocket is evicted only if no pool has an evictable
     /// connection.
     sockets: OnceLock<Weak<SocketRegistry>>,
     /// Notified when a connection ends.
@@ -101,7 +102,8 @@ pub(super) struct SocketBudget {
     pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
-/// The number of connections per client address, and its limit.
+/// Counts and limits the connections of each client address. All addresses of an IPv6 /64 network count as
+/// one.
 struct AddressLimiter {
     connections_max: usize,
     trusted_proxies: Vec<AddressRange>,
@@ -169,7 +171,7 @@ impl Admission {
     }
 
     /// Returns the budget that sockets share with hubs, or `None` if descriptors are unlimited.
-    /// `hub_descriptors` returns the number that the hubs currently take.
+    /// `hub_descriptors` returns the number of descriptors that are currently set aside for the open hubs.
     pub(super) fn socket_budget(
         &self,
         hub_descriptors: impl Fn() -> usize + Send + Sync + 'static,
@@ -184,13 +186,14 @@ impl Admission {
         })
     }
 
-    /// Completes when a connection has ended, including one that ended just before the call.
+    /// Waits until a connection ends. Completes immediately if one has ended since the previous wait.
     pub(super) async fn wait_for_connection_end(&self) {
         self.connection_ended.notified().await;
     }
 
-    /// Counts an accepted connection. Returns `None` if `is_address_limited` is true and the peer's address
-    /// is at its connection limit.
+    /// Counts an accepted connection until the returned permit is dropped. If `is_address_limited` is true,
+    /// the connection also counts against the address `peer`, and `None` is returned if that address is at
+    /// its connection limit.
     pub(super) fn acquire(self: &Arc<Self>, peer: IpAddr, is_address_limited: bool) -> Option<Permit> {
         let address_guard = self.acquire_for_address(peer, is_address_limited)?;
         self.connections.fetch_add(1, Ordering::Relaxed);
@@ -219,9 +222,10 @@ impl Admission {
         }
     }
 
-    /// Evicts connections from the pools until enough descriptors are free to admit new sessions. If none is
-    /// evictable, evicts sockets of a principal that holds more than an eighth of all descriptors. Returns
-    /// true if enough descriptors will be free once these connections have closed.
+    /// Evicts connections from the pools until enough descriptors are free to admit new sessions. If no pool
+    /// has an evictable connection, evicts sockets of a principal whose sockets take more than an eighth of
+    /// the descriptor limit. Returns true if enough descriptors are free, or will be once the evicted
+    /// connections have closed.
     pub(super) fn free_capacity(&self) -> bool {
         let Some(max) = self.descriptors_max else { return true };
         let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.evicting_count();
@@ -257,8 +261,8 @@ impl Admission {
     /// Returns the number of open descriptors.
     ///
     /// Connections are tracked exactly. The count of the other descriptors is cached for `COUNT_AGE_MAX`.
-    /// Once half of the limit `max` is in use, it is refreshed on every call, but only on systems where that
-    /// is cheap (see `reported_descriptor_count`).
+    /// Once half of the limit `max` is in use, that count is refreshed on every call, but only on systems
+    /// where counting is cheap (see `reported_descriptor_count`).
     fn open_descriptors(&self, max: u64) -> u64 {
         let connections = self.connections.load(Ordering::Relaxed);
         let estimate = connections + self.other_descriptors.load(Ordering::Relaxed);

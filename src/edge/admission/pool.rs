@@ -27,8 +27,8 @@
 //!
 //! A connection is *evictable* while it waits for its client, but never while it waits for the gateway. At a
 //! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most evictable
-//! ones. If none is evictable, a new connection waits at the handshake limit, and a request gets 503 at the
-//! HTTP connection limit.
+//! ones. The *oldest* is the one that has been in its current stage the longest. If none is evictable, a new
+//! connection waits at the handshake limit, and a request gets 503 at the HTTP connection limit.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,9 +50,9 @@ pub enum Stage {
     AwaitingRequest,
     /// The first request is an upgrade and is being processed.
     Upgrading,
-    /// An upgrade that counts against neither limit. It is waiting for the application's `connect` event
-    /// handler, or is a resume that is delayed because its client reconnects in a loop, or is about to get
-    /// its response.
+    /// An upgrade that counts against neither the handshake limit nor the HTTP connection limit. It is
+    /// waiting for the application's `connect` event handler, or is a resume that is delayed because its
+    /// client reconnects in a loop, or is about to get its response.
     Exempt,
     /// A request is being handled.
     Handling,
@@ -152,11 +152,13 @@ struct Signals {
     /// Wakes the task that reads from the connection when the connection becomes idle, so that the task
     /// starts the idle timeout.
     reader_waker: AtomicWaker,
-    /// The reason for the eviction or timeout, if there was one.
+    /// The reason why the connection is being closed, such as an eviction or a timeout. Only the first reason
+    /// is kept.
     close_reason: OnceLock<Rejection>,
 }
 
-/// A stage combined with the pool's sequence number, which distinguishes separate visits to the same stage.
+/// Identifies one visit of a connection to a stage. It combines the stage with the sequence number that the
+/// connection took on entering it, so two visits to the same stage have different ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StageVisitId(u64);
 
@@ -230,7 +232,8 @@ impl Pool {
         })
     }
 
-    /// Adds an accepted connection to the pool, waiting for a slot if necessary.
+    /// Adds an accepted connection from `address` to the pool. At the handshake limit, evicts another
+    /// connection, or waits for a slot if none is evictable.
     pub async fn insert(self: &Arc<Self>, address: IpAddr) -> Arc<PoolHandle> {
         loop {
             if let Some(pool_handle) = self.try_insert(address) {
@@ -255,7 +258,8 @@ impl Pool {
         Some(Arc::new(PoolHandle { pool: Arc::clone(self), key, signals }))
     }
 
-    /// Returns true if `class` can take another connection. At the limit, evicts one if possible.
+    /// Makes room for another connection in `class`, by evicting one if the class is at its limit. Returns
+    /// false if it is at its limit and no connection is evictable.
     fn ensure_capacity(&self, state: &mut State, class: LimitClass) -> bool {
         let max = match class {
             LimitClass::Handshake => self.handshakes_max,
@@ -277,9 +281,10 @@ impl Pool {
 
     /// Evicts a connection because file descriptors are running out. Returns false if none is evictable.
     ///
-    /// Chooses between handshakes and HTTP connections by which of the two has the address with the most
-    /// evictable connections. If handshakes were always evicted first, a flood of idle keep-alive connections
-    /// would survive while new connections evicted each other.
+    /// Finds the address with the most evictable handshakes and the address with the most evictable HTTP
+    /// connections, and evicts the oldest connection of the larger of these two sets. If handshakes were
+    /// always evicted first, a flood of idle keep-alive connections would survive while new connections
+    /// evicted each other.
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
@@ -338,9 +343,9 @@ impl PoolHandle {
         self.set_stage(Stage::Handling)
     }
 
-    /// Records an upgrade request. Returns a guard only if this is the connection's first request and it was
-    /// not evicted. A connection that has served earlier requests keeps counting against the HTTP connection
-    /// limit.
+    /// Records an upgrade request. If this is the connection's first request and the connection was not
+    /// evicted, moves it to `Upgrading` and returns a guard. A connection that has served earlier requests
+    /// moves to `Handling` instead, and keeps counting against the HTTP connection limit.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
             return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));
@@ -357,8 +362,9 @@ impl PoolHandle {
         ReadingBodyGuard(self)
     }
 
-    /// Records that a response other than 101 is ready. Returns false if the connection must be closed after
-    /// the response, because it was evicted or the HTTP connection limit is reached.
+    /// Records that a response other than 101 is ready, by moving the connection to `Handling`. Returns false
+    /// if the connection must be closed after the response, because it was evicted or the HTTP connection
+    /// limit is reached.
     pub fn on_response_ready(&self) -> bool {
         self.stage() == Stage::Handling || self.set_stage(Stage::Handling)
     }
@@ -401,8 +407,8 @@ impl PoolHandle {
         self.signals.close_reason.get().copied()
     }
 
-    /// Moves the connection to the stage `to`. If that stage counts against another limit than the current
-    /// one, another connection may be evicted to free a slot. Returns false if no slot can be freed, or if
+    /// Moves the connection to the stage `to`. If `to` counts against a limit that the current stage does
+    /// not, another connection may be evicted to free a slot. Returns false if no slot can be freed, or if
     /// this connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
         let mut state = self.pool.state.lock();
@@ -425,8 +431,8 @@ impl PoolHandle {
         true
     }
 
-    /// Wakes a waiting `Pool::insert` if the change of stage freed a handshake slot or made one evictable.
-    /// `to` is `None` if the connection has left the pool.
+    /// Wakes a waiting `Pool::insert` if the move from stage `from` to stage `to` freed a handshake slot, or
+    /// left an evictable connection in it. `to` is `None` if the connection has left the pool.
     fn notify_if_slot_freed(&self, from: Stage, to: Option<Stage>) {
         let is_handshake = |stage: Stage| stage.class() == Some(LimitClass::Handshake);
         // An evictable connection counts as a free slot, because `insert` can evict it.

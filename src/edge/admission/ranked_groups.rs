@@ -68,7 +68,7 @@ impl<K: Ord + Copy, V: Copy> RankedGroups<K, V> {
         count
     }
 
-    /// Puts `key` back into the ranking, unless it has no items left.
+    /// Puts `key` into the ranking with `count`, its new number of items. Does nothing if `key` has no items.
     fn rank(&mut self, key: K, count: usize) {
         if let Some(oldest) = self.oldest(key) {
             self.counts.insert(key, count);

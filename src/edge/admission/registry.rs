@@ -59,7 +59,8 @@ struct Entry {
     /// The slot's key in [`State::by_principal`]: its principal, and the value of `last_sequence` when it was
     /// charged. `None` if it is charged to nobody.
     principal_key: Option<(Principal, u64)>,
-    /// True if the slot was reserved above the limit, so that another socket must be evicted for it.
+    /// True if the registry was full when `reserve` created the slot. `SocketSlot::confirm` then evicts
+    /// another socket if the registry is still over its limit.
     is_over_limit: bool,
     is_evicted: bool,
     /// Set once the upgrade has completed.
@@ -89,7 +90,8 @@ impl State {
         self.slots.len() - self.evicting_count
     }
 
-    /// Charges a slot to `principal`, and removes any earlier charge. An evicted slot is charged to nobody.
+    /// Removes a slot's earlier charge, if any, and charges the slot to `principal`. The slot is left charged
+    /// to nobody if `principal` is `None` or the slot was evicted.
     fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
         let Some(entry) = self.slots.get_mut(key) else { return };
         self.last_sequence += 1;
@@ -127,7 +129,7 @@ impl SocketRegistry {
 
     /// Reserves a slot for a new socket, if one is free or can be taken from a principal with more sockets.
     /// No socket is evicted before [`SocketSlot::confirm`], because the application may still refuse the
-    /// client.
+    /// client. Returns `None` if there is no such slot, or during shutdown.
     pub fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
         let max = self.sockets_max.min(self.sockets_max_by_descriptors());
         let mut state = self.state.lock();
@@ -159,9 +161,9 @@ impl SocketRegistry {
     /// Closes every socket with code 1001 (going away) after flushing its pending output, and refuses all
     /// further reservations.
     ///
-    /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once.
-    /// The call lasts for `drain` even without clients, because a load balancer needs the time to notice the
-    /// shutdown.
+    /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once. A
+    /// socket with requests in flight stays open for up to `IN_FLIGHT_TIMEOUT` longer. The call lasts at
+    /// least `drain` even without clients, because a load balancer needs the time to notice the shutdown.
     pub async fn close_all(&self, drain: Duration) {
         let keys: Vec<_> = {
             let mut state = self.state.lock();
@@ -243,8 +245,8 @@ impl SocketRegistry {
             entry.writer.take()
         });
         drop(state);
-        // Abort the socket, because a close handshake would let the client decide when the descriptor is
-        // freed.
+        // Abort the writer task instead of sending a close frame, because a close handshake would let the
+        // client decide when the descriptor is freed.
         writer.iter().for_each(AbortHandle::abort);
         self.counters.evictions.inc(Eviction::Socket);
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
@@ -268,9 +270,10 @@ impl SocketSlot {
     ///
     /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open. If the
     /// slot or those descriptors would exceed the limits, other sockets are evicted. Another principal loses
-    /// a socket only if its socket count exceeds that of `principal` by more than `hub_descriptors`.
+    /// a socket only if its socket count exceeds that of `principal`, including this slot, by more than
+    /// `hub_descriptors`.
     ///
-    /// Returns false if too few can be evicted, or if this slot was evicted itself.
+    /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
         let excess_descriptors =

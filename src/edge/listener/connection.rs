@@ -43,13 +43,13 @@ const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
 /// A TCP connection that has passed the connection limits of `edge::admission`.
 pub(super) struct Connection {
     pub listener: Arc<Listener>,
-    /// The remote address. A PROXY header replaces it with the client's address.
+    /// The remote address. If a PROXY header names a client, that client's address replaces it.
     pub peer: SocketAddr,
-    /// Counts the connection in admission control, including the limit per address.
+    /// Counts the connection against the limits on file descriptors and on connections per address.
     pub permit: Permit,
     /// The connection's entry in its listener's *pool*, the set of connections that are not WebSockets yet.
-    /// The pool tracks each one's *stage*, such as idle or handling a request, and may evict those that wait
-    /// for their client.
+    /// The pool tracks each one's *stage*, such as idle or handling a request. To make room, it may *evict*
+    /// (close) those that wait for their client.
     pub pool_handle: Arc<PoolHandle>,
     /// The kinds of client that the free file descriptors allowed when the connection was accepted. Unless it
     /// is `Available`, the connection may only resume a session.
@@ -57,7 +57,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Spawns the task that serves the connection.
+    /// Starts serving the connection in the background, beginning with the PROXY header if one is required.
     pub(super) fn start(self, stream: TcpStream) {
         if self.listener.is_public() && proxy::is_header_required(&self.listener.config, self.peer) {
             self.listener.tasks.clone().spawn(self.read_proxy_header(stream));
@@ -76,7 +76,8 @@ impl Connection {
         };
     }
 
-    /// Reads the PROXY header, and then starts serving the client that it names.
+    /// Reads the PROXY header, and then starts serving the connection. Closes the connection instead if no
+    /// valid header arrives in time, or if the client that the header names is at its connection limit.
     async fn read_proxy_header(mut self, mut stream: TcpStream) {
         match self.run_setup_step(proxy::read_header(&mut stream)).await {
             None => {}
@@ -95,7 +96,8 @@ impl Connection {
     }
 
     /// Runs a step that precedes the first request: reading the PROXY header, or the TLS handshake. Returns
-    /// `None` if it times out, the connection is evicted or the gateway stops.
+    /// `None` if the step times out, the connection is evicted or the gateway stops. The first two are logged
+    /// and counted as rejections.
     async fn run_setup_step<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         let header_timeout = Duration::from_secs(self.listener.config.header_read_timeout_seconds);
         tokio::select! {
@@ -109,8 +111,8 @@ impl Connection {
         None
     }
 
-    /// Returns this connection's permit. If a proxy forwarded a `client` address, the permit also counts
-    /// against that address.
+    /// Returns a clone of this connection's permit. If a proxy forwarded a `client` address, the clone also
+    /// counts against that address, and the call fails if the address is at its connection limit.
     fn permit_for(&self, client: Option<SocketAddr>) -> Result<Permit, Rejection> {
         let Some(client) = client else { return Ok(self.permit.clone()) };
         self.permit.for_client(client.ip(), self.listener.is_public()).ok_or(Rejection::AddressLimit)
@@ -186,8 +188,8 @@ impl Connection {
         self.report_rejection(self.pool_handle.close_reason().unwrap_or(Rejection::EvictedAtPoolLimit));
     }
 
-    /// Checks and routes one request, and updates the connection's stage in the pool. Adds `Connection:
-    /// close` if the pool can't keep the connection, and a default `Retry-After` to a 503.
+    /// Checks and routes one request, and updates the connection's stage in the pool. The response gets
+    /// `Connection: close` if the pool can't keep the connection. A 503 gets a default `Retry-After`.
     async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<ResponseBody>, Infallible> {
         let forwarded = proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);
@@ -226,12 +228,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Records the request in the pool and passes it to the router, or rejects it at `http_connections_max`.
-    /// Evicts other connections if file descriptors are short.
+    /// Records the request in the pool and passes it to the router. Evicts other connections if file
+    /// descriptors are short.
+    ///
+    /// A request other than an upgrade is rejected instead if this connection has been evicted, or if
+    /// `http_connections_max` is reached and no connection can be evicted.
     async fn route(&self, mut request: Request<Incoming>, client: SocketAddr, permit: Permit) -> Response {
         request.extensions_mut().insert(ConnectInfo(client));
-        // Give the request a clone, and hold `permit` until the response is ready, because a handler may drop
-        // the request earlier.
+        // The request gets only a clone of `permit`, because a handler may drop the request early, and the
+        // client must stay counted until the response is ready.
         request.extensions_mut().insert(permit.clone());
         if request.headers().contains_key(UPGRADE) {
             if let Some(guard) = self.pool_handle.start_upgrade() {
@@ -254,8 +259,8 @@ impl Connection {
     }
 }
 
-/// Returns true if the request has exactly one valid `Host` header. Before HTTP/1.1 the header is optional
-/// (RFC 9112, section 3.2).
+/// Returns true if the request has exactly one `Host` header, which is empty or a valid host. Before HTTP/1.1
+/// the header may also be absent (RFC 9112, section 3.2).
 fn has_valid_host_header(headers: &HeaderMap, version: Version) -> bool {
     let mut hosts = headers.get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
@@ -280,7 +285,7 @@ fn has_valid_transfer_encoding(headers: &HeaderMap) -> bool {
     is_chunked && encodings.next().is_none()
 }
 
-/// Returns true if the request is an upgrade that resumes a session.
+/// Returns true if the request is an upgrade that asks to resume a session. Its token is not checked.
 fn is_resume<B>(request: &Request<B>) -> bool {
     let query = Query::parse(request.uri().query().unwrap_or_default());
     request.headers().contains_key(UPGRADE) && query.is_ok_and(|query| query.connection_id.is_some())

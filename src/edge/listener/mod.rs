@@ -32,8 +32,8 @@ const LISTEN_BACKLOG: i32 = 4096;
 /// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of connections to accept before yielding, so that the runtime polls for I/O. Until its request
-/// has been read, a connection may be closed (*evicted*) to make room for a new one. Without yielding, that
-/// would hit clients whose requests have already arrived.
+/// has been read, a connection may be closed (*evicted*) to make room for a new one. Without yielding,
+/// connections would be evicted whose requests have arrived but have had no chance to be read.
 const ACCEPT_BATCH: usize = 8;
 
 /// Binds a listener with a backlog large enough for a burst of reconnecting clients. The address `[::]` accepts
@@ -81,7 +81,7 @@ pub(super) struct Listener {
     pub pool: Arc<Pool>,
     /// Tracks the tasks of the connections.
     pub tasks: TaskTracker,
-    /// Stops the accept loop, and closes each connection after its current request.
+    /// When cancelled, stops the accept loop and closes each HTTP connection after its current request.
     pub shutdown_token: CancellationToken,
 }
 
@@ -140,7 +140,8 @@ impl Listener {
     }
 
     /// Admits an accepted connection, unless its address is at its limit. If file descriptors or pool slots
-    /// are short, evicts other connections or waits.
+    /// are short, evicts other connections or waits. Calls `log_failure` whenever it has to wait for
+    /// descriptors.
     async fn admit(
         self: &Arc<Self>,
         peer: SocketAddr,

@@ -20,14 +20,14 @@ use crate::edge::admission::{PoolHandle, Rejection, Stage, StageVisitId};
 use crate::edge::tls;
 
 /// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
-/// does not read. The kernel doubles this value. The limit is not applied to a connection that upgrades on
+/// does not read. Linux doubles this value. The limit is not applied to a connection that upgrades on
 /// its first request.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The timeouts of an HTTP connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timeouts {
-    /// The time allowed for sending a request head.
+    /// The time that the client has to send a request head (the request line and headers).
     pub head: Duration,
     /// The time allowed between a response and the start of the next request.
     pub idle: Duration,
@@ -108,8 +108,8 @@ impl<S> TimeoutStream<S> {
 
     /// Polls the read timeout after a read has returned `Pending`.
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        // Register the waker even if this stage has no timeout: the connection may become idle without
-        // another read.
+        // Register the waker even if this stage has no timeout. The connection may become idle while no data
+        // arrives, and the task must then be polled again to start the idle timer.
         self.pool_handle.wake_when_idle(context.waker());
         let stage_visit = self.pool_handle.stage_visit();
         let Some((timeout, reason)) = self.timeouts.read_timeout(stage_visit.stage()) else {
@@ -125,8 +125,8 @@ impl<S> TimeoutStream<S> {
         sleep.as_mut().poll(context).map(|()| timeout_error(&self.pool_handle, reason))
     }
 
-    /// Tells the pool if the write is blocked, and starts or cancels the write timeout accordingly. Returns
-    /// `result`, or an error once the timeout has expired.
+    /// Tells the pool whether the write is blocked, and starts or cancels the write timeout accordingly.
+    /// Returns `result`, or an error once the timeout has expired.
     fn after_write<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -144,7 +144,8 @@ impl<S> TimeoutStream<S> {
 }
 
 impl<S: AsTcpStream> TimeoutStream<S> {
-    /// Shrinks the kernel send buffer before the first HTTP response is written.
+    /// Limits the kernel send buffer to `SEND_BUFFER_BYTES` before the first HTTP response is written, unless
+    /// that response accepts an upgrade that was the connection's first request.
     fn before_write(&mut self) {
         if !self.is_send_buffer_limited && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle) {
             self.is_send_buffer_limited = true;

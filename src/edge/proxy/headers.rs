@@ -9,14 +9,15 @@ use axum::http::HeaderMap;
 
 use crate::config::{ClientAddressFrom, Config};
 
-/// The maximum number of list entries to read.
+/// The maximum number of entries of a `Forwarded` or `X-Forwarded-For` list to read, counted from its end.
 const HOPS_MAX: usize = 16;
 
 /// Returns the client address that `peer`, the other end of the TCP connection, reports in `headers`. The
 /// port is 0 if the header has none.
 ///
-/// Returns `None` if `peer` is not a trusted proxy or forwarded no address. An entry without a valid address
-/// ends the search, and the proxy that wrote it counts as the client.
+/// Returns `None` if `client_address_from` selects neither header, or if `peer` is not a trusted proxy or
+/// forwarded no valid address. An earlier entry without a valid address ends the search, and the proxy that
+/// wrote it counts as the client.
 pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) -> Option<SocketAddr> {
     let (name, parse_address): (_, fn(&[u8]) -> _) = match config.client_address_from {
         ClientAddressFrom::Forwarded => ("forwarded", parse_for_parameter),
@@ -35,8 +36,8 @@ pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) 
     client
 }
 
-/// Splits `text` at separators outside quotes. Works backwards, so that a quote left open by the client can't
-/// swallow the proxy's entry.
+/// Splits `text` at separators outside quotes, and yields the trimmed pieces from last to first. Working
+/// backwards means that a quote left open by the client can't swallow the proxy's entry.
 fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut is_quoted = false;
     let parts = text.rsplit(move |&byte| {
@@ -57,8 +58,8 @@ fn parse_for_parameter(entry: &[u8]) -> Option<SocketAddr> {
     parse_node(pairs.find(|(name, _)| name.eq_ignore_ascii_case(b"for="))?.1)
 }
 
-/// Parses an address with optional quotes, brackets and port. An obfuscated port, which starts with `_`, is
-/// ignored (RFC 7239, section 6.3).
+/// Parses an IP address with optional quotes, brackets and port, which RFC 7239 calls a "node". The port is 0
+/// if it is absent or obfuscated, that is, starts with `_` (section 6.3).
 fn parse_node(text: &[u8]) -> Option<SocketAddr> {
     let text = str::from_utf8(text).ok()?.trim_matches('"').split(":_").next()?;
     let without_port = || text.trim_matches(['[', ']']).parse().map(|ip: IpAddr| SocketAddr::new(ip, 0));

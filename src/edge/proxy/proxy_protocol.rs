@@ -14,8 +14,9 @@ const TEXT_BYTES_MAX: usize = 107;
 /// The maximum size of a binary header. The extensions of cloud load balancers take a few hundred bytes.
 const BINARY_BYTES_MAX: usize = 4096;
 
-/// Returns true if a connection from `peer` must start with a PROXY header. The configuration decides this.
-/// If the header were optional, a client could send a forged one through a proxy that adds none.
+/// Returns true if a connection from `peer` must start with a PROXY header: the PROXY protocol is configured,
+/// and `peer` is a trusted proxy. The header is never optional, because a client could then send a forged one
+/// through a proxy that adds none.
 pub fn is_header_required(config: &Config, peer: SocketAddr) -> bool {
     config.client_address_from == ClientAddressFrom::ProxyProtocol && config.is_trusted_proxy(peer.ip())
 }

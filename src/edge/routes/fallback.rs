@@ -21,8 +21,9 @@ pub(super) async fn not_found(request: Request) -> Response {
     (StatusCode::NOT_FOUND, reason).into_response()
 }
 
-/// Returns the 404 text for `path`. Matches substrings, because a proxy may serve the gateway under a path
-/// prefix (see the `public_urls` setting).
+/// Returns the 404 text for `path`, with a hint if the path resembles a known endpoint. Endpoints are matched
+/// anywhere in the path, because a proxy may serve the gateway under a path prefix (see the `public_urls`
+/// setting).
 fn not_found_text(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
     match () {

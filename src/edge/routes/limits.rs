@@ -42,6 +42,7 @@ struct Limiter {
     /// Returns the current concurrency limit.
     requests_max: Box<dyn Fn() -> usize + Send + Sync>,
     timeout: Duration,
+    /// Identifies the group of routes in metrics and logs.
     label: RequestAbort,
     /// The number of requests that count against `requests_max`.
     in_flight: Arc<AtomicIsize>,

@@ -27,7 +27,7 @@ pub(super) use limits::with_limits;
 const API_REQUESTS_MAX: usize = 1024;
 /// The maximum number of concurrent demo requests, which need no token.
 const DEMO_REQUESTS_MAX: usize = 64;
-/// The timeout of a demo request, including reading its body.
+/// The timeout of a demo request, including reading its body, unless `request_timeout_seconds` is shorter.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for which a browser may cache a CORS preflight response.
@@ -71,8 +71,9 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
         .layer(map_response(fallback::add_error_body))
 }
 
-/// CORS middleware for `allowed_origins`. Credentials such as cookies are not allowed, because pages send
-/// their token in an explicit header.
+/// CORS middleware that lets pages from `allowed_origins` call the HTTP routes. Does nothing if that setting
+/// is empty. Credentials such as cookies are not allowed: pages don't need them, because they send their
+/// token in an explicit header.
 async fn apply_cors(State(active_config): State<ActiveConfig>, request: Request, next: Next) -> Response {
     let config = active_config.get();
     if config.allowed_origins.is_empty() {

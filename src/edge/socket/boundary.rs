@@ -20,14 +20,14 @@ const OPCODE_MASK: u8 = 0x0F;
 #[derive(Debug, Default)]
 pub(super) struct BoundaryTracker {
     part: FramePart,
-    /// The remaining bytes of the payload and masking key. While the length field is parsed, its value so
-    /// far.
+    /// The number of bytes of the current frame's masking key and payload that are still to come. While the
+    /// length field is being parsed, this holds the length read so far instead.
     remaining: u64,
-    /// True if a message has started and more fragments will follow.
+    /// True if the latest data frame is not the last fragment of its message.
     is_in_message: bool,
     /// True if the current frame is a data frame rather than a control frame.
     is_data: bool,
-    /// The bytes received of the current data frame, including its masking key.
+    /// The number of payload and masking key bytes received so far of the current data frame.
     frame_bytes: u32,
     /// The size in bytes of the largest complete data frame since the frame reader was created. The reader
     /// keeps a buffer of that size.
@@ -150,12 +150,14 @@ impl BoundaryTracker {
         self.frame_bytes.max(self.largest_frame_bytes) as usize
     }
 
-    /// Records a message's size in bytes. Must be called for each message that the frame reader returns.
+    /// Notes whether a message of `bytes` bytes is large enough to make `should_recreate_reader` true. Must
+    /// be called for each message that the frame reader returns.
     pub(super) fn record_message(&mut self, bytes: usize) {
         self.has_read_large_message |= bytes > SMALL_MESSAGE_BYTES_MAX;
     }
 
-    /// Returns true if the frame reader should be recreated, because its buffer has grown and is now empty.
+    /// Returns true if the frame reader should be recreated to free its buffer: it has read a message above
+    /// `SMALL_MESSAGE_BYTES_MAX`, and the stream is now between messages.
     pub(super) fn should_recreate_reader(&self) -> bool {
         self.has_read_large_message && self.is_at_boundary()
     }

@@ -7,7 +7,7 @@ use super::SocketInfo;
 use crate::telemetry::{LabelValue as _, SocketEnd};
 
 /// Logs and counts the end of a socket. `end` is the reason why reading stopped. `gateway_close_cause` is set
-/// if the gateway had already started to close the socket, and takes precedence.
+/// if the gateway had already started to close the socket, and is then reported instead of `end`.
 pub(super) fn report(
     info: &SocketInfo,
     user: Option<&str>,

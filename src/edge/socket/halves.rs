@@ -64,7 +64,7 @@ impl AsyncRead for TlsReadHalf {
         let mut stream = self.0.lock();
         ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
         // One read returns a single TLS record, and most clients send one record per message. Also take any
-        // other TLS records that have arrived, so that their requests reach the engine in one batch.
+        // other TLS records that have arrived, so that their requests reach the engine together.
         let (_, session) = stream.get_mut();
         while let Ok(bytes @ 1..) = session.reader().read(buffer.initialize_unfilled()) {
             buffer.advance(bytes);

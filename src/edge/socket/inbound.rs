@@ -10,7 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio_tungstenite::tungstenite::WebSocket;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-/// The maximum size of one read from the connection, which also limits the size of a batch of requests.
+/// The maximum size of one read from the connection. It also limits how many requests are passed to the
+/// engine together.
 const READ_BYTES_MAX: usize = 16 * 1024;
 
 thread_local! {
@@ -39,7 +40,8 @@ impl InboundBuffer {
         Self { bytes: read_ahead.to_vec(), position: 0, end: read_ahead.len() }
     }
 
-    /// Reads once from the connection. Returns the number of bytes read, which is 0 at the end of the stream.
+    /// Reads once from the connection. The new bytes replace the buffer's contents, which must have been
+    /// consumed. Returns the number of bytes read, which is 0 at the end of the stream.
     pub(super) fn poll_fill(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
@@ -62,7 +64,7 @@ impl InboundBuffer {
         &self.bytes[self.position..self.end]
     }
 
-    /// Discards any unconsumed bytes and returns the shared buffer to the thread.
+    /// Discards any unconsumed bytes, and puts the memory back into `SCRATCH` for the thread's other sockets.
     pub(super) fn clear(&mut self) {
         let Self { bytes, .. } = std::mem::take(self);
         if bytes.capacity() >= READ_BYTES_MAX {

@@ -58,7 +58,7 @@ pub(super) struct Settings {
     pub read_buffer_bytes: usize,
     /// The maximum size of a client message, in bytes.
     pub message_bytes_max: usize,
-    /// The fault injector, if the hub has one.
+    /// The fault injector, if the hub's sockets accept simulated network faults.
     pub faults: Option<Arc<FaultInjector>>,
 }
 
@@ -158,7 +158,7 @@ impl SocketSetup<'_> {
     }
 }
 
-/// Sends the close frame that tells a client that its session can't be resumed, and waits up to
+/// Sends the close frame (code 1008) that tells a client that its session can't be resumed, and waits up to
 /// `CLOSE_TIMEOUT` for the client to disconnect.
 ///
 /// The client is not authenticated, so its connection must not keep other clients from connecting. The wait
@@ -183,7 +183,8 @@ async fn refuse_resume_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_
         }
     };
     tokio::select! {
-        // Send the close frame first, even if the pool is at capacity.
+        // Poll `close` first, so that the frame is sent even if `evicted` completes at once because the
+        // listener has no room for this connection.
         biased;
         // Errors and timeouts don't matter, because the connection is dropped either way.
         _ = timeout(CLOSE_TIMEOUT, close) => {}

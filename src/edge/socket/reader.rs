@@ -3,6 +3,8 @@
 //!
 //! A *partial message* is one that has only partly arrived. Its memory is charged to the process-wide memory
 //! budget. When memory is short, the budget may *abort* the message, which closes the socket.
+//!
+//! In this file, a *batch* is a `ReadBatch`: the requests that are decoded and submitted together.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -44,7 +46,7 @@ pub(super) struct Reader<R> {
     info: Box<SocketInfo>,
     /// Decodes messages into requests.
     driver: SocketReader,
-    /// Detects when the frame reader holds no partial message.
+    /// Tracks message boundaries, and estimates the memory that the frame reader holds.
     boundary: BoundaryTracker,
     /// The memory charge for a partial message of at least `PARTIAL_MESSAGE_BYTES_MIN` bytes.
     partial_charge: Option<Box<PartialCharge>>,
@@ -185,7 +187,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         batch
     }
 
-    /// Updates the memory charge for the partial message, and aborts the socket if the budget refuses it.
+    /// Updates the memory charge for the partial message. Aborts the message if the budget refuses the
+    /// charge.
     fn update_partial_charge(&mut self) {
         let bytes = self.boundary.partial_message_bytes();
         if bytes < PARTIAL_MESSAGE_BYTES_MIN {
@@ -212,7 +215,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         is_ready
     }
 
-    /// Adds a request or pong to `batch`, queues the pong for a ping, or records a close frame in
+    /// Handles one WebSocket message. A data message is decoded into `batch`. A pong is noted in `batch.pong`
+    /// if it answers a ping of the shard. A ping makes the writer send a pong, and a close frame sets
     /// `batch.end`.
     fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
         let (kind, data) = match message {
@@ -236,7 +240,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         };
         // `data` is a slice of the frame reader's buffer, which an earlier, larger message may have grown.
         // The slice would keep that whole buffer allocated, while only its own size is charged to the memory
-        // budget. So copy it if the buffer is much larger.
+        // budget. So copy `data` if the buffer is much larger.
         let data =
             unshare(data, self.boundary.buffer_bytes().max(self.websocket.get_config().read_buffer_size));
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
@@ -295,7 +299,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 }
 
 /// Returns true for the frame that tungstenite substitutes for a close frame with a forbidden code (RFC 6455,
-/// section 7.4). A client could send the same frame itself, but is then closing anyway.
+/// section 7.4). A client could send the same frame itself. Treating that as a violation is harmless, because
+/// the client is closing anyway.
 fn is_substitute_close_frame(frame: &CloseFrame) -> bool {
     frame.code == CloseCode::Protocol && frame.reason == "Protocol violation"
 }

@@ -78,8 +78,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         }
     }
 
-    /// Stops the writer and returns the future that closes the socket gracefully, if that is needed. The
-    /// future is boxed to keep every socket's task small.
+    /// Stops the writer. Returns the future that closes the socket gracefully, or `None` if the connection is
+    /// just dropped. The future is boxed to keep every socket's task small.
     fn end(self, close_mode: CloseMode) -> Option<Pin<Box<impl Future<Output = ()>>>> {
         self.driver
             .end(close_mode)

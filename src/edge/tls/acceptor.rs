@@ -52,7 +52,7 @@ impl Acceptor {
         Ok((stream, certificate))
     }
 
-    /// Makes future handshakes request a client certificate and accept any issuer.
+    /// Makes future handshakes request a client certificate, and accept one from any issuer, or none.
     pub(super) fn request_any_client_cert(&self) -> Result<(), TlsError> {
         let algorithms = self.provider().signature_verification_algorithms;
         self.set_client_verifier(Arc::new(AnyIssuerVerifier(algorithms)))

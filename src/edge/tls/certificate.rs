@@ -57,7 +57,7 @@ pub(super) fn read_files(certificate_path: &Path, key_path: &Path) -> Result<Pem
     Ok(PemFiles { certificate: read(certificate_path)?, key: read(key_path)? })
 }
 
-/// Parses a certificate chain and its key. The paths are used only in errors.
+/// Parses a certificate chain and its key, and checks that they match. The paths are used only in errors.
 pub(super) fn parse(
     contents: &PemFiles,
     certificate_path: &Path,

@@ -90,7 +90,8 @@ impl Tls {
     }
 
     /// Sets the policy for client certificates. `Off` requests none. The other modes accept those issued by
-    /// the CAs in `ca_file`. Without a file, `Optional` accepts any certificate, and `Required` fails.
+    /// the CAs in `ca_file`, and `Optional` also accepts clients that send none. Without a file, `Optional`
+    /// accepts any certificate, and `Required` is an error.
     ///
     /// # Errors
     /// Fails if the file is needed and can't be used.

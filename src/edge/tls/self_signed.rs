@@ -36,10 +36,11 @@ const EXPIRY_PREFIX: &str = "good until (Unix seconds): ";
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// Returns the certificate stored in `directory`. Generates and stores a new one if it is missing or
-/// unusable, covers different hosts or is about to expire. Also keeps `CERTIFICATE_FILE` up to date. Without
-/// a directory, every call generates a certificate, and nothing is stored. The certificate covers localhost
-/// and the hosts of `public_urls`.
+/// Returns a certificate, with its key, for localhost and the hosts of `public_urls`.
+///
+/// The one stored in `directory` is reused, unless it is unusable, covers different hosts or is about to
+/// expire. If none can be reused, a new one is generated and stored. `CERTIFICATE_FILE` is kept up to date
+/// too. Without a directory, every call generates a certificate, and nothing is stored.
 pub(super) fn load_or_generate(
     directory: Option<&Path>,
     public_urls: &[Url],
@@ -125,7 +126,7 @@ fn is_reusable(pem: &str, names: &[String], now: SystemTime) -> bool {
     has_same_names && expires_at.is_some_and(|expires_at| unix_seconds(now + VALIDITY_LEFT_MIN) < expires_at)
 }
 
-/// Replaces a file atomically and durably.
+/// Creates or replaces a file atomically and durably. `mode` gives its Unix permission bits.
 fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(TEMP_SUFFIX);

@@ -133,7 +133,8 @@ struct Handshake {
     /// The time at which the handshake times out.
     deadline: Instant,
     /// Counts the TCP connection against the listener's limit on *pending handshakes*, the connections that
-    /// have yet to complete their upgrade. `without_limits` clears it.
+    /// have yet to complete their upgrade. `None` after `without_limits`, or if the connection has served
+    /// earlier requests and so counts against the limit on HTTP connections instead.
     pool_slot: Option<Arc<UpgradingGuard>>,
     /// Keeps the TCP connection counted against the limits on file descriptors and on connections per
     /// address. It is handed on to the socket.
@@ -142,7 +143,8 @@ struct Handshake {
 
 impl Handshake {
     /// Validates the request, and opens or resumes its session. Returns the 101 response and the arguments
-    /// for [`Handshake::complete`].
+    /// for [`Handshake::complete`]. A resume that can never succeed also gets a 101, with
+    /// `Outcome::ResumeRefused`.
     async fn accept(
         &mut self,
         mut head: Parts,
@@ -210,8 +212,8 @@ impl Handshake {
         timeout_at(self.deadline, step).await.unwrap_or(Err(Refusal::Unavailable))
     }
 
-    /// Awaits a `step` that may take long. The connection first stops counting against the limit on pending
-    /// handshakes, and the handshake timeout restarts afterwards.
+    /// Awaits a `step` that may take long, without a timeout. From now on, the connection no longer counts
+    /// against the limit on pending handshakes. The handshake timeout restarts when the step is done.
     async fn without_limits<T>(&mut self, step: impl Future<Output = T>) -> T {
         self.pool_slot = None;
         let output = step.await;
@@ -260,7 +262,7 @@ impl Handshake {
 }
 
 /// Returns the underlying stream, its handle in the pool of connections that are not yet WebSockets, and the
-/// bytes already read from it.
+/// bytes that were received after the upgrade request. Returns `None` if the stream has an unexpected type.
 fn unwrap_upgraded(upgraded: Upgraded) -> Option<(socket::Stream, Arc<PoolHandle>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<TimeoutStream<TcpStream>>>() {
         Ok(plain) => {

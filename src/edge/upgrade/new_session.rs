@@ -34,16 +34,17 @@ use crate::engine::{self, ConnectResponse, NewSession, Principal, client_network
 /// The maximum number of concurrent `disconnected` events for sessions that a handler accepted but that never
 /// opened. Further events are dropped.
 pub const DISCONNECT_EVENTS_MAX: usize = 256;
-/// The time to keep waiting for the `connect` handler after the client has disconnected. The call counts
-/// against the handler's concurrency limit meanwhile.
+/// The time to keep waiting for the `connect` handler after the client has disconnected, so that a handler
+/// that still accepts the client can be sent `disconnected`. The call counts against the handler's
+/// concurrency limit meanwhile.
 const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which the `disconnected` event of a session that never opened is retried. The event is not
 /// persisted, because the log has no record of the session.
 const DISCONNECT_EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between attempts to deliver the `disconnected` event of a session that never opened.
 const DISCONNECT_EVENT_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// A session's events are numbered, starting with 0 for `connect`. If the session never opens, its
-/// `disconnected` event is the next one.
+/// The number of the `disconnected` event of a session that never opened. A session's events are numbered,
+/// and the only earlier one is `connect`, with number 0.
 const DISCONNECT_EVENT_NUMBER: u64 = 1;
 
 /// A client that has a socket slot (a place within the gateway's socket limit) and a connection id, but whose
@@ -107,7 +108,7 @@ impl PendingSession {
     }
 
     /// Calls the `connect` handler, and applies the user, roles, groups, subprotocol and state that it
-    /// returns.
+    /// returns. Fails if the handler refuses the client, fails or is busy, or if the gateway stops.
     pub(super) async fn call_connect_handler(self, request: &request::Parts) -> Result<Self, Refusal> {
         let shared = Arc::clone(&self.shared);
         let event = build_connect_event(request, &self.params, self.connection_id.clone());
@@ -142,8 +143,8 @@ impl PendingSession {
         let is_unoffered = matches!(chosen, Some(None));
         self.selection = chosen.flatten().unwrap_or(self.selection);
         // A *producer role* names the producer and the producer epoch that the session publishes as. Keep the
-        // one in the access token unless the handler names another. Without it, the session could still
-        // publish after a newer instance of the producer has started.
+        // one in the access token unless the handler names another. Without that role, the session could
+        // still publish after a newer instance of the producer has started.
         let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
         if !roles.iter().any(is_producer_role) {
             roles.extend(self.params.roles.iter().filter(|role| is_producer_role(role)).cloned());
@@ -182,7 +183,7 @@ impl PendingSession {
         if !shared.edge.engine.is_within_group_limit(&groups) {
             return Err(too_many_groups);
         }
-        // The handler may have named another user.
+        // Compute the principal again, because the handler may have named another user.
         let principal = Principal::new(user_id.as_ref(), peer);
         let reserve_descriptors = |hub_descriptors| {
             if !slot.confirm(principal, hub_descriptors) {

@@ -65,6 +65,7 @@ pub(super) enum Refusal {
     /// The `connect` handler failed with this HTTP status.
     #[error("the application's connect handler failed or returned an invalid response")]
     HandlerFailedWith(u16),
+    /// The `connect` handler was not called, because the limit on events in flight is reached.
     #[error("the application is busy")]
     HandlerBusy,
     #[error("the gateway has reached its connection limit")]

@@ -2,7 +2,7 @@
 //! fetching a token issuer's keys.
 //!
 //! The checks run in the same order as in Azure's emulator of Web PubSub, so that a request with several
-//! faults gets the status that clients expect.
+//! errors gets the status that clients expect.
 
 use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
@@ -34,8 +34,9 @@ pub(super) struct UpgradeRequest {
     pub selection: SubprotocolSelection,
     /// A new session or a resume.
     pub kind: UpgradeKind,
-    /// True if the URL has `oncewire_order=strict`. Once a subscription's full backlog has refused one of the
-    /// client's publishes, later ones are then refused too, so that they can't overtake its retry.
+    /// True if the URL has `oncewire_order=strict`. If a publish of such a client is refused because a
+    /// subscription's backlog is full, its later publishes are refused too, so that they can't overtake the
+    /// retry of the first one.
     pub is_order_strict: bool,
 }
 
@@ -43,7 +44,8 @@ pub(super) struct UpgradeRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SubprotocolSelection {
     pub subprotocol: Subprotocol,
-    /// The name as the client spelled it, which the response echoes.
+    /// The name as the client spelled it, which the response echoes. `None` if none of the client's
+    /// subprotocols was selected, which makes it a raw client.
     pub offered_name: Option<String>,
 }
 
@@ -163,8 +165,11 @@ fn joined_header(headers: &HeaderMap, name: &HeaderName) -> String {
     lines.join(",")
 }
 
-/// Parses a resume request. Ignores the access token: official clients resend the one from their first
-/// connection, which may have expired long ago.
+/// Parses a resume request. Returns `MalformedResume` if the hub name is invalid, the reconnection token is
+/// missing or the subprotocol is not reliable. Fails if an optional parameter is invalid.
+///
+/// Ignores the access token: official clients resend the one from their first connection, which may have
+/// expired long ago.
 fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Result<UpgradeKind, Refusal> {
     let (Ok(hub), Some(connection_id), Some(token), true) =
         (HubName::new(hub), &query.connection_id, &query.reconnection_token, subprotocol.is_reliable())

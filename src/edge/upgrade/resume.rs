@@ -18,7 +18,7 @@ use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
 /// Resumes a session and counts the result. A client in a *reconnect loop*, which keeps resuming without
-/// acknowledging any message, has to wait first.
+/// acknowledging any message, is made to wait here before its session is resumed.
 pub(super) async fn resume(
     handshake: &mut Handshake,
     params: &ResumeParams,
@@ -85,8 +85,8 @@ async fn try_resume(
     let now = engine::wall_clock().unix_seconds();
     match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {
         Ok(()) => {}
-        // The token may be valid on another gateway of the cluster, which signs tokens with a different
-        // secret.
+        // Another gateway of the cluster signs tokens with a different secret, so the token may be valid
+        // there. Let the client retry.
         Err(ReconnectionError::Mismatch) if edge.engine.has_secret_mismatch() => {
             return Err(Refusal::Unavailable);
         }

@@ -136,8 +136,8 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
-    /// Periodically probes other gateways through the store, and records which of them have no connection to
-    /// the store.
+    /// Periodically probes the gateways that `Liveness` selects, and tells it which of them NATS reports as
+    /// not connected.
     async fn probe_peers(self) -> Infallible {
         let Node { cluster, liveness, probe_rounds, .. } = self.node;
         loop {
@@ -207,7 +207,7 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Publishes and logs the membership state if it has changed.
+    /// Sets the membership state. If it has changed, logs it and wakes the tasks that wait for a change.
     fn set_membership(self, membership: MembershipState) {
         let (node, config) = (&self.node.name, &self.engine.0.config);
         if *self.node.membership.borrow() == membership {
@@ -232,8 +232,9 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Starts hubs that other gateways have created. If those gateways fail, the hub is then already running
-    /// here. Its clients can resume at once, and this gateway can expire the sessions of those that don't.
+    /// Periodically starts the hubs that other gateways have created, so that each is already running here if
+    /// those gateways fail. Its clients can then resume at once, and this gateway can expire the sessions of
+    /// those that don't.
     async fn discover_hubs(self) -> Infallible {
         loop {
             sleep(HUB_DISCOVERY_INTERVAL_MIN).await;
@@ -280,7 +281,8 @@ impl ClusterTask<'_> {
     }
 }
 
-/// Describes the first few hubs whose rules differ from this gateway's configuration.
+/// Returns a line of text for each hub whose rules differ from this gateway's configuration, up to
+/// `RULES_DIFFERENCES_MAX` lines.
 fn rules_differences(engine: &Engine) -> Vec<String> {
     let hubs = engine.hub_rules().into_iter();
     let differences = hubs.filter_map(|(hub, rules)| Some(format!("hub {hub}: {}", rules.difference?)));

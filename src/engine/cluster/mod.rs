@@ -32,8 +32,9 @@ pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 /// The clock skew from the store above which a gateway does not start or is not ready, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. A
-/// reconnection token can be verified only once the hub is found. Without this limit, anybody could send
-/// enough resumes for unknown hubs to reach the listener's limit on unfinished upgrades.
+/// reconnection token can be verified only once the hub is found, so these resumes are unauthenticated.
+/// Without this limit, anybody could send enough resumes for unknown hubs to reach the listener's limit on
+/// unfinished upgrades.
 const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway assumes that it has received one from every other running
@@ -113,7 +114,8 @@ impl Node {
         }
     }
 
-    /// Returns true if another gateway may serve a hub that this one does not.
+    /// Returns true if another gateway may serve a hub that this one does not: one reports more hubs, or this
+    /// gateway has not listened long enough to know them all.
     pub(super) fn may_lack_hubs(&self, now: Time) -> bool {
         let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
         !knows_all_peers || self.roster.lock().has_peer_with_more_hubs(now, &self.name)
@@ -144,6 +146,7 @@ impl Node {
         }
     }
 
+    /// Returns the milliseconds by which this gateway's clock is ahead of the store's, or 0 if unknown.
     fn clock_skew_ms(&self) -> i64 {
         self.cluster.clock_skew_ms().unwrap_or_default()
     }

@@ -32,7 +32,8 @@ struct Peers {
     /// For each shard that waits for another gateway to release a session (R7): the gateway that it has
     /// waited for longest, and the offset at which that wait started.
     awaited_releases: Vec<(BootId, Offset)>,
-    /// The numbers of sessions that are held by this gateway, by others and by nobody.
+    /// The numbers of sessions that are held by this gateway, by others and by nobody, and of those that wait
+    /// to be released.
     ownership: HolderCounts,
 }
 
@@ -45,6 +46,8 @@ impl Engine {
         let (mut detector, mut probe_rounds) = (HubFailureDetector::default(), node.probe_rounds.subscribe());
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {
+            // A gateway that fails to release a session is declared gone. Judge that only after reading the
+            // log to its end, because the release may be there.
             let is_caught_up = !detector.has_pending_release() || hub.catch_up().await.is_ok();
             let Ok(Peers { live_nodes, awaited_releases, ownership }) = hub.peers().await else { return };
             let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
@@ -103,7 +106,7 @@ impl Engine {
         loop {
             let is_isolated = *membership.borrow_and_update() == MembershipState::Isolated;
             for shard in &hub.0.shards {
-                // A shard that has ended has no sessions.
+                // The send fails only if the shard has ended, and then no session needs to know.
                 let _ = shard.send(ShardMessage::Input(Input::SetIsolated(is_isolated))).await;
             }
             tokio::select! {

@@ -38,7 +38,7 @@ pub struct NodeReport {
 #[derive(Debug, Default)]
 pub(super) struct Roster {
     nodes: BTreeMap<NodeName, RosterEntry>,
-    /// The arrival time of the latest heartbeat.
+    /// The arrival time of the latest heartbeat of any gateway.
     last_heartbeat_at: Time,
     /// A clock that runs only while heartbeats arrive, in milliseconds. A gap between two heartbeats advances
     /// it by at most one heartbeat interval, so that entries don't expire during a NATS outage.
@@ -47,6 +47,7 @@ pub(super) struct Roster {
 
 #[derive(Debug, Default)]
 struct RosterEntry {
+    /// The arrival time of the gateway's latest heartbeat.
     received_at: Time,
     /// The value of `Roster::listened_ms` at `received_at`.
     listened_ms: u64,

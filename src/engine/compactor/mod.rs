@@ -29,7 +29,7 @@ use crate::telemetry::{Counters, LogThrottle};
 /// The pause before retrying a trim that did not reach the store.
 const TRIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The compactor of a hub's log. Shared by the hub's shards.
+/// Writes a hub's checkpoints and trims its log. Shared by the hub's shards.
 pub(super) struct Compactor {
     pub log: Arc<dyn Log>,
     strategy: Strategy,
@@ -56,7 +56,7 @@ enum Strategy {
 #[derive(Default)]
 struct TrimState {
     is_in_flight: bool,
-    /// The offset for the next trim, if one is waiting.
+    /// The offset before which the next trim deletes records, if a trim is waiting to start.
     pending: Option<Offset>,
     /// The offset before which the completed checkpoints allow the log to be trimmed.
     checkpointed_before: Option<Offset>,
@@ -119,13 +119,13 @@ impl Compactor {
         self.wakeups.subscribe()
     }
 
-    /// Trims the log if that is now possible. Returns the shard's next checkpoint step, which is `Idle` for
-    /// an in-memory log, and wakes the other shards if a round starts. Call it after each iteration of the
-    /// shard task's loop.
+    /// Starts a trim of the log if one is now possible. Returns the shard's next checkpoint step, which is
+    /// `Idle` for an in-memory log, and wakes the other shards if a round starts. Call it after each
+    /// iteration of the shard task's loop.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
         match &self.strategy {
             // A shard is live from when this boot's start record takes effect until the boot is gone. Before
-            // that, the hub's clock may not have started. Afterwards, the boot must not write.
+            // the start record, the hub's clock may not have started. A boot that is gone must not write.
             Strategy::Checkpointed(_) if !shard.is_live() => CheckpointStep::Idle,
             Strategy::Checkpointed(checkpointer) => {
                 self.trim_checkpointed(shard);
@@ -149,8 +149,12 @@ impl Compactor {
         }
     }
 
-    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`. A failure is
-    /// logged. A lack of space also triggers early trims, and a fatal store error ends the process.
+    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`, into the
+    /// checkpoints of `term`. If the write allows more of the log to be trimmed, the next `step` starts that
+    /// trim.
+    ///
+    /// A failure is logged. A lack of space also triggers early trims, and a fatal store error ends the
+    /// process.
     pub(super) async fn write_checkpoint(
         self: Arc<Self>,
         shard: u16,
@@ -185,7 +189,8 @@ impl Compactor {
         }
     }
 
-    /// Returns the time at which the next step is due if nothing else happens.
+    /// Returns the time at which `step` must be called again if nothing else happens, or `None` if no
+    /// checkpoint work is scheduled.
     pub(super) fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
         match &self.strategy {
             Strategy::Checkpointed(checkpointer) => checkpointer.poll_timeout(shard),
@@ -193,7 +198,8 @@ impl Compactor {
         }
     }
 
-    /// Returns true if no checkpoint round is running or scheduled, and no trim is due or in flight.
+    /// Starts any trim that the completed checkpoints allow. Then returns true if no trim is in flight, and
+    /// no checkpoint round is running or scheduled.
     pub(super) fn is_idle(self: &Arc<Self>, shard: &Shard) -> bool {
         self.trim_checkpointed(shard);
         let has_no_trim = !self.trim_state.lock().is_in_flight;
@@ -232,8 +238,9 @@ impl Compactor {
         }
     }
 
-    /// Runs trims until no further one is requested. Each also deletes the checkpoints of earlier terms. A
-    /// trim that does not complete at once continues in a new task, which retries a transient failure.
+    /// Runs trims until no further one is requested. For a persistent log, each also deletes the checkpoints
+    /// of earlier terms. A trim that does not complete at once continues in a new task, which retries a
+    /// transient failure.
     fn run_trims(self: &Arc<Self>) {
         loop {
             let mut trim_state = self.trim_state.lock();

@@ -94,6 +94,7 @@ impl StorageMonitor {
         pressure
     }
 
+    /// Makes `Engine::is_storage_full` true for at least `FULL_REPORT_PERIOD`, and warns if it was false.
     fn report_full(&self, state: &mut State, cause: &dyn std::fmt::Display) {
         state.report_full_until = Some(Instant::now() + FULL_REPORT_PERIOD);
         if !self.is_full.swap(true, Ordering::Relaxed) {
@@ -129,8 +130,9 @@ impl Engine {
         self.0.storage.is_full.load(Ordering::Relaxed)
     }
 
-    /// Checks the store's free space periodically, and sets the hubs' storage pressure. While the store is
-    /// full, also reopens closed hubs, so that they trim their logs. Never returns.
+    /// Checks the store's free space periodically, and sets the hubs' storage pressure. The store also counts
+    /// as full while a hub has no space to start. While it is full, and for a short time afterwards, closed
+    /// hubs are reopened, so that they trim their logs. Never returns.
     pub async fn monitor_storage(self) {
         loop {
             let measured = self.0.store.check_space().await;

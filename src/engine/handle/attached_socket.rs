@@ -23,6 +23,7 @@ pub struct AttachedSocket {
     shard: Inbox,
     clock: HubClock,
     user_id: Option<UserId>,
+    /// Set by `close`, so that dropping the handle does not also report the connection as lost.
     is_closed: bool,
     /// Counts this socket in the hub's statistics.
     _count_guard: SocketCountGuard,
@@ -87,7 +88,7 @@ impl AttachedSocket {
         .await;
     }
 
-    /// Notifies the shard that the socket has ended.
+    /// Tells the shard that the socket has ended, and how. It does not close the connection.
     pub async fn close(mut self, end: SocketEnd) {
         self.is_closed = true;
         self.report_end(end).await;

@@ -33,7 +33,8 @@ pub enum CommandTarget {
 }
 
 impl CommandTarget {
-    /// Returns the name of the subscription that the record at `created` has created, if it still exists.
+    /// Returns the name of the subscription that was created by the record at offset `created`. Returns
+    /// `None` if that subscription no longer exists, or the hub is unavailable.
     pub async fn subscription_name(&self, created: Offset) -> Option<SubscriptionName> {
         let Self::Hub(hub) = self else { return None };
         hub.query_shard(&hub.0.shards[0], move |shard| shard.subscription_name(created)).await.ok()?
@@ -62,7 +63,8 @@ impl CommandTarget {
     }
 }
 
-/// Returns the result of a command on a hub without sessions.
+/// Returns the result of a command on a hub that does not exist, and so has no sessions. A command that would
+/// have to store something in the hub, such as a subscription, fails as `Unavailable`.
 fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandError> {
     match action {
         Action::ChangePermission { .. } => Err(CommandError::UnknownConnection),
@@ -132,7 +134,8 @@ impl HubHandle {
     }
 
     /// Executes a costly command, one at a time per hub on this gateway. Records are applied in log order, so
-    /// a publish then waits for at most one costly command per gateway, however many callers there are (R15).
+    /// a publish waits for every costly record before it. This lock limits those to one per gateway, however
+    /// many callers there are (R15).
     async fn execute_exclusive(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
         let guard = Arc::clone(&self.0.costly_command_lock).lock_owned().await;
         let hub = self.clone();
@@ -238,8 +241,8 @@ impl HubHandle {
     }
 
     /// Like [`HubHandle::catch_up`], for queries that must also see every acknowledged publish of a client.
-    /// That takes a wait on a single gateway too, because one shard may acknowledge a message that another
-    /// has not applied yet.
+    /// It makes later queries wait even outside a cluster, because one shard may acknowledge a message that
+    /// another has not applied yet.
     pub(in crate::engine) async fn catch_up_with_publishes(&self) -> Result<(), CommandError> {
         let Offset(end) = self.0.log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
         self.0.query_min_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);

@@ -173,8 +173,8 @@ impl HubHandle {
         Arc::strong_count(&self.0) == 1
     }
 
-    /// Returns true if the hub has no sessions and nothing in flight. The result may be stale unless this is
-    /// the only handle.
+    /// Returns true if the hub has no sessions, nothing in flight, and no checkpoint or trim left to do. The
+    /// check starts a trim that is due. The result may be stale unless this is the only handle.
     pub(super) async fn is_idle(&self) -> bool {
         self.request_all(ShardMessage::IsIdle).await.into_iter().all(|is_idle| is_idle == Ok(true))
     }
@@ -204,8 +204,8 @@ impl HubHandle {
         Some(by_shard.into_iter().collect::<Option<Vec<_>>>()?.concat())
     }
 
-    /// Finishes all pending requests. In a cluster it then notifies the other gateways that this boot has
-    /// ended.
+    /// Waits until the shards have finished all pending requests. In a cluster it then appends the record
+    /// that declares `boot`, this gateway's own, gone, and waits for the shards to end.
     pub(super) async fn finish_and_leave(&self, boot: BootId) {
         self.request_all(ShardMessage::Drain).await;
         if self.0.shared_log.is_some() {
@@ -216,7 +216,7 @@ impl HubHandle {
     /// Stops the shards of a hub that is idle and has no other handle. When this returns, they no longer use
     /// the log.
     pub(super) async fn stop_shards(self) {
-        // A shard replies by dropping the sender.
+        // A shard signals that it has stopped by dropping the reply's sender, so the results don't matter.
         self.request_all(ShardMessage::Stop).await;
     }
 

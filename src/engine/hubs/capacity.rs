@@ -69,8 +69,8 @@ impl Engine {
         Ok(semaphore.acquire_owned().await.ok())
     }
 
-    /// Records that `principal` has a session in a hub, so that the hub counts towards that principal's share
-    /// of the limits on hubs. Closing the hub erases the charge against the limit on open hubs. To prevent a
+    /// Records that `principal` uses a hub, so that the hub counts towards that principal's fair share of the
+    /// limits on hubs. Closing the hub erases the charge against the limit on open hubs. To prevent a
     /// concurrent close, hold a handle of the hub during the call.
     pub fn charge_hub(&self, name: &HubName, principal: Principal) {
         self.0.hubs.lock().charge(name, principal);
@@ -131,10 +131,12 @@ impl Engine {
         if is_allowed { hubs.check_limit() } else { Err(HubUnavailable::TooMany(max)) }
     }
 
-    /// Waits until a stored hub fits under the limit on open hubs, and counts it as open. Returns at once if
-    /// the hub already counts as open, as it does when it is started for a new session. If there is no room
-    /// and no other hub can be closed, the hub exceeds the limit if `may_have_sessions` is true, and
-    /// otherwise the call fails.
+    /// Counts a stored hub as open, after trying to make room for it under the limit on open hubs by closing
+    /// hubs that have no sessions. Returns at once if the hub already counts as open, as it does when it is
+    /// started for a new session.
+    ///
+    /// If no room can be made, the call fails, unless `may_have_sessions` is true. In that case the limit is
+    /// exceeded, so that the hub's clients can resume.
     pub(super) async fn wait_for_capacity(
         &self,
         name: &HubName,
@@ -170,8 +172,9 @@ impl Engine {
         }
     }
 
-    /// Starts to close a hub so that `principal` can open one, and returns a future for the outcome. Returns
-    /// `None` if no hub may be closed, which is always so in a cluster and during shutdown.
+    /// Starts to close a hub so that `principal` can open one, and returns a future for the outcome. Without
+    /// a `principal`, only a hub without sessions is chosen. Returns `None` if no hub may be closed, which is
+    /// always so in a cluster and during shutdown.
     fn start_eviction(&self, hubs: &mut HubRegistry, principal: Option<Principal>) -> Option<Transition> {
         if hubs.is_shutting_down || self.0.node.is_some() {
             return None;
@@ -199,9 +202,9 @@ impl Engine {
         Some(self.spawn_transition(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
     }
 
-    /// Ends a hub's sessions and closes it at once. `hub` must be its only handle, so that no request is
-    /// using it. A hub with an in-memory log is removed instead. The hub stays open if it does not become
-    /// empty in time, or if [`Keep::Open`] applies to it.
+    /// Ends a hub's sessions if `has_sessions` is true, and then closes the hub, or removes it if its log is
+    /// in memory. `hub` must be its only handle, so that no request is using it. The hub stays open if it
+    /// does not become empty within `EVICTION_TIMEOUT`, or if [`Keep::Open`] applies to it.
     async fn evict_hub(
         self,
         name: HubName,

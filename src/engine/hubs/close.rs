@@ -22,11 +22,11 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// The maximum number of hubs that one sweep closes or removes. The rest wait for the next sweep.
 pub const HUBS_PER_SWEEP_MAX: usize = 256;
 
-/// The retention periods of unused hubs.
+/// The idle times after which unused hubs are closed and removed.
 #[derive(Debug, Clone, Copy)]
 pub struct HubRetention {
     /// The idle time after which a hub without sessions is closed. A hub with an in-memory log stays open
-    /// until it is removed.
+    /// until it is removed, and a hub with subscriptions is never closed.
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
     /// *idempotency window*, the time for which it recognizes duplicate requests, is longer. A hub that has
@@ -61,8 +61,9 @@ impl Engine {
         }
     }
 
-    /// Runs one sweep, which closes or removes up to `HUBS_PER_SWEEP_MAX` hubs. It does not block hubs in
-    /// use, and does nothing in a cluster or during shutdown.
+    /// Runs one sweep, which closes or removes up to `HUBS_PER_SWEEP_MAX` hubs. A closed hub that is due for
+    /// removal but had lasting state is reopened instead, to check that state again. The sweep does not block
+    /// hubs in use, and does nothing in a cluster or during shutdown.
     pub async fn sweep_hubs(&self) {
         let retention = self.0.hub_retention;
         let (mut closes, mut removals) = (Vec::new(), Vec::new());
@@ -117,8 +118,8 @@ impl Engine {
     }
 
     /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
-    /// `last_used_at`. A hub that has sessions counts as used now. Background work, such as the checkpoint
-    /// after a start, only delays the close.
+    /// `last_used_at`. If the hub has sessions, its idle time restarts. Background work, such as the
+    /// checkpoint after a start, does not restart it, and only leaves the close to a later sweep.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
         // Check before starting the transition: most candidates are not idle, and a transition would make
         // their lookups wait.
@@ -147,7 +148,8 @@ impl Engine {
     }
 
     /// Closes a hub that has no other handle, if it still has no sessions and no work in flight. Removes it
-    /// instead if it has long been empty.
+    /// instead if it has been unused for `removal_delay` and has no lasting state. It stays open if
+    /// `Keep::Open` applies.
     async fn close_hub(self, name: HubName, handle: HubHandle) -> Result<(), HubUnavailable> {
         let should_remove = self.idle_time(&name) >= self.removal_delay(&name);
         if !handle.is_idle().await {

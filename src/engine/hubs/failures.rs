@@ -32,8 +32,9 @@ impl Engine {
 
     /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
     ///
-    /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has no
-    /// such peers. Data in a newer format does not count as lost, since an upgrade can read it.
+    /// That is so if the log has lost history. It is also so after any other permanent error, with two
+    /// exceptions: another gateway of the cluster may still serve the hub, or the data is in a newer format,
+    /// which an upgrade can read.
     pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
         let is_served_elsewhere =
             || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));

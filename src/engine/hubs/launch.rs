@@ -41,9 +41,9 @@ struct StartingHub {
 }
 
 impl Engine {
-    /// Launches a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
-    /// start in the hub's log. Waits until the hub has its feature level and rules, unless storage is too
-    /// full to append them or the gateway is shutting down.
+    /// Launches a hub. Returns its handle, and the time since which it has had no sessions, if known. `boot`
+    /// identifies this start in the hub's log. Waits until the hub has its feature level and rules, unless
+    /// storage is too full to append them or the gateway is shutting down.
     ///
     /// In a cluster, it also spawns the tasks that watch for failed gateways and for this gateway's
     /// isolation. If other gateways hold sessions and one of the hub's gateways has lost its connection to
@@ -139,7 +139,8 @@ impl Engine {
             match self.restore_and_fold(name, boot, log, clock).await {
                 Err(error) if log.is_shared() && may_be_stale_read(&error) => {
                     tracing::debug!(%error, "reading a hub's checkpoints again");
-                    // A single failure is usually a race with the leader's trim.
+                    // A single failure is usually a race with the leader's trim. A repeated one suggests a
+                    // bad replica, so read from others.
                     if attempt > 1 {
                         log.switch_replicas().await;
                     }
@@ -240,7 +241,8 @@ fn may_be_stale_read(error: &HubUnavailable) -> bool {
 }
 
 /// Appends the record that starts a boot in a log that no other gateway writes. If the log comes from a
-/// backup, the record ends all sessions, and a new epoch is started.
+/// backup, the record ends all sessions, and a new epoch is started. If `notify_disconnected` is true, the
+/// application gets a `disconnected` event for each session that the record ends.
 async fn append_boot_record(
     name: &HubName,
     log: &dyn Log,

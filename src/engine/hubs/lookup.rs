@@ -37,8 +37,8 @@ impl Engine {
     }
 
     /// Like [`Engine::get_or_create_hub`], and *charges* the hub to `principal`: it counts towards that
-    /// principal's share of the limits on hubs. Call `ensure_hub_capacity` just before, which checks that
-    /// share.
+    /// principal's fair share of the limits on hubs. Call `ensure_hub_capacity` just before, which checks
+    /// that share.
     ///
     /// # Errors
     /// See [`Engine::get_or_create_hub`].
@@ -58,7 +58,8 @@ impl Engine {
         Ok(handle)
     }
 
-    /// Returns a hub that may have sessions, or `None` if it is closed or does not exist.
+    /// Returns a running hub, or `None` if the hub is closed or does not exist, and so has no sessions. Waits
+    /// for a start or close in progress, and retries a start that failed. The hub does not count as used.
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or if the gateway can't find out whether it exists.
@@ -81,9 +82,9 @@ impl Engine {
         }
     }
 
-    /// Looks up a hub for a resume. A single gateway does not wait for a hub that is being started, closed or
-    /// removed. In a cluster, an unknown hub is looked up in the store, and the number of such lookups is
-    /// limited.
+    /// Looks up a hub for a resume. Outside a cluster, fails instead of waiting if the hub is being started,
+    /// closed or removed. In a cluster, an unknown hub is looked up in the store, and the call fails if too
+    /// many such lookups are in progress.
     async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         let Some(node) = &self.0.node else { return self.try_get_hub(name) };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
@@ -92,12 +93,11 @@ impl Engine {
         self.hub_with_sessions(name).await
     }
 
-    /// Returns a locally known hub that may have sessions, without waiting. Returns `None` if it is closed or
-    /// unknown.
+    /// Returns a running hub, without waiting. Returns `None` if it is closed or unknown to this gateway.
     ///
     /// # Errors
-    /// Fails if the hub has failed, or is being started, closed or removed. A start that failed is retried in
-    /// the background.
+    /// Fails if the hub has failed, or is being started, closed or removed. If its start failed with a
+    /// temporary error, the call also begins another attempt in the background.
     pub fn try_get_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.lookup(name, LookupMode::SkipClosed)? {
             LookupResult::Live(handle) => Ok(Some(handle)),
@@ -116,7 +116,8 @@ impl Engine {
         Ok(hub.map_or(CommandTarget::NoHub, CommandTarget::Hub))
     }
 
-    /// Checks that a session could start in a hub, without creating the hub.
+    /// Checks that a hub is available or could be created, without creating it. The limits on sessions and on
+    /// open hubs are not checked.
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or if it is new and the limit on hubs has been reached.

@@ -107,8 +107,8 @@ impl HubRegistry {
         self.entries.remove(name);
     }
 
-    /// Counts a hub towards `principal`'s share of the limit on open hubs. Also makes `principal` the hub's
-    /// creator, if it has none.
+    /// Counts a hub towards `principal`'s fair share of the limit on open hubs. Also makes `principal` the
+    /// hub's creator, if it has none.
     fn charge(&mut self, name: &HubName, principal: Principal) {
         self.open.charge(name, principal);
         if let Some(entry) = self.entries.get_mut(name) {
@@ -116,7 +116,8 @@ impl HubRegistry {
         }
     }
 
-    /// Returns true if the hub must be opened before a session can start in it.
+    /// Returns true if using the hub would start it: it is unknown, closed, or has failed with a temporary
+    /// error.
     fn needs_opening(&self, name: &HubName) -> bool {
         self.entries.get(name).is_none_or(|entry| match entry.phase {
             Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
@@ -124,8 +125,8 @@ impl HubRegistry {
         })
     }
 
-    /// Picks any open hub that is busy, and returns the future that completes when it no longer is. There may
-    /// then be room for another hub, or a hub that can be closed.
+    /// Picks any open hub that is being started, closed or removed, and returns the future that completes
+    /// when that is done. There may then be room for another hub, or a hub that can be closed.
     fn any_transition(&self) -> Option<Transition> {
         self.open.names().find_map(|name| self.entries.get(name)?.transition())
     }
@@ -134,8 +135,8 @@ impl HubRegistry {
 /// The state of one hub in the registry.
 struct Entry {
     phase: Phase,
-    /// The first principal that is known to have used the hub. The hub counts towards that principal's share
-    /// of `hubs_max`.
+    /// The first principal that is known to have used the hub. The hub counts towards that principal's fair
+    /// share of `hubs_max`.
     creator: Option<Principal>,
     /// The boot id for the hub's next start. The first start uses the process's boot id. After a close the id
     /// is random, so that the log treats the reopening like a restart of the gateway and record keys are not
@@ -195,8 +196,8 @@ impl Engine {
         transition
     }
 
-    /// Sets the phase of a hub that was busy. Unless the hub stays live, it stops counting as open, and its
-    /// next start gets a new boot id. If the hub was due for removal but is only closed, its idle time
+    /// Sets the phase of a hub that was busy. Unless `phase` is `Live`, the hub stops counting as open, and
+    /// its next start gets a new boot id. If the hub was due for removal but is only closed, its idle time
     /// restarts, which postpones the next attempt.
     fn set_phase(&self, name: &HubName, phase: Phase) {
         let hubs = &mut *self.0.hubs.lock();
@@ -258,6 +259,7 @@ impl Engine {
         self.hub_names().into_iter().filter_map(with_rules).collect()
     }
 
+    /// Returns a hub's feature level and rules as last stored by `set_last_rules`, even if it is closed now.
     pub(super) fn last_rules(&self, name: &HubName) -> Option<ObservedRules> {
         self.0.hubs.lock().entries.get(name)?.rules.clone()
     }

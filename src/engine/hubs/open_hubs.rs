@@ -23,8 +23,8 @@ use crate::engine::Principal;
 const DISK_HUB_DESCRIPTORS: usize = 6;
 /// The file descriptors that are set aside for other uses before the limit on open hubs is derived.
 const NON_HUB_DESCRIPTORS: u64 = 64;
-/// The memory of an open hub without its sessions, roughly. By default, hubs may use as much memory
-/// as `message_memory_bytes_max` allows for messages.
+/// The approximate memory of an open hub without its sessions. By default, the number of open hubs is limited
+/// to `message_memory_bytes_max` divided by this.
 const HUB_BYTES: u64 = 256 * 1024;
 /// The limit on open hubs that is derived from memory is never lower than this.
 const OPEN_HUBS_MIN: usize = 256;
@@ -49,7 +49,7 @@ pub(super) struct OpenHubs {
     descriptors_per_hub: usize,
     /// The principals that use each hub, or `None` for a hub that is charged to nobody.
     principals: HashMap<HubName, Option<Vec<Principal>>>,
-    /// The number of hubs that each principal holds.
+    /// The number of open hubs that are charged to each principal.
     hubs_per_principal: HashMap<Principal, usize>,
 }
 
@@ -141,16 +141,18 @@ impl OpenHubs {
 
     /// Returns the hub to close so that `principal` can open one, and that hub's state. A hub qualifies if
     /// each of its principals holds more hubs than `principal` would after opening one. An empty hub also
-    /// qualifies if there is no `principal`, or it holds fewer than `HUBS_PER_FREE_SLOT` hubs. Empty hubs are
-    /// preferred, then those whose principals hold the most, then the least recently used. `candidate`
-    /// returns the state of a hub, or `None` if it can't be closed now.
+    /// qualifies if `principal` holds fewer than `HUBS_PER_FREE_SLOT` hubs. If `principal` is `None`, exactly
+    /// the empty hubs qualify.
+    ///
+    /// Empty hubs are preferred, then those whose principals hold the most, then the least recently used.
+    /// `candidate` returns the state of a hub, or `None` if it can't be closed now.
     pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,
         candidate: impl Fn(&HubName) -> Option<EvictionCandidate>,
     ) -> Option<(HubName, EvictionCandidate)> {
         let own_hubs = self.hub_count_of(principal);
-        // Skip the search for a principal that holds half of all hubs, so that a flood of its requests is
+        // Don't search if the principal holds at least half of all slots, so that a flood of its requests is
         // cheap to refuse.
         if own_hubs >= HUBS_PER_FREE_SLOT && 2 * own_hubs >= self.max {
             return None;

@@ -85,8 +85,9 @@ impl Engine {
         self.0.hubs.lock().entries.values().any(Entry::is_waiting_for_space)
     }
 
-    /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log.
-    /// A closed hub that was reopened for this before is skipped, unless it has been used since.
+    /// Starts some hubs that are closed or had no space to start, so that they free space: only an open hub
+    /// can trim its log. A closed hub that was reopened for this before is skipped, unless it has been used
+    /// since.
     pub(in crate::engine) fn reopen_hubs_to_trim(&self) {
         let mut hubs = self.0.hubs.lock();
         if hubs.is_shutting_down {
@@ -108,17 +109,22 @@ impl Engine {
         self.spawn_transition(name, entry, |engine, name| engine.start_hub(name, is_used))
     }
 
-    /// Starts a closed hub within the limit on open hubs. If `is_used` is true, the start resets its idle
-    /// time.
+    /// Starts a closed hub. Fails, and leaves it closed, if no room can be made under the limit on open hubs.
+    /// If `is_used` is true, the start resets its idle time.
     pub(super) async fn reopen_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, false).await.inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
         self.start_hub(name, is_used).await
     }
 
-    /// Waits until the limit on open hubs has room, starts a hub, and records the outcome in its registry
-    /// entry. The limit is shared fairly among principals, so the hub is charged to each principal that has a
-    /// session in it. A new hub that fails with a temporary error is removed from the registry. A failure
-    /// that affects more than this hub is also raised as fatal.
+    /// Starts a hub, and records the outcome in its registry entry. If `is_used` is true, the start resets
+    /// its idle time.
+    ///
+    /// It first tries to make room under the limit on open hubs, and exceeds the limit if it can't. The limit
+    /// is shared fairly among principals, so the hub is charged to each principal that has a session in it,
+    /// or to nobody if they are many or unknown.
+    ///
+    /// A new hub that fails with a temporary error is removed from the registry. A failure that affects more
+    /// than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
         let boot = self.0.hubs.lock().entries.get(&name).ok_or(HubUnavailable::Starting)?.boot;

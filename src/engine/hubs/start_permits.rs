@@ -12,8 +12,9 @@ use crate::engine::Principal;
 
 /// The most hubs that one principal starts at the same time.
 const STARTS_MAX: usize = 4;
-/// The most clients of one principal that hold or wait for a permit. Each has an unfinished WebSocket
-/// handshake. The listener limits the number of those, and one principal must not use up that limit.
+/// The most clients of one principal that hold or wait for a permit. Each of these clients has an unfinished
+/// WebSocket handshake. The listener limits the number of such handshakes, and one principal must not use up
+/// that limit.
 const CLIENTS_MAX: usize = 512;
 
 /// One semaphore for each principal that is starting a hub.
@@ -21,7 +22,8 @@ const CLIENTS_MAX: usize = 512;
 pub(super) struct StartPermits(HashMap<Principal, Weak<Semaphore>>);
 
 impl StartPermits {
-    /// Returns the principal's semaphore, or `None` if too many of its clients are waiting.
+    /// Returns the principal's semaphore, creating it if necessary, or `None` if `CLIENTS_MAX` of its clients
+    /// already have it. The caller counts as one such client until it drops the `Arc` and any permit.
     pub(super) fn semaphore_for(&mut self, principal: Principal) -> Option<Arc<Semaphore>> {
         if let Some(semaphore) = self.0.get(&principal).and_then(Weak::upgrade) {
             return (Arc::strong_count(&semaphore) <= CLIENTS_MAX).then_some(semaphore);

@@ -3,7 +3,8 @@
 //!
 //! Each call whose result is awaited runs in its own task, so that no handler blocks the shard. A failed
 //! notification moves to the back of its queue, so that it does not block others. No further notification of
-//! that queue is then started until a delay, the *backoff*, has passed.
+//! that queue is then started until a delay, the *backoff*, has passed. The backoff ends early if a
+//! notification in flight from that queue needs no retry, or if the handler configuration changes.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -22,7 +23,8 @@ use crate::engine::EventHandlers;
 
 /// The maximum number of notifications in flight from one queue. The rest wait without a task.
 pub(crate) const NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX: usize = 256;
-/// The backoff after a failed notification. It doubles with each further failure.
+/// The first backoff after a failed notification. It doubles whenever an attempt fails after the previous
+/// backoff has passed.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -73,7 +75,8 @@ impl HandlerCalls {
         }
     }
 
-    /// Waits for task results or the end of the backoff. Appends up to `count_max` results to `results`.
+    /// Waits until a task has finished, or a backoff has passed so that a queued notification can start.
+    /// Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
         let retry_at = self.disconnected.retry_at().into_iter().chain(self.presence_events.retry_at()).min();
         let received = self.results_rx.recv_many(results, count_max);
@@ -84,8 +87,9 @@ impl HandlerCalls {
         }
     }
 
-    /// If the handler configuration has changed, returns the input that tells the shard if the hub has a
-    /// `disconnected` handler. A change also ends the backoff.
+    /// If the handler configuration has changed, returns the input that tells the shard whether the hub has a
+    /// `disconnected` handler. The first call counts as a change. A change also ends the backoff of both
+    /// queues.
     pub(super) fn poll_config_change(&mut self) -> Option<Input> {
         if !self.config_changes.has_changed().unwrap_or(false) {
             return None;
@@ -95,7 +99,9 @@ impl HandlerCalls {
         Some(Input::SetNotifyDisconnected(self.handlers.has_disconnected_handler(&self.hub)))
     }
 
-    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications.
+    /// Adds the results of finished tasks to `results`, up to a length of `count_max`, and then drains it
+    /// into the shard inputs that are returned. A notification that must be retried is queued again instead.
+    /// Also starts queued notifications.
     pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
         // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
         // never see them.
@@ -174,7 +180,8 @@ impl HandlerCalls {
         }
     }
 
-    /// Runs one attempt to send a notification in a task. A panic counts as a failure.
+    /// Runs one attempt to send a notification in a task. `attempt` yields false if the notification must be
+    /// retried, and `to_result` turns that value into the task's result. A panic counts as a failure.
     fn spawn_attempt(
         &self,
         attempt: BoxFuture<'static, bool>,
@@ -192,7 +199,8 @@ impl HandlerCalls {
 struct NotificationQueue<T> {
     waiting: VecDeque<T>,
     in_flight: usize,
-    /// The current backoff's length and end. Set after a failed attempt.
+    /// The length and end of the latest backoff. It is set after a failed attempt, and stays set after its
+    /// end, so that the next failure can double it.
     backoff: Option<(Duration, Instant)>,
 }
 
@@ -201,17 +209,20 @@ impl<T> NotificationQueue<T> {
         Self { waiting: VecDeque::new(), in_flight: 0, backoff: None }
     }
 
-    /// Returns the end of the backoff, unless no notification could start then: none is waiting, or too many
-    /// are in flight.
+    /// Returns the end of the latest backoff, if any. Returns `None` if no notification could start then
+    /// anyway, because none is waiting or too many are in flight.
     fn retry_at(&self) -> Option<Instant> {
         self.backoff.map(|(_, until)| until).filter(|_| self.can_start())
     }
 
+    /// Returns true if a notification is waiting and the number in flight is below its limit. Ignores the
+    /// backoff.
     fn can_start(&self) -> bool {
         !self.waiting.is_empty() && self.in_flight < NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX
     }
 
-    /// Returns the next notification to send, unless the limit in flight is reached or a backoff is running.
+    /// Removes and returns the next notification to send, and counts it as in flight. Returns `None` if none
+    /// is waiting, too many are in flight, or a backoff is running.
     fn start_next(&mut self) -> Option<T> {
         if !self.can_start() || self.backoff.is_some_and(|(_, until)| Instant::now() < until) {
             return None;
@@ -220,8 +231,8 @@ impl<T> NotificationQueue<T> {
         self.waiting.pop_front()
     }
 
-    /// Ends an attempt. If the notification is done, ends the backoff and returns the notification. Otherwise
-    /// queues it again and increases the backoff.
+    /// Ends an attempt. If `is_done` is true, the notification needs no retry: it is returned, and the
+    /// backoff ends. If `is_done` is false, queues the notification again and increases the backoff.
     fn finish(&mut self, notification: T, is_done: bool) -> Option<T> {
         self.in_flight -= 1;
         if is_done {

@@ -1,5 +1,5 @@
 //! Publishes a shard's metrics and traces. Updates happen once per *turn* (an iteration of the shard task's
-//! loop), per command, per append or per batch of records read, never per delivery.
+//! loop), per command, per append or per page of records read, never per delivery.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -71,7 +71,7 @@ impl ShardMetrics {
         self.counters.metrics.append_seconds.observe(append.started_at.elapsed().as_secs_f64());
     }
 
-    /// Records how long ago the first record of a batch read from the log was created.
+    /// Observes the shard's lag: the age of the first record in a page that was just read from the log.
     pub(super) fn on_records(&self, now: Time, batch: &RecordPage) {
         if let Some((_, first)) = batch.first() {
             let lag_ms = now.0.saturating_sub(first.time.0);
@@ -161,7 +161,8 @@ impl ShardMetrics {
         }
         let message_id_events = message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
         let answered = invocations_executed + invocations_replayed + invocations_failed;
-        // All shards share the counters, so most turns should not write to the rarely used ones.
+        // All shards share the counters, so writes to them contend. Skip the rarely used ones if there is
+        // nothing to add.
         if retries_guarded + message_id_events + publishes_fenced + transactions + answered == 0 {
             return;
         }
@@ -195,6 +196,7 @@ impl Drop for ShardMetrics {
     }
 }
 
+/// Returns the metric label for an ack that carries `error`.
 fn ack_result(error: ErrorName) -> AckResult {
     match error {
         ErrorName::Duplicate => AckResult::Duplicate,

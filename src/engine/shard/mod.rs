@@ -7,8 +7,8 @@
 //! Both `Shard` boxes are the same shard: it proposes records, and applies them once it has read them back
 //! from the log. The *writers* are the tasks that write to the sockets.
 //!
-//! A *turn* is one iteration of the task's loop. If an append completes without waiting, its records are
-//! folded in the same turn.
+//! A *turn* is one iteration of the task's loop. If an append completes without waiting, and the shard is
+//! ready for more records, the appended records are folded in the same turn.
 
 pub(super) mod handler_calls;
 mod metrics;
@@ -53,7 +53,8 @@ pub(super) const TURN_INPUTS_MAX: usize = 256;
 /// The sending side of a shard's inbox. The shard ends when all senders are dropped.
 pub(super) type Inbox = mpsc::Sender<ShardMessage>;
 
-/// Sends an input to a shard without waiting, as a destructor must. If the inbox is full, a new task waits.
+/// Sends an input to a shard without waiting, as a destructor must. If the inbox is full, spawns a task that
+/// waits for space and then sends the input.
 pub(super) fn send_from_drop(shard: &Inbox, input: Input) {
     if let Err(TrySendError::Full(message)) = shard.try_send(ShardMessage::Input(input))
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -74,11 +75,11 @@ pub(super) enum ShardMessage {
     /// A request for messages of a subscription.
     Pull(Box<PullRequest>, oneshot::Sender<PullResult>),
     Query(Query),
-    /// Asks if the shard has no sessions and no work in flight. It is answered after all earlier inbox
-    /// messages.
+    /// Asks if the shard has no sessions and no work in flight, including checkpoints and trims. Also starts
+    /// a trim if one is due. It is answered after all earlier inbox messages.
     IsIdle(oneshot::Sender<bool>),
-    /// Stops the shard when its hub is idle and no longer in use. Nothing is sent on the channel: it closes
-    /// once the shard has been dropped.
+    /// Stops the shard at the end of the turn, without waiting for work in flight. It is sent when the hub is
+    /// idle and no longer in use. Nothing is sent on the channel: it closes once the shard has been dropped.
     Stop(oneshot::Sender<Infallible>),
     /// Lets the shard finish its work in flight, for shutdown. The reply is sent once all earlier requests
     /// are resolved.
@@ -94,14 +95,16 @@ pub(super) struct AttachReply {
 /// The result of a command, and the offset up to which the shard had applied the log by then.
 pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Offset>);
 
-/// A read-only query that runs once the shard has applied the log up to `not_before`.
+/// A read-only query that runs once the shard is live and has applied the log up to `not_before`, if that is
+/// set.
 pub(super) struct Query {
     pub not_before: Option<Offset>,
     pub run: Box<dyn FnOnce(&Shard) + Send>,
 }
 
-/// The result of a shard's folding of the existing log at the start: the log's latest timestamp and number of
-/// pending `disconnected` events, and the gateways named in that log.
+/// The result of folding the existing log when a shard starts. The summary has the log's latest timestamp and
+/// the number of pending `disconnected` events. The list has the gateways that have joined the log, including
+/// those that are gone.
 pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 
 /// A finished append: the handle by which the `ShardDriver` knows it, its timing and its result.
@@ -131,8 +134,8 @@ pub(super) struct HubContext {
     pub awaits_rules: Arc<AtomicBool>,
     /// The end of the log as this boot has seen it. This boot joins a shared log with a `NodeStarted` record,
     /// which carries this offset. The fold ignores the record as *stale* if a gateway of the same name has
-    /// joined or been declared gone since that offset. The offset then advances, which makes the starting hub
-    /// append a new record.
+    /// joined or been declared gone since that offset. Shard 0 then advances `seen_offset`, which makes the
+    /// starting hub append a new record.
     pub seen_offset: watch::Sender<Offset>,
     session_ends: SessionEndReporter,
     append_failure_throttle: LogThrottle,
@@ -268,7 +271,8 @@ impl ShardTask {
     }
 
     /// Runs until the hub is closed, all inbox senders are dropped, this boot is declared gone, or the log
-    /// fails permanently. An error during the start is sent to the task that waits for it, which reports it.
+    /// can't be read. An error during the start is sent to the task that is starting the hub, which reports
+    /// it.
     ///
     /// Returns the error if the log of a running hub has lost history. That ends this hub only. Any other
     /// failure to read the log of a running hub is fatal to the process.
@@ -396,16 +400,17 @@ impl ShardTask {
         self.driver.handle(now, Input::Records(page));
     }
 
-    /// Passes a changed event handler configuration to the shard. The initial one must arrive before any
-    /// other input.
+    /// If the event handler configuration has changed, tells the shard whether the hub has a `disconnected`
+    /// handler. The first call always counts as a change, and must come before any other input.
     fn apply_handler_config(&mut self, now: Time) {
         if let Some(input) = self.calls.poll_config_change() {
             self.driver.handle(now, input);
         }
     }
 
-    /// Passes the rate limits to the shard if the configuration has been reloaded. A reload does not wake the
-    /// task, because the limits matter only when a request arrives or becomes due.
+    /// Passes the rate limits to the shard on the first call, and whenever the configuration has been
+    /// reloaded. A reload does not wake the task, because the limits matter only when a request arrives or a
+    /// throttled request becomes due, and both start a turn.
     fn apply_rate_limits(&mut self) {
         if self.config.has_changed().unwrap_or(false) {
             let limits = self.config.borrow_and_update().rate_limits(self.hub.name.as_str());
@@ -521,8 +526,8 @@ impl ShardTask {
         }
     }
 
-    /// Reads old records for a subscription in a new task, and returns the scan to the shard. After an error
-    /// the shard uses what was read, and asks for the rest later.
+    /// Reads old records for a subscription in a new task, which then sends the scan back to the shard's
+    /// inbox. It does so after an error too: the shard uses what was read, and asks for the rest later.
     fn spawn_scan(&self, mut scan: Box<LogScan>) {
         let (scanner, log) = (Arc::clone(&self.scanner), Arc::clone(&self.hub.log));
         let (inbox, fatal_errors) = (self.own_inbox.clone(), self.fatal_errors.clone());
@@ -558,12 +563,14 @@ impl ShardTask {
         self.fatal_errors.raise(FatalError::DeclaredGone(self.hub.name.clone()));
     }
 
-    /// Starts an append, then folds any records that the log has ready.
+    /// Starts an append, then folds any records that the log has ready. While the hub awaits its rules, fails
+    /// the append instead, unless all its records are essential. The outcome of the append goes to the
+    /// driver. An error from this function means that the log can't be read.
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
         if self.hub.awaits_rules.load(Ordering::Acquire) && !records.iter().all(|r| r.body.is_essential()) {
-            // The hub lacks its rules, because storage was too full to append them. Fail the append even if
-            // there is space again: without the rules, a publish would not be checked for a duplicate message
-            // id.
+            // The hub was started without its rules, usually because storage was too full to append them.
+            // Fail the append even if there is space again: without the rules, a publish would not be checked
+            // for a duplicate message id.
             self.driver.append_done(self.hub.clock.now(), append_handle, Err(FailureCertainty::Definite));
             return Ok(());
         }
@@ -627,7 +634,8 @@ impl ShardTask {
         self.driver.append_done(now, append_handle, outcome);
     }
 
-    /// Logs a failed append, informs the compactor, and stops the process if the error is fatal.
+    /// Logs a failed append, and reports it to the compactor. If the error is fatal, raises it, so that the
+    /// process exits.
     fn report_append_failure(&self, error: &StoreError) {
         self.fatal_errors.report_if_fatal(error);
         self.hub.compactor.on_write_error(error);

@@ -34,7 +34,8 @@ pub struct HubCounts {
     pub retries_guarded: u64,
     /// The number of messages by which the last delivery audit failed to balance.
     pub audit_imbalance: u64,
-    /// The size of the log that is kept for `log_retention_seconds`, in bytes. 0 while the hub is closed.
+    /// The approximate size of the retained log, which log retention or a subscription keeps, in bytes. 0
+    /// while the hub is closed.
     pub retained_bytes: u64,
     /// The number of messages published through this gateway since the hub was opened.
     pub messages_in: u64,
@@ -61,7 +62,8 @@ pub struct HubClusterCounts {
     pub is_connected: bool,
 }
 
-/// The statistics that survive when a hub is closed and reopened. [`HubCounts`] describes them.
+/// The statistics that survive when a hub is closed and reopened. The fields have the same meaning as in
+/// [`HubCounts`].
 #[derive(Debug, Default)]
 pub(super) struct HubTotals {
     pub duplicate_requests: AtomicU64,
@@ -69,7 +71,8 @@ pub(super) struct HubTotals {
     pub audit_imbalance: AtomicU64,
 }
 
-/// The counters that the shards and sockets of an open hub share.
+/// The counters that the shards and sockets of an open hub share. Fields that `HubCounts` also has mean the
+/// same as there.
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
     pub totals: Arc<HubTotals>,
@@ -87,6 +90,8 @@ impl LiveCounts {
         Self { totals, ..Self::default() }
     }
 
+    /// Returns the current statistics. Those that survive a close are read from `totals`, not from
+    /// `self.totals`, so that an empty `LiveCounts` can stand in for a closed hub.
     pub(super) fn snapshot(&self, hub: HubName, totals: &HubTotals) -> HubCounts {
         HubCounts {
             hub,

@@ -15,8 +15,9 @@ pub struct ReplayProgress {
 }
 
 impl ReplayProgress {
-    /// Returns the number of offsets replayed, and the total. A hub is included only after its checkpoints
-    /// are loaded, so the total can grow.
+    /// Returns the number of offsets replayed so far, and the total number to replay. An offset counts once
+    /// for each shard that reads it. A hub is included only after its checkpoints are loaded, so the total
+    /// can grow.
     pub fn progress(&self) -> (u64, u64) {
         (self.replayed.load(Relaxed), self.total.load(Relaxed))
     }
@@ -28,9 +29,10 @@ impl ReplayProgress {
     }
 }
 
-/// The replay of one shard.
+/// Adds one shard's replay to the combined progress.
 pub(crate) struct ShardReplay {
     progress: Arc<ReplayProgress>,
+    /// The offsets that the shard has yet to replay.
     remaining: Range<u64>,
 }
 

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use crate::engine::{EngineState, wall_clock};
 use crate::telemetry::{Counters, LabelValue as _, LogThrottle, SessionEnd, truncate_with_ellipsis};
 
-/// The number of entries kept per reason, so that common reasons do not push out rare ones.
+/// The maximum number of ended sessions kept for each end reason. The limit is per reason so that common
+/// reasons do not push out rare ones.
 const ENDS_PER_REASON_MAX: usize = 100;
 /// User ids, which have no length limit of their own, are truncated to this many bytes for display.
 pub const USER_BYTES_SHOWN_MAX: usize = 256;
@@ -76,8 +77,9 @@ impl SessionEndReporter {
         }
     }
 
-    /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can send such
-    /// an ack, so the ack ends only that session and is not taken as proof that the log was rolled back.
+    /// Logs a throttled warning that a client acknowledged a sequence id that was never assigned (R12). Any
+    /// client can send such an ack, so the ack ends only that session and is not taken as proof that the log
+    /// was rolled back.
     pub(crate) fn warn_of_rollback(&self) {
         if self.rollback_throttle.should_log(Instant::now()) {
             tracing::warn!(

@@ -17,8 +17,9 @@ pub struct Throughput {
 pub struct ThroughputMeter(Option<(Time, u64, u64)>);
 
 impl ThroughputMeter {
-    /// Returns the rates since the last reading. A rate is 0 at the first reading, if the time has not
-    /// advanced, or if its total has decreased.
+    /// Stores a reading of the running totals `messages_in` and `messages_out`, and returns the rates since
+    /// the previous reading. A rate is 0 at the first reading, if the time has not advanced, or if its total
+    /// has decreased.
     pub fn update(&mut self, now: Time, messages_in: u64, messages_out: u64) -> Throughput {
         let last = self.0.replace((now, messages_in, messages_out)).filter(|(last_at, ..)| *last_at < now);
         let Some((last_at, last_in, last_out)) = last else { return Throughput::default() };

@@ -12,7 +12,7 @@
 //!
 //! 1. The marker file `copying`, and the lock file `lock`.
 //! 2. For each hub, `meta.redb` (its checkpoints and epoch) with the flag, and then the segments.
-//! 3. The self-signed certificate.
+//! 3. The self-signed certificate's files, if there are any.
 //! 4. `format`, which holds the directory's version, after which `copying` is removed.
 //!
 //! A directory that has `copying` but no `format` is an unfinished backup and cannot be opened.
@@ -44,7 +44,7 @@ use super::segments::{record_batch, segment};
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 
-/// Maximum size of one read from a segment, in bytes.
+/// The size at which one read from a segment stops, in bytes. The last record batch of a read may exceed it.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The result of backing up one hub.
@@ -65,8 +65,8 @@ pub struct Backup<'a> {
     pub target: &'a Path,
     /// Set to cancel the backup.
     pub is_cancelled: &'a AtomicBool,
-    /// The current kernel boot id. If a closed log has unsynced writes from before the machine restarted,
-    /// they may be lost, so that log is not copied.
+    /// The current kernel boot id, if the system has one. If a closed log has unsynced writes from before the
+    /// machine restarted, they may be lost, so that log is not copied.
     pub boot_id: Option<&'a str>,
 }
 
@@ -143,8 +143,9 @@ impl Backup<'_> {
         result
     }
 
-    /// Copies a hub whose log is closed. Returns the number of records copied, or `None` if unsynced data may
-    /// have been lost, in which case the hub would restart empty anyway.
+    /// Copies a hub whose log is closed. Returns the number of records copied, or `None` without copying
+    /// anything if a restart of the machine may have lost unsynced data. Such a hub would restart empty
+    /// anyway.
     pub fn copy_closed_hub(&self, hub: &HubName) -> Result<Option<u64>> {
         let path = self.source.hub_path(hub);
         let meta_path = path.join(META_FILE);
@@ -188,7 +189,8 @@ impl Backup<'_> {
     /// Copies the log up to `end`, keeping each segment's *base*, the offset of its first record. Then syncs
     /// the copy and its `meta.redb`. Returns the number of records.
     ///
-    /// `read_batches(base, from, until)` returns the next record batches of the source segment at `base`.
+    /// `read_batches(base, from, until)` returns the first record batches that start in `from..until`, from
+    /// the source segment at `base`. It returns an empty list if there are none.
     fn copy_segments(
         &self,
         directory: &Path,
@@ -223,6 +225,8 @@ impl Backup<'_> {
         self.target.join(HUBS_DIRECTORY).join(hub.as_str())
     }
 
+    /// Creates the hub's directory in the backup, and returns its path. Fails if the backup has been
+    /// cancelled.
     fn create_hub(&self, hub: &HubName) -> Result<PathBuf> {
         self.check_not_cancelled()?;
         let path = self.target_hub_path(hub);
@@ -247,8 +251,8 @@ impl Backup<'_> {
         if is_cancelled { Err(definite(StoreErrorCause::BackupCancelled)) } else { Ok(()) }
     }
 
-    /// Checks that the target is missing or empty, and outside the source directory. Creates it if it is
-    /// missing, and returns true in that case.
+    /// Checks that the target is missing or empty, and outside the source directory. Creates the target if it
+    /// is missing, and returns true in that case.
     fn check_target(&self) -> Result<bool> {
         let bad_target_error = |detail: &str| {
             let (location, detail) = (self.target.display().to_string(), detail.to_owned());
@@ -273,7 +277,8 @@ impl Backup<'_> {
     }
 }
 
-/// Verifies a record batch that must start at `expected`. Returns the offset after its last record.
+/// Verifies the record batch `encoded`, and that its first offset, `first`, equals `expected`. Returns the
+/// offset after its last record. `directory` is used only in errors.
 fn verify_batch(directory: &Path, expected: Offset, first: Offset, encoded: &[u8]) -> Result<Offset> {
     let batch_error =
         |detail: &str| damaged(directory, format!("record batch at offset {}: {detail}", first.0));

@@ -27,6 +27,7 @@ const SECRET_FILE: &str = "reconnection-secret";
 const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
 /// The subdirectory that has one directory for each hub.
 pub const HUBS_DIRECTORY: &str = "hubs";
+/// The subdirectory that has one file for each hub's high-water mark.
 const HIGH_WATER_DIRECTORY: &str = "high-water";
 /// The suffix of the file that holds a hub's high-water mark. Without it, the file of a hub named `a.tmp`
 /// would collide with the temporary file of a hub named `a`.
@@ -39,8 +40,8 @@ pub const CONTROL_SOCKET: &str = "control";
 /// The name that `meta.redb`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
 /// this file counts as removed.
 const REMOVED_FILE: &str = "removed.redb";
-/// The file name prefix of the gateway's self-signed certificate. The store only copies these files to
-/// backups.
+/// The file name prefix of the gateway's self-signed certificate. The store does not use these files, except
+/// that it copies them to backups.
 const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It describes the layout of the files. Records
@@ -130,7 +131,7 @@ impl DataDirectory {
         }
     }
 
-    /// Removes leftover temporary files from a hub's directory.
+    /// Removes leftover temporary files from `directory`, which is a hub's directory.
     pub fn remove_temp_files(&self, directory: &Path) -> Result<()> {
         for (name, path) in list_entries(directory)? {
             if is_temp_file(&name) {
@@ -141,8 +142,8 @@ impl DataDirectory {
     }
 
     /// Returns the reconnection secret, generating a random one if there is none. A new secret's file is
-    /// readable only by its owner. If the secret does not match its stored digest, logs a warning and
-    /// replaces the digest.
+    /// readable only by the Unix user that created it. If the secret does not match its stored digest, logs a
+    /// warning and replaces the digest.
     pub fn secret(&self) -> Result<[u8; SECRET_BYTES]> {
         let secret = self.read_or_create_secret()?;
         let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
@@ -199,7 +200,7 @@ impl DataDirectory {
         Ok(hubs)
     }
 
-    /// Returns the hub `hub_filter`, or all hubs if it is `None`.
+    /// Returns a list of only the hub that `hub_filter` names, or of all hubs if it is `None`.
     ///
     /// # Errors
     /// Fails if the named hub does not exist or the directory cannot be read.
@@ -272,8 +273,8 @@ impl DataDirectory {
         if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
     }
 
-    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged. Normally works on a
-    /// full disk.
+    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged. Normally works even on
+    /// a full disk, because it only renames and deletes files, unless `meta.redb` is missing.
     ///
     /// If interrupted, the hub is either intact or counts as removed. In the latter case the next start, or
     /// the next use of the hub, deletes the remaining files.
@@ -309,7 +310,7 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Returns true if the hub exists.
+    /// Returns true if the hub has files or a high-water mark, and is not being removed.
     pub fn has_hub(&self, hub: &HubName) -> Result<bool> {
         let path = self.hub_path(hub);
         Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
@@ -388,7 +389,8 @@ impl Drop for DataDirectory {
     }
 }
 
-/// Prepares a directory for a backup. It cannot be opened until `finish_backup` is called.
+/// Prepares the directory `path` to receive a backup. It cannot be opened as a data directory until
+/// `finish_backup` is called.
 pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"")?;
     write_atomically(disk, &path.join(LOCK_FILE), b"")?;
@@ -406,7 +408,8 @@ fn write_format(disk: &dyn Disk, directory: &Path) -> Result<()> {
     write_atomically(disk, &directory.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
 }
 
-/// Removes an unfinished backup. The `copying` marker is removed last.
+/// Removes the contents of an unfinished backup, but not the directory `path` itself. The `copying` marker is
+/// removed last, so that a partly removed backup is still recognized as unfinished.
 pub fn abort_backup(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     for (name, entry) in list_entries(path).map_err(io::Error::other)? {
         match name.as_str() {
@@ -467,7 +470,7 @@ pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
     entries.map(|entry| entry.map(name_and_path).with_path(directory)).collect()
 }
 
-/// Creates a directory and its missing parents, accessible only to their owner.
+/// Creates a directory and its missing parents, accessible only to the Unix user that creates them.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

@@ -22,8 +22,9 @@
 //!     00000000000000070000.redb   the segment that starts at offset 70,000
 //! ```
 //!
-//! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed.
-//! Leftover temporary files are removed. Files that are not part of the store are ignored with a warning.
+//! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed. Only
+//! a new segment of a hub with durability `os` skips the sync of its contents. Leftover temporary files are
+//! removed. Files that are not part of the store are ignored with a warning.
 //!
 //! The `.redb` files are redb databases in file format 3. Each has a `state` table (`&str` to `&[u8]`) whose
 //! `layout` key holds the version of the schema below, u32 LE, now 1. Offsets are u64.
@@ -205,8 +206,9 @@ impl EmbeddedStore {
     }
 
     /// Backs up the data directory to `target` while its hubs are in use. `target` must be empty or not
-    /// exist. `on_hub_done` receives each hub's result. Blocks the calling thread; set `is_cancelled` to
-    /// cancel.
+    /// exist. `on_hub_done` receives each hub's result. A hub is left out without a result if it is only in
+    /// memory, or if a reboot may have lost its unsynced writes. Blocks the calling thread; set
+    /// `is_cancelled` to cancel.
     ///
     /// # Errors
     /// Fails on an I/O error, an unsuitable target or cancellation, or if another backup is running. The
@@ -251,7 +253,8 @@ impl EmbeddedStore {
         logs.collect()
     }
 
-    /// Removes the slot of a hub that is not open, unless another task is using the slot.
+    /// Removes the slot of a hub that is not open, unless another task is using the slot. An unused slot has
+    /// two references: the one in `slots`, and the argument.
     fn remove_slot_if_unused(&self, hub: &HubName, slot: Arc<Slot>) {
         let mut slots = self.slots.lock();
         if slot.log.lock().is_none() && Arc::strong_count(&slot) == 2 {
@@ -260,7 +263,7 @@ impl EmbeddedStore {
     }
 
     /// Runs blocking `work` on a hub's slot under its lifecycle lock. The blocking task owns the lock, so
-    /// cancelling the caller does not release it early.
+    /// cancelling the caller does not release it early. Afterwards removes the slot if it is unused.
     async fn with_slot(
         &self,
         hub: HubName,

@@ -26,9 +26,9 @@ use super::{CHECK_CACHE_BYTES, kernel_boot_id};
 use crate::store::error::Result;
 use crate::store::{Checkpoint, StoreErrorCause};
 
-/// Gives the hub `hub_filter`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12).
-/// Returns the affected hubs. Use this after restoring a backup that this store did not create, such as a
-/// disk snapshot.
+/// Gives the hub that `hub_filter` names, or all hubs if it is `None`, a new epoch, so that earlier sessions
+/// cannot be resumed (R12). Returns the affected hubs. Use this after restoring a backup that this store did
+/// not create, such as a disk snapshot.
 ///
 /// If `keep_data` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept,
 /// and the next start begins the new epoch and ends the sessions.
@@ -142,7 +142,7 @@ impl OfflineStore {
         Ok(Self { directory })
     }
 
-    /// Returns the hub `hub_filter`, or all hubs if it is `None`.
+    /// Returns a list of only the hub that `hub_filter` names, or of all hubs if it is `None`.
     ///
     /// # Errors
     /// Fails if the directory cannot be read or the named hub does not exist.
@@ -151,7 +151,7 @@ impl OfflineStore {
     }
 
     /// Backs up the data directory to `target`, which must be empty or not exist. `on_hub_done` receives each
-    /// hub's result.
+    /// hub's result. A hub is left out without a result if a reboot may have lost its unsynced writes.
     ///
     /// # Errors
     /// Fails on an I/O error or an unsuitable target. The partial backup is removed.
@@ -171,8 +171,9 @@ impl OfflineStore {
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
     }
 
-    /// Reads a whole hub and verifies every page, checkpoint entry, record batch and record. Damage is added
-    /// to the report, and reading continues where possible.
+    /// Reads a whole hub and verifies every redb page, checkpoint entry, record batch and record. Passes the
+    /// checkpoint entries, the records and the progress to `visit`. Damage is added to the report, and
+    /// reading continues where possible.
     pub fn scan(&self, hub: &HubName, mut visit: impl FnMut(ScanItem<'_>)) -> HubReport {
         let mut report = HubReport::default();
         if let Err(error) = self.scan_into(hub, &mut report, &mut visit) {
@@ -311,6 +312,7 @@ impl OfflineStore {
     }
 }
 
+/// Returns the size of a file, or 0 if that can't be read.
 fn file_bytes(path: &Path) -> u64 {
     fs::metadata(path).map_or(0, |metadata| metadata.len())
 }

@@ -43,7 +43,7 @@ const MIB: u64 = 1024 * 1024;
 const RESERVE_DIVISOR: u64 = 4;
 const RESERVE_BYTES_MIN: u64 = MIB;
 const RESERVE_BYTES_MAX: u64 = 256 * MIB;
-/// The ballast is the volume's size divided by this, up to the limit below.
+/// The ballast's size is the volume's size divided by this, up to `BALLAST_BYTES_MAX`.
 const BALLAST_DIVISOR: u64 = 16;
 const BALLAST_BYTES_MAX: u64 = 4 * MIB;
 /// The bytes added to each claim for the bookkeeping of redb, the database library that the store uses.
@@ -51,9 +51,10 @@ const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
 /// The free space is measured again after at most this many bytes have been claimed, so most writes need no
 /// measurement.
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
-/// The minimum interval between scans of the store's files, which are slow with many hubs.
+/// The minimum interval between measurements of the total size of the store's files. Each visits every file,
+/// which is slow with many hubs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of directory levels that a scan of the store's files descends.
+/// The number of directory levels, including the data directory itself, whose files count as the store's.
 const DEPTH_MAX: usize = 3;
 /// Space counts as low for this long after a write found none, because a disk quota can be exhausted while
 /// the volume still reports free space.
@@ -89,13 +90,14 @@ pub struct SpaceTracker {
 
 #[derive(Debug)]
 struct State {
-    /// The last measurement.
+    /// The volume's size and free space at the last measurement.
     volume: Volume,
     /// The space that the store can use: the free space plus the size of its own files, in bytes.
     capacity: u64,
     /// The last time that the size of the store's own files was measured.
     scanned_at: Option<Instant>,
-    /// Bytes claimed that the last measurement may not show.
+    /// The claimed bytes that the last measurement may not show: those of the writes that were in flight
+    /// then, and of all claims since.
     unmeasured_bytes: u64,
     /// Bytes claimed by writes in flight.
     in_flight_bytes: u64,
@@ -162,8 +164,8 @@ impl SpaceTracker {
         Ok(Claim { space: self, bytes })
     }
 
-    /// Records a write that failed although it had a claim. A lack of space deletes the ballast and makes
-    /// space count as low for `LOW_SPACE_PERIOD`. Other errors are ignored.
+    /// Records a failed write. If it failed for lack of space, deletes the ballast and makes space count as
+    /// low for `LOW_SPACE_PERIOD`. Other errors are ignored.
     pub fn record_write_failure(&self, error: &StoreError) {
         if error.is_full() {
             let mut state = self.state.lock();
@@ -178,18 +180,21 @@ impl SpaceTracker {
         self.state.lock().volume.size
     }
 
-    /// Returns the size of the reserve. Like [`SpaceTracker::is_low`], it never waits for a measurement.
+    /// Returns the size of the reserve at the last measurement, in bytes. Like [`SpaceTracker::is_low`], it
+    /// takes no lock, so it never waits for a measurement in progress.
     pub fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true if space is low, so that logs should be trimmed and files shrunk early.
+    /// Returns true if space was low at the last measurement, so that logs should be trimmed and files shrunk
+    /// early. Space is low if less than about three reserves are free, or if a write recently found no space.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)
     }
 
     /// Measures the volume, creates the ballast if it is missing and there is space, and returns how scarce
-    /// space is. This call blocks.
+    /// space is. A ballast that was deleted or could not be created is not created again within
+    /// `LOW_SPACE_PERIOD`. This call blocks.
     pub fn check(&self) -> StoragePressure {
         self.measure_capacity();
         let mut state = self.state.lock();
@@ -207,7 +212,8 @@ impl SpaceTracker {
         }
     }
 
-    /// Measures the free space and, if it is scarce, also the size of the store's own files.
+    /// Measures the free space. If that alone does not put the reserve at its maximum, also measures the size
+    /// of the store's own files to update `capacity`, at most once per `SCAN_INTERVAL`.
     fn measure_capacity(&self) {
         let mut state = self.state.lock();
         self.measure(&mut state);
@@ -262,7 +268,8 @@ impl SpaceTracker {
 }
 
 impl State {
-    /// Returns true if a write of `bytes` leaves as much space free as its priority requires.
+    /// Returns true if a write of `bytes` leaves as much space free as its priority requires. Priorities
+    /// below `Checkpoint` must also leave the space needed to recreate a missing ballast.
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
         let min_free = match priority {
             Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),

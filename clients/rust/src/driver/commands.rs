@@ -50,6 +50,7 @@ impl Driver {
         }
     }
 
+    /// Assigns the request's ack id and passes the request to the session, or replies with an error.
     fn submit(&mut self, Submission { request, ack_id: source, state, capacity, reply }: Submission) {
         let ack_id = match self.choose_ack_id(&source) {
             Ok(ack_id) => ack_id,
@@ -63,6 +64,8 @@ impl Driver {
         self.session.submit_as(ack_id, request, origin);
     }
 
+    /// Returns the ack id for a new request. Fails if that id is outstanding, or if the request is a
+    /// transaction whose input is already acknowledged or belongs to a lost session.
     fn choose_ack_id(&mut self, source: &AckIdSource) -> Result<AckId, Error> {
         let ack_id = match source {
             AckIdSource::Counter => self.session.protocol.allocate_ack_id(),
@@ -79,6 +82,8 @@ impl Driver {
         Ok(ack_id)
     }
 
+    /// Cancels the invocations, unsubscribes the workers and leaves the companion groups whose receivers the
+    /// application has dropped.
     fn remove_dropped(&mut self) {
         self.invocations.remove_dropped(&mut self.session);
         self.workers.remove_dropped(&mut self.session);

@@ -1,4 +1,5 @@
-//! The current socket, the pauses between attempts, and the reason why the last one ended.
+//! The current socket, the pauses between attempts to connect, and the reason why the last socket or attempt
+//! ended.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,14 +14,16 @@ use crate::socket::{Dialer, Resume, Socket, SocketEvent};
 
 /// The longest pause before an attempt to connect grows by this much with each failed attempt.
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
+/// The upper bound of the pause before an attempt to connect.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) type FrameCallback = Box<dyn FnMut(Direction, &[u8]) + Send>;
 
 pub(super) struct Connection {
     dialer: Arc<Dialer>,
-    /// The id of the socket that the protocol has asked for.
+    /// The id that the protocol's state machine has given to `socket`.
     id: Option<SocketId>,
+    /// The socket that is open or still connecting, if any.
     socket: Option<Socket>,
     /// True once the gateway has accepted the session on this socket.
     is_established: bool,
@@ -55,12 +58,14 @@ impl Connection {
         self.id
     }
 
+    /// Returns true if the gateway has accepted the session on the current socket.
     pub fn is_established(&self) -> bool {
         self.is_established
     }
 
-    /// Opens the socket `id` after a random pause, so that the clients of a failed gateway do not return all
-    /// at once.
+    /// Starts to open the socket `id`. The first attempt, and the first after an established socket, start at
+    /// once. Each further attempt starts after a random pause, so that the clients of a failed gateway do not
+    /// return all at once.
     pub fn dial(&mut self, id: SocketId, resume: Option<Resume>) {
         let delay = BACKOFF_STEP.saturating_mul(self.attempts).min(BACKOFF_MAX).mul_f64(rand::random());
         self.attempts = self.attempts.saturating_add(1);
@@ -71,7 +76,7 @@ impl Connection {
         (self.is_established, self.attempts, self.is_reason_final) = (true, 0, false);
     }
 
-    /// Drops the socket without a close frame.
+    /// Drops the socket without a close frame. Records `reason`, unless `is_reason_final` is set.
     pub fn drop_socket(&mut self, reason: &str) {
         if !self.is_reason_final {
             self.reason = reason.to_owned();
@@ -79,11 +84,14 @@ impl Connection {
         (self.id, self.socket, self.is_established, self.disconnect_message) = (None, None, false, None);
     }
 
-    /// Drops the socket that the peer has closed.
+    /// Drops a socket that was closed or lost, and records the reason. `frame` is the peer's close frame, if
+    /// it sent one.
     pub fn on_closed(&mut self, frame: Option<&CloseFrame>) {
         let Some(frame) = frame else { return self.drop_socket("the connection dropped") };
         let explanation = self.disconnect_message.take().unwrap_or_else(|| frame.reason.to_string());
         self.drop_socket(format!("the gateway closed with code {}. {explanation}", frame.code).trim_end());
+        // With these codes the gateway has ended the session: at the application's request (1000), or because
+        // of a frame that has the wrong type (1003), is invalid (1007) or is too large (1009).
         self.is_reason_final |= matches!(u16::from(frame.code), 1000 | 1003 | 1007 | 1009);
     }
 
@@ -97,7 +105,8 @@ impl Connection {
         }
     }
 
-    /// Shows a received frame to the application's callback, without the `token` that it contains.
+    /// Passes a received frame to the `on_frame` callback, if there is one. `token` is the reconnection token
+    /// in the frame, if any, and is replaced by `***`.
     pub fn report_frame(&mut self, frame: &[u8], token: Option<&ReconnectionToken>) {
         let Some(on_frame) = &mut self.on_frame else { return };
         let token = token.map(|token| token.0.as_bytes()).filter(|token| !token.is_empty());

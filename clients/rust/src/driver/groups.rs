@@ -1,5 +1,5 @@
-//! The groups that the application has joined, and how far it has read each. After a lost session, the next
-//! one joins them again, and continues from their history.
+//! The groups that the application has joined, and how far it has read each. After a session is lost, the
+//! next session joins them again (a *rejoin*), and gets the missed messages from their history.
 //!
 //! How far a group was read is kept only in memory. A position in the client's store could be older than what
 //! the application had committed before a crash, and rewinding from there would repeat messages. So a process
@@ -14,7 +14,8 @@ use crate::command::Ack;
 use crate::error::Error;
 use crate::event::Event;
 
-/// The rewind that asks for no earlier messages. Without it, a group's `rewind_on_join` could repeat some.
+/// The rewind that asks for no earlier messages. A join that names no rewind would get the group's
+/// `rewind_on_join`, which could repeat messages.
 const NO_MESSAGES: &str = "0";
 
 /// How far the client has read a group: the revision of the last message received, or of the join if no
@@ -24,8 +25,9 @@ struct Cursor {
     /// The checksums of the received messages that have this revision. The messages of a transaction share
     /// one revision, so a session can be lost after only some of them have arrived.
     checksums: Vec<u32>,
-    /// True if `checksums` lists all messages of this revision that the session has received. That is known
-    /// if this process has seen an earlier revision, or if the revision is that of the join.
+    /// True if `checksums` lists all messages of this revision that the session has received, so that none of
+    /// them went to an earlier process. That is known if this process has seen an earlier revision, or if the
+    /// revision is that of the join.
     is_exact: bool,
 }
 
@@ -55,6 +57,8 @@ pub(super) struct Group {
     /// The `EPOCH` of the group's positions (`EPOCH.REVISION`), if it keeps history.
     #[prost(string, optional, tag = 4)]
     epoch: Option<String>,
+    /// The messages that the rejoin's rewind may deliver a second time, and that must not reach the
+    /// application again.
     #[prost(message, repeated, tag = 8)]
     repeats: Vec<Repeat>,
     /// The first revision that earlier sessions have not delivered in full. A session that starts in the group,
@@ -66,30 +70,34 @@ pub(super) struct Group {
     is_implicit: bool,
 }
 
+/// Splits a position, `EPOCH.REVISION`, into its epoch and revision.
 fn parse_position(position: &str) -> Option<(&str, u64)> {
     let (epoch, revision) = position.split_once('.')?;
     Some((epoch, revision.parse().ok()?))
 }
 
-/// FNV-1a. Checksums are stored, so the function must not change with the compiler.
+/// Returns the 32-bit FNV-1a hash of `data`. Checksums are saved in the client's store, so the function must
+/// not change with the compiler version, as the standard library's hasher may.
 fn checksum(data: &[u8]) -> u32 {
     data.iter().fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }
 
-/// The place of a received message in its group's history.
+/// The result of checking a received message against the state of its group.
 pub(super) struct Arrival {
+    /// The message's position (`EPOCH.REVISION`), if the group's epoch is known.
     pub position: Option<String>,
     /// True if the previous session has delivered the message.
     pub is_repeat: bool,
 }
 
 pub(super) struct Groups {
+    /// The groups that the application has joined or is joining.
     groups: BTreeMap<GroupName, Group>,
     cursors: BTreeMap<GroupName, Cursor>,
     /// The groups whose rejoin rewinds to exactly where the lost session stopped, so that the rewind can
     /// supply every message that was missed.
     exact_rejoins: BTreeSet<GroupName>,
-    /// The groups whose join an earlier process has sent.
+    /// The groups whose first join an earlier process has submitted, without saving its outcome.
     restored_joins: BTreeSet<GroupName>,
     /// The log's epoch, if the current session began with a rewind of its initial groups.
     initial_epoch: Option<String>,
@@ -134,7 +142,9 @@ impl Groups {
         }
     }
 
-    /// Notes the outcome of the application's join, which is no longer outstanding.
+    /// Handles the outcome of the application's join, which the caller has removed from
+    /// `session.outstanding`. If the join has failed, the group is forgotten, unless it was joined before or
+    /// another join of it is outstanding.
     pub fn on_joined(&mut self, session: &Session, name: &GroupName, result: &Result<Ack, Error>) {
         let Some(group) = self.groups.get_mut(name).filter(|group| !group.is_implicit) else { return };
         let is_joining = || {
@@ -210,9 +220,9 @@ impl Groups {
         Some(Arrival { position, is_repeat: false })
     }
 
-    /// Marks each joined group for a rejoin. The rejoin continues after the last message *received*, not the
-    /// last one processed, because the application still gets the messages that the lost session has
-    /// received.
+    /// Marks each joined group for a rejoin, and notes the messages that the rejoin will repeat. The rejoin
+    /// continues after the last message *received*, not the last one processed, because the application still
+    /// gets the messages that the lost session has received.
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();
         self.initial_epoch = None;
@@ -233,7 +243,7 @@ impl Groups {
         }
     }
 
-    /// Sends the rejoins that are due and not outstanding.
+    /// Submits a rejoin for each group that needs one and has none outstanding.
     pub fn rejoin(&self, session: &mut Session) {
         let has_rejoins =
             session.outstanding.values().any(|request| matches!(request.origin, Origin::Rejoin));
@@ -245,7 +255,8 @@ impl Groups {
                 });
             if !is_outstanding {
                 let rewind = group.epoch.as_ref().map(|epoch| match self.cursors.get(name) {
-                    // Some messages of the last revision may not have arrived, so request all of it again.
+                    // Some messages of the cursor's revision may not have arrived. A rewind starts after the
+                    // revision that it names, so name the preceding one.
                     Some(cursor) if cursor.is_exact && !cursor.checksums.is_empty() => {
                         format!("{epoch}.{}", cursor.revision.saturating_sub(1))
                     }
@@ -257,7 +268,9 @@ impl Groups {
         }
     }
 
-    /// Reports a rejoin, or tries it again with as much history as is left.
+    /// Handles the outcome of a rejoin. A success is reported as `Event::Rejoined`. If the rewind was
+    /// refused, the rejoin is submitted again with a shorter rewind or none. Any other refusal is reported as
+    /// `Event::Failed`, and the group is forgotten.
     pub fn on_rejoined(&mut self, session: &mut Session, request: Upstream, result: Result<Ack, Error>) {
         let Upstream::JoinGroup { group: name, rewind, .. } = &request else { return };
         let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
@@ -276,10 +289,11 @@ impl Groups {
             {
                 group.repeats.clear();
                 self.cursors.remove(name);
-                // The refusal names the oldest position that the history still has. Try that only once,
-                // because a busy group may prune it before each rejoin arrives. Don't try it if its epoch
-                // differs: the log may then be a restored backup, whose messages the application has already
-                // seen.
+                // A `Compacted` refusal names the oldest position that the history still has. Rewind from
+                // there only after an exact rejoin, and so only once, because a busy group may prune that
+                // position before each rejoin arrives. Don't use the position if its epoch differs: the log
+                // may then be a restored backup, whose messages the application has already seen. The
+                // fallback is `NO_MESSAGES`, and if that was refused too, a join without a rewind.
                 let oldest = position.as_deref().filter(|position| {
                     is_exact && parse_position(position).map(|(epoch, _)| epoch) == group.epoch.as_deref()
                 });
@@ -296,13 +310,15 @@ impl Groups {
         }
     }
 
+    /// Marks a group as joined after a successful join or rejoin, and takes its epoch from the ack.
     fn on_join_ack(&mut self, name: &GroupName, ack: &Ack) {
         let Some(group) = self.groups.get_mut(name) else { return };
         let position = ack.position.as_deref().and_then(parse_position);
         (group.is_joined, group.needs_rejoin) = (true, false);
         group.epoch = position.map(|(epoch, _)| epoch.to_owned());
-        // Start the cursor at the join's position, except in two cases: a rewind is about to deliver earlier
-        // messages, or an earlier process sent the join and may have received later messages.
+        // If the group has no cursor, start one at the join's position, except in two cases: a rewind is
+        // about to deliver earlier messages, or an earlier process sent the join and may have received later
+        // messages.
         if !self.restored_joins.remove(name)
             && let Some((_, revision)) = position
             && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)

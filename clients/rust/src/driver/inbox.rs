@@ -1,4 +1,4 @@
-//! Hands messages to the application, and tracks up to where all of them are processed.
+//! Hands messages to the application, and tracks the sequence id up to which all of them are processed.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -14,13 +14,14 @@ use crate::error::Error;
 use crate::event::Event;
 use crate::watermark::Watermark;
 
-/// A message that is not acknowledged.
+/// A received message that can't be acknowledged yet, because it or an earlier message is unprocessed.
 struct Entry {
     sequence_id: SequenceId,
     /// The size with which the message counts against `backlog_bytes_max`.
     bytes: usize,
     is_processed: bool,
-    /// The application's state after this message.
+    /// The state that the application gave when it processed this message, if any. It becomes `Inbox::state`
+    /// when the entry is removed.
     state: Option<Bytes>,
     /// Wakes the transaction that has this message as its input, once all earlier messages are processed.
     waiter: Option<Reply<()>>,
@@ -34,9 +35,10 @@ pub(super) struct Inbox {
     bytes_max: usize,
     /// The current session's messages after `processed`. The gateway's outbox limit bounds their number.
     entries: VecDeque<Entry>,
+    /// The total size of `entries`.
     entry_bytes: usize,
-    /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes`, the total size of `entries`,
-    /// falls below a quarter of `bytes_max`.
+    /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes` falls below a quarter of
+    /// `bytes_max`.
     has_warned: bool,
     /// The unprocessed messages of the last lost session, called *orphans* here (unrelated to orphaned
     /// sessions). The gateway won't send them again, so they exist only in this process.
@@ -46,7 +48,7 @@ pub(super) struct Inbox {
     has_untracked_orphans: bool,
     /// The current session's messages up to and including this sequence id are all processed.
     pub processed: SequenceId,
-    /// The application's own state, for the store.
+    /// The application's own latest state, which is saved in the client's store.
     pub state: Option<Bytes>,
 }
 
@@ -77,15 +79,18 @@ impl Inbox {
         self.has_untracked_orphans || !self.orphans.is_empty()
     }
 
+    /// Returns true if the messages that the application has not taken exceed `bytes_max`.
     pub fn is_full(&self) -> bool {
         self.unread_bytes.load(Ordering::Relaxed) > self.bytes_max
     }
 
+    /// Returns true if the messages that the application has not taken fill at most half of `bytes_max`.
     pub fn is_half_empty(&self) -> bool {
         self.unread_bytes.load(Ordering::Relaxed) <= self.bytes_max / 2
     }
 
-    /// Notes a new message as unprocessed.
+    /// Notes a new message as unprocessed. Reports `Event::Backlog` if `entry_bytes` has reached half of
+    /// `bytes_max`, unless `has_warned` is set.
     pub fn track(&mut self, session: &mut Session, received: &Received) {
         let (sequence_id, bytes) = (received.watermark.sequence_id, received.backlog_bytes());
         self.entries.push_back(Entry { sequence_id, bytes, is_processed: false, state: None, waiter: None });
@@ -95,13 +100,20 @@ impl Inbox {
         }
     }
 
+    /// Passes a message to the application once the current state is in the store. The message counts as
+    /// unread from now on.
     pub fn deliver(&mut self, session: &mut Session, received: Received) {
         let (messages, unread) =
             (self.messages.clone(), UnreadBytes::add(&self.unread_bytes, received.backlog_bytes()));
         session.notify(move || drop(messages.send((received, unread))));
     }
 
-    /// Marks a message as processed, and acknowledges all messages before the first unprocessed one.
+    /// Marks a message as processed, and schedules a sequence ack for all messages before the first
+    /// unprocessed one. Wakes the transaction that waits to process that first one, if any.
+    ///
+    /// `state` is the application's state after `message`, and is saved once all earlier messages are
+    /// processed too. If `message` is already acknowledged or belongs to a lost session, `state` goes into
+    /// the next write.
     pub fn mark_processed(&mut self, session: &mut Session, message: &Watermark, state: Option<Bytes>) {
         let Ok(index) = self.find(session, message) else {
             session.is_dirty |= self.orphans.remove(message) && self.orphans.is_empty();
@@ -125,13 +137,15 @@ impl Inbox {
         }
     }
 
+    /// Replaces the application's state, for the next write to the store. Does nothing if `state` is `None`.
     pub fn set_state(&mut self, session: &mut Session, state: Option<Bytes>) {
         if state.is_some() {
             (self.state, session.is_dirty) = (state, true);
         }
     }
 
-    /// Replies once all messages before `message` are processed.
+    /// Replies once all messages before `message` are processed. Replies with an error if `message` is
+    /// already acknowledged, its session is lost, or another transaction is waiting for it.
     pub fn await_turn(&mut self, session: &Session, message: &Watermark, reply: Reply<()>) {
         let result = match self.find(session, message) {
             Ok(0) => Ok(()),
@@ -145,7 +159,8 @@ impl Inbox {
         let _ = reply.send(result);
     }
 
-    /// Returns the index of a message of the current session that is not acknowledged.
+    /// Returns the index of `message` in `entries`. Fails if the message belongs to a lost session or is
+    /// already acknowledged.
     pub fn find(&self, session: &Session, message: &Watermark) -> Result<usize, Error> {
         if session.protocol.connection_id() != Some(&message.connection_id) {
             return Err(Error::SessionLost("the message is from an earlier session".to_owned()));
@@ -163,7 +178,8 @@ impl Inbox {
             .collect();
     }
 
-    /// Forgets the lost session's messages. Those that the application has not taken still reach it.
+    /// Clears `entries`, keeps the last state that the application gave with one of them, and fails the
+    /// waiting transactions with `error`. Messages that the application has not taken yet still reach it.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) {
         for entry in std::mem::take(&mut self.entries) {
             self.set_state(session, entry.state);

@@ -9,17 +9,18 @@ use crate::error::Error;
 
 struct Invocation {
     request: Upstream,
-    /// True if it was sent in the current session.
+    /// True if the request was sent in the current session.
     is_sent: bool,
     reply: Reply<InvokeResponse>,
     _capacity: Capacity,
 }
 
-/// The calls by invocation id, in order.
+/// The calls by invocation id, in the order in which they were started.
 #[derive(Default)]
 pub(super) struct Invocations(IndexMap<String, Invocation>);
 
 impl Invocations {
+    /// Adds a call, and sends it if the client is connected. Replies with an error if `id` is in use.
     pub fn start(
         &mut self,
         session: &mut Session,
@@ -35,6 +36,7 @@ impl Invocations {
         self.0.insert(id, Invocation { request, is_sent, reply, _capacity: capacity });
     }
 
+    /// Sends all calls on a newly established socket, whether or not they were sent before.
     pub fn resend(&mut self, session: &mut Session) {
         for invocation in self.0.values_mut() {
             invocation.is_sent |= session.send(invocation.request.clone());
@@ -47,7 +49,8 @@ impl Invocations {
         }
     }
 
-    /// Cancels the calls that nobody waits for.
+    /// Removes the calls that nobody waits for, and asks the gateway to cancel them if the client is
+    /// connected.
     pub fn remove_dropped(&mut self, session: &mut Session) {
         for (invocation_id, _) in self.0.extract_if(.., |_, invocation| invocation.reply.is_closed()) {
             session.send(Upstream::CancelInvocation { invocation_id });

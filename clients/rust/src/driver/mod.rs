@@ -3,10 +3,11 @@
 //! The protocol crate's state machine decides when to connect, ping, resend and acknowledge. The driver feeds
 //! it, and passes its outputs to one module per feature.
 //!
-//! One rule makes restarts safe: **an effect waits until the state that led to it is in the store.** So a
-//! request is saved before it is sent, a message is saved as processed before it is acknowledged, and a
-//! session is saved before the application sees its messages. All changes made during one write are saved
-//! together by the next. Connecting and reading never wait, so the session outlasts a store that fails for a
+//! One principle makes restarts safe: **an effect waits until the state that led to it is in the store.** The
+//! *store* here is always the client's own `Store`, not the gateway's. So a request is saved before it is
+//! sent, a message is saved as processed before it is acknowledged, and a session is saved before the
+//! application sees its messages. All changes made during one write are saved together by the next.
+//! Connecting, reading, pings and `Event`s never wait, so the session outlasts a store that fails for a
 //! while.
 
 mod commands;
@@ -55,17 +56,19 @@ use streams::Streams;
 use watchers::Watchers;
 use workers::Workers;
 
-/// The maximum number of frames, and of commands, that are handled before the other kind gets its turn.
-const BATCH_MAX: usize = 32;
+/// The maximum number of socket events, and of commands, that one call of `Driver::poll_turn` handles. This
+/// keeps either kind from starving the other.
+const INPUTS_PER_TURN_MAX: usize = 32;
 /// The pause before a failed write to the store is repeated.
 const STORE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What the builder gives the driver.
+/// The settings, channels and callbacks with which the builder creates the driver.
 pub(crate) struct Setup {
     pub settings: Settings,
     pub dialer: Arc<Dialer>,
     pub store: Option<StoreWriter>,
     pub commands: mpsc::UnboundedReceiver<Command>,
+    /// Passes received messages to `Client::next_message`.
     pub messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
     pub stop_reason: Arc<OnceLock<Error>>,
     /// Tells `Builder::connect` that the client has a session: true if the stored session was resumed, and
@@ -83,12 +86,15 @@ struct Write {
 
 /// A request to stop the driver.
 struct Stop {
+    /// The error with which waiting and later calls fail.
     reason: Error,
     /// If true and there is a store, the session and its requests stay for the next process.
     should_keep_session: bool,
+    /// Gets the result of the last write to the store, if the application waits for the stop.
     reply: Option<Reply<()>>,
 }
 
+/// The state of the client's task.
 pub(crate) struct Driver {
     settings: Settings,
     commands: mpsc::UnboundedReceiver<Command>,
@@ -101,9 +107,11 @@ pub(crate) struct Driver {
     streams: Streams,
     workers: Workers,
     store: Option<StoreWriter>,
+    /// The write to the store that is in progress, if any.
     write: Option<Write>,
+    /// Wakes the task at the next deadline of the state machine or of a lease.
     timer: Pin<Box<Sleep>>,
-    /// Set until the client has a session for the first time.
+    /// The reply to `Builder::connect` (see `Setup::ready`). Taken when the first socket is established.
     ready: Option<Reply<bool>>,
     /// The requests whose outcome has become unknown, for the event that reports the lost session.
     unknown: Vec<Upstream>,
@@ -113,8 +121,11 @@ pub(crate) struct Driver {
     /// True if the application has sent a `subscribe` itself, with `Client::try_request`. Deliveries of
     /// subscriptions are then passed on as ordinary messages, not as jobs.
     has_raw_subscription: bool,
+    /// An encoded ping, by which pings are recognised among the frames to send.
     ping_frame: Bytes,
+    /// Set when the driver is to stop.
     stop: Option<Stop>,
+    /// Tells the application's side of the client why the driver has stopped.
     stop_reason: Arc<OnceLock<Error>>,
 }
 
@@ -165,11 +176,13 @@ impl Driver {
         self.shut_down(stop).await;
     }
 
-    /// Does the work that is ready. Returns `Pending` if there was none.
+    /// Handles the socket events, commands, timers and store writes that are ready. Returns `Pending` if
+    /// there were none.
     fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_worked = false;
-        // Read before the timers fire, or a process that was paused would conclude that its socket is dead.
-        for _ in 0..BATCH_MAX {
+        // Read from the socket before the timers fire, or a process that was paused would conclude that its
+        // socket is dead.
+        for _ in 0..INPUTS_PER_TURN_MAX {
             let Poll::Ready((socket, event)) = self.connection.poll(context) else { break };
             self.on_socket_event(socket, event);
             has_worked = true;
@@ -180,7 +193,7 @@ impl Driver {
         if let Some(socket) = self.connection.take_traffic() {
             self.session.handle(Input::Traffic { socket });
         }
-        for _ in 0..BATCH_MAX {
+        for _ in 0..INPUTS_PER_TURN_MAX {
             let Poll::Ready(command) = self.commands.poll_recv(context) else { break };
             match command {
                 Some(command) => self.on_command(command),
@@ -196,13 +209,15 @@ impl Driver {
         }
         self.workers.fire_timers(&mut self.session);
         self.session.handle(Input::Timeout);
-        // A new socket or a queued ping makes no progress until the connection is polled again.
+        // Outputs count as work, so that another turn follows: a new socket or a queued ping makes no
+        // progress until the connection is polled again.
         has_worked |= self.process_outputs(None);
         has_worked |= self.stop.is_some() || self.poll_store(context) || self.poll_timer(context);
         if has_worked { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns true if a timer is due.
+    /// Sets `timer` to the next deadline of the state machine or of a lease, and polls it. Returns true if
+    /// that deadline has passed.
     fn poll_timer(&mut self, context: &mut Context<'_>) -> bool {
         let next = self.session.protocol.poll_timeout().into_iter().chain(self.workers.next_deadline()).min();
         let Some(deadline) = next.and_then(|time| self.session.instant(time)) else { return false };
@@ -238,13 +253,14 @@ impl Driver {
         true
     }
 
-    /// Returns true if the store, if there is one, has the current state.
+    /// Returns true if the store has the current state, or if there is no store.
     fn is_saved(&self) -> bool {
         self.store.is_none() || (self.write.is_none() && !self.session.is_dirty)
     }
 
-    /// Starts to save the current state after `delay`. `effects` were waiting for an earlier write, and now
-    /// wait for this one. Returns `None` if there is no store.
+    /// Takes a snapshot of the current state, and returns a write that saves it after `delay`. The session's
+    /// queued effects move to that write. So do `effects`, which were waiting for an earlier write. Returns
+    /// `None` if there is no store.
     fn start_write(&mut self, delay: Duration, mut effects: Vec<Effect>) -> Option<Write> {
         let store = self.store.as_ref()?;
         let snapshot = Snapshot {
@@ -276,11 +292,14 @@ impl Driver {
         }
     }
 
-    /// Stops the client, and leaves the session to the next process.
+    /// Makes the driver stop with `reason`, unless a stop is already requested. If there is a store, the
+    /// session is kept for the next process.
     fn request_stop(&mut self, reason: Error) {
         self.stop.get_or_insert(Stop { reason, should_keep_session: true, reply: None });
     }
 
+    /// Ends the session unless it is kept for the next process, saves the final state, and answers the calls
+    /// that are still waiting.
     async fn shut_down(mut self, Stop { reason, should_keep_session, reply }: Stop) {
         let _ = self.stop_reason.set(reason.clone());
         self.commands.close();

@@ -1,4 +1,5 @@
-//! Passes what happens on the socket to the protocol, and the protocol's outputs to the features.
+//! Passes socket events to the protocol's state machine, and the state machine's outputs to the driver's
+//! other modules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,8 @@ impl Driver {
         let mut token = None;
         match &received {
             ServerMessage::Message { .. } if self.is_ignoring_messages || self.inbox.is_full() => {
-                // Reading must go on, because the application may be waiting for an ack behind this message.
+                // Ignore the message instead of pausing the socket, because the application may be waiting
+                // for an ack behind this message. A later resume delivers the message again.
                 self.is_ignoring_messages = true;
                 received = ServerMessage::Unknown;
             }
@@ -85,15 +87,16 @@ impl Driver {
         }
     }
 
-    /// Handles all outputs of the protocol. `frame` is the frame that has caused them, if any. Returns false
-    /// if there were none.
+    /// Handles all queued outputs of the protocol's state machine. `frame` is the received frame that has
+    /// caused them, if any. Returns false if there were no outputs.
     pub(super) fn process_outputs(&mut self, frame: Option<&Bytes>) -> bool {
         let mut has_output = false;
         while let Some(output) = self.session.protocol.poll_output() {
             has_output = true;
             match output {
                 Output::Connect { socket, recovery } => {
-                    // A resume acknowledges messages, so it may name only those that are saved as processed.
+                    // A resume acknowledges the messages up to `processed`, which is safe only if they are
+                    // saved as processed. While there are unsaved changes, acknowledge none.
                     let processed = if self.is_saved() { self.inbox.processed } else { 0 };
                     let received = self.session.protocol.largest_sequence_id();
                     let resume = recovery.map(|recovery| Resume { recovery, processed, received });
@@ -127,7 +130,7 @@ impl Driver {
                 Output::Outcome { ack_id, outcome } => self.on_outcome(ack_id, outcome),
                 Output::Disconnected { message } => self.connection.disconnect_message = Some(message),
                 Output::Response(response) => self.on_response(response),
-                // The driver rejoins groups and decodes frames itself.
+                // These never occur, because the driver rejoins groups and decodes frames itself.
                 Output::RejoinFailed { .. } | Output::Undecodable(_) => {}
             }
         }
@@ -146,8 +149,10 @@ impl Driver {
         }
     }
 
-    /// Handles a failed attempt to connect. Stops the client if it has no session and another attempt is
-    /// pointless. A session is never given up here: only the gateway knows that it has ended (R10).
+    /// Handles a failed attempt to connect. If the client has a session, this only reports the failure,
+    /// because a failed attempt does not show that the session has ended (R10). A client without a session
+    /// stops if the gateway has rejected its URL or token. While it opens its first session, it also stops
+    /// after any other failure, unless the gateway is busy and the timeout has not passed.
     fn on_connect_failed(&mut self, error: ConnectError) {
         self.lose_socket(|connection| connection.drop_socket(&error.to_string()));
         let timeout = self.settings.reconnect_timeout.unwrap_or(FIRST_SESSION_TIMEOUT);
@@ -160,6 +165,8 @@ impl Driver {
         }
     }
 
+    /// Handles the gateway's acceptance of a new or resumed session on the current socket. Sends the rejoins,
+    /// `subscribe` requests, stream requests and invocations that need to be sent on a new socket.
     fn on_established(&mut self, is_resumed: bool) {
         self.connection.on_established();
         if let Some(ready) = self.ready.take() {
@@ -188,6 +195,9 @@ impl Driver {
         }
     }
 
+    /// Passes a received message to a worker, a roster or the application, or drops it if a rejoin has
+    /// repeated it. Unless it goes to the application as an ordinary message, it is marked as processed at
+    /// once.
     fn on_message(&mut self, message: Message, sequence_id: SequenceId, frame: Bytes) {
         let Some(connection_id) = self.session.protocol.connection_id().cloned() else { return };
         let watermark = Watermark { connection_id, sequence_id };
@@ -231,8 +241,9 @@ impl Driver {
             Outcome::Refused { error, .. } if has_input && error.name == ErrorName::PayloadMismatch => {
                 success(true)
             }
-            // If an earlier copy of the request had been executed, the gateway would have answered
-            // `Duplicate` instead of refusing this copy. Only `InternalServerError` leaves that open.
+            // `may_have_happened` says that another copy of the request is unanswered. If that copy had been
+            // executed, the gateway would have answered `Duplicate` instead of refusing this one. So the
+            // outcome is in doubt only after `InternalServerError`, which does not rule that out.
             Outcome::Refused { error, may_have_happened } => {
                 let is_in_doubt = may_have_happened && error.name == ErrorName::InternalServerError;
                 Err(Error::Refused { name: error.name, message: error.message, position }
@@ -249,6 +260,7 @@ impl Driver {
         self.finish_request(ack_id, result);
     }
 
+    /// Removes an outstanding request, and passes its result to the part of the client that made it.
     pub(super) fn finish_request(&mut self, ack_id: AckId, result: Result<Ack, Error>) {
         let session = &mut self.session;
         let Some(Outstanding { request, origin, .. }) = session.outstanding.shift_remove(&ack_id) else {
@@ -280,6 +292,7 @@ impl Driver {
         }
     }
 
+    /// Handles the gateway's response to an invocation or to a request of a stream.
     fn on_response(&mut self, response: Downstream) {
         let session = &mut self.session;
         match response {

@@ -16,7 +16,7 @@ use crate::watermark::Watermark;
 pub(crate) type EventCallback = Box<dyn FnMut(Event) + Send>;
 
 /// An action that the gateway or the application can observe. It happens only once the state that led to it
-/// is in the store, so that the next process never contradicts it.
+/// is in the client's store, so that the next process never contradicts the action.
 pub(super) enum Effect {
     Send(SocketId, Frame),
     /// Hands a message or a result to the application.
@@ -37,10 +37,12 @@ pub(super) enum Origin {
     /// The renewal of a job's lease.
     Renew,
     /// The client's own request to leave, unsubscribe or abandon, after the application has dropped the
-    /// object that stood for the membership, the subscription or the lease.
+    /// object that stood for the membership, the subscription or the lease. Also a request to abandon a job
+    /// of an earlier process. Its outcome is ignored.
     Cleanup,
 }
 
+/// A request that has an ack id and no outcome yet.
 pub(super) struct Outstanding {
     pub request: Upstream,
     pub origin: Origin,
@@ -49,18 +51,20 @@ pub(super) struct Outstanding {
 }
 
 impl Outstanding {
-    /// Returns true if the next process must resend the request. It need not resend a transaction with an
-    /// input: if that was not executed, the input comes again.
+    /// Returns true if the request is saved in the client's store, for the next process to resend. A
+    /// transaction with an input is not saved: if it was not executed, the gateway delivers its input message
+    /// again.
     fn is_durable(&self) -> bool {
         matches!(self.origin, Origin::Application { input: None, .. } | Origin::Cleanup)
     }
 }
 
 pub(super) struct Session {
+    /// The protocol's state machine.
     pub protocol: client::Client,
     /// The requests without an outcome, in order.
     pub outstanding: IndexMap<AckId, Outstanding>,
-    /// The effects since the last write to the store began.
+    /// The effects that were queued since the last write to the store began, and are not carried out yet.
     pub effects: Vec<Effect>,
     /// True if the state has changed since the last write to the store began.
     pub is_dirty: bool,
@@ -76,10 +80,10 @@ impl Session {
         on_event: Option<EventCallback>,
         mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
-        // Each outstanding request holds permits from the limits on outstanding requests and bytes, and
-        // `Client::flush` waits until all are back. If a limit has been lowered, some restored requests get
-        // no permits. Give permits to the newest requests first: they finish last, so `flush` still waits for
-        // all of them.
+        // An outstanding request of the application holds permits from the limits on outstanding requests and
+        // bytes, and `Client::flush` waits until all are back. If the restored requests exceed a limit, for
+        // example because it has been lowered, some get no permits. Give permits to the newest requests
+        // first: they finish last, so `flush` still waits for all restored requests.
         let restore = |request: &Upstream| {
             let origin = Origin::Application { reply: None, input: None, _capacity: capacity_for(request) };
             Some((request.ack_id()?, Outstanding { request: request.clone(), origin, position: None }))
@@ -101,7 +105,7 @@ impl Session {
         ClientTime(self.started_at.elapsed().as_millis() as u64)
     }
 
-    /// Returns the instant of a time, or `None` if it is too far ahead.
+    /// Converts a time on the protocol's clock to an `Instant`. Returns `None` if that would overflow.
     pub fn instant(&self, time: ClientTime) -> Option<Instant> {
         self.started_at.checked_add(Duration::from_millis(time.0))
     }
@@ -136,14 +140,18 @@ impl Session {
         self.outstanding.insert(ack_id, Outstanding { request, origin, position: None });
     }
 
+    /// Queues `action`, to run once the current state is in the store.
     pub fn notify(&mut self, action: impl FnOnce() + Send + 'static) {
         self.effects.push(Effect::Notify(Box::new(action)));
     }
 
+    /// Queues `result`, to be sent on `reply` once the current state is in the store.
     pub fn reply<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Error>) {
         self.notify(move || drop(reply.send(result)));
     }
 
+    /// Passes an event to the application's callback, or logs it if there is none. This does not wait for the
+    /// store.
     pub fn emit(&mut self, event: Event) {
         match &mut self.on_event {
             Some(on_event) => on_event(event),

@@ -34,6 +34,7 @@ pub(crate) struct Snapshot {
 /// The protobuf form of a `Snapshot`.
 #[derive(prost::Message)]
 struct Stored {
+    /// True if the session and `requests` use the protobuf encoding, and false for JSON.
     #[prost(bool, tag = 1)]
     is_protobuf: bool,
     #[prost(string, optional, tag = 2)]
@@ -53,8 +54,10 @@ struct Stored {
     /// The names of all companion groups that were joined for a roster. See `Snapshot::watched`.
     #[prost(string, repeated, tag = 8)]
     watched: Vec<String>,
+    /// The application's own state.
     #[prost(bytes = "bytes", optional, tag = 9)]
     state: Option<Bytes>,
+    /// Maps the delivery id of each unsettled job to the name of its subscription.
     #[prost(btree_map = "string, string", tag = 10)]
     jobs: BTreeMap<String, String>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut

@@ -1,4 +1,4 @@
-//! Calls the application's store on a blocking thread.
+//! Calls the client's `Store` on a blocking thread.
 
 use std::io;
 use std::sync::Arc;
@@ -18,8 +18,9 @@ impl StoreWriter {
         Self(Arc::new(Mutex::new(store)))
     }
 
-    /// Reads the snapshot from the store, and writes the same value back. The write reveals a store that
-    /// can't be written, and makes durable what a crashed process had written but not synced.
+    /// Reads the snapshot from the store, and writes the same value back. An empty store yields the default
+    /// snapshot. The write reveals a store that can't be written, and makes durable what a crashed process
+    /// had written but not synced.
     pub async fn load(&self) -> io::Result<Snapshot> {
         let store = Arc::clone(&self.0);
         let load = move || {

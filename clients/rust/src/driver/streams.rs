@@ -13,14 +13,16 @@ use crate::error::Error;
 
 struct Stream {
     id: StreamId,
-    /// Set until the gateway has confirmed the start.
+    /// The stream's options, and the reply to the call that opens it. `None` once the gateway has confirmed
+    /// the start.
     start: Option<(Box<StreamOptions>, Reply<()>)>,
     /// The parts that the gateway has not yet confirmed as stored.
     parts: VecDeque<(Payload, Capacity)>,
-    /// The number of the first of `parts`.
+    /// The part number of the first of `parts`, or of the next part to be written if there are none.
     first_number: u64,
-    /// The part number in the last nack on this socket that caused a resend. The gateway sends a nack with
-    /// the same number for each part after a gap, and only the first of those nacks should cause a resend.
+    /// The part number in the last `StreamNack` on this socket that caused a resend. A nack reports that a
+    /// part is missing. The gateway sends one with the same number for each part after the gap, and only the
+    /// first of those nacks should cause a resend.
     resent_from: Option<u64>,
     /// Set once the application has asked to end the stream. Holds the error if the end is an abort.
     end: Option<(Option<Box<StreamError>>, Reply<()>)>,
@@ -29,10 +31,12 @@ struct Stream {
 }
 
 impl Stream {
+    /// Sends a request of this stream. Does nothing if the client is not connected.
     fn send(&self, session: &mut Session, action: StreamAction) {
         session.send(Upstream::Stream { stream_id: self.id.clone(), action, ack_id: None });
     }
 
+    /// Sends the elements of `parts` from the index `first_index` on.
     fn send_parts(&self, session: &mut Session, first_index: usize) {
         for ((payload, _), number) in
             self.parts.range(first_index..).zip(self.first_number + first_index as u64..)
@@ -41,8 +45,9 @@ impl Stream {
         }
     }
 
-    /// Sends the end once all parts are stored. The end has no part number, so the gateway could not tell if
-    /// it had overtaken a refused part.
+    /// Sends the end if the application has asked for it, and the gateway has confirmed the start and all
+    /// parts. The end must wait for them because it has no part number, so the gateway could not tell if it
+    /// had overtaken a refused part.
     fn send_end_if_due(&self, session: &mut Session) {
         if let Some((error, _)) = self.end.as_ref().filter(|_| self.start.is_none() && self.parts.is_empty())
         {
@@ -50,6 +55,7 @@ impl Stream {
         }
     }
 
+    /// Records `error` for the `StreamWriter`, and fails the calls that wait for the stream's start or end.
     fn fail(self, session: &mut Session, error: Error) {
         let _ = self.failure.set(error.clone());
         for reply in self.start.map(|(_, reply)| reply).into_iter().chain(self.end.map(|(_, reply)| reply)) {
@@ -92,6 +98,7 @@ impl Streams {
         }
     }
 
+    /// Sends each stream's unconfirmed start, parts and end on a newly established socket.
     pub fn resend(&mut self, session: &mut Session) {
         for stream in self.0.values_mut() {
             stream.resent_from = None;
@@ -103,7 +110,8 @@ impl Streams {
         }
     }
 
-    /// Handles a stream ack, which says that all parts before `next_number` are stored.
+    /// Handles a stream ack, which confirms the start and says that all parts before `next_number` are
+    /// stored.
     pub fn on_ack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
         let Some(stream) = self.0.get_mut(id) else { return };
         let was_waiting = stream.start.is_some() || !stream.parts.is_empty();
@@ -118,7 +126,8 @@ impl Streams {
         }
     }
 
-    /// Handles a stream nack, which says that the part `next_number` is missing.
+    /// Handles a stream nack, which says that the part `next_number` is missing. Resends all unconfirmed
+    /// parts, unless the previous nack on this socket had the same number.
     pub fn on_nack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
         if let Some(stream) = self.0.get_mut(id)
             && stream.resent_from.replace(next_number) != Some(next_number)
@@ -127,9 +136,11 @@ impl Streams {
         }
     }
 
+    /// Handles the gateway's report that a stream has ended. The stream fails, unless the report confirms the
+    /// end or abort that the application has asked for.
     pub fn on_closed(&mut self, session: &mut Session, id: &StreamId, error: Option<AckError>) {
         let Some(mut stream) = self.0.remove(id) else { return };
-        // The gateway confirms an abort by repeating its error.
+        // The gateway confirms an abort by repeating the abort's error, `UserError`, so that is no failure.
         match (error.filter(|error| error.name != ErrorName::UserError), stream.end.take()) {
             (None, Some((_, reply))) => session.reply(reply, Ok(())),
             (error, end) => {
@@ -139,7 +150,8 @@ impl Streams {
         }
     }
 
-    /// Fails all streams. One whose end was requested may be complete all the same.
+    /// Fails all streams with `error`. A stream whose end was requested may have been completed, so it fails
+    /// with `Error::Unknown`.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) {
         for stream in std::mem::take(&mut self.0).into_values() {
             let may_be_complete = stream.end.is_some();

@@ -1,4 +1,4 @@
-//! Routes presence messages to the rosters of watched groups.
+//! Routes presence messages to *rosters*, the lists of the members of watched groups.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,12 @@ impl Watchers {
         Self(stored.into_iter().map(|group| (group, None)).collect())
     }
 
+    /// Returns the companion groups, to be saved in the client's store.
     pub fn stored(&self) -> Vec<GroupName> {
         self.0.keys().cloned().collect()
     }
 
+    /// Sets the roster for the companion group `group`. Fails if it already has one.
     pub fn add(&mut self, group: GroupName, roster: watch::Sender<Roster>) -> Result<(), Error> {
         let slot = self.0.entry(group).or_default();
         if slot.is_some() {
@@ -56,7 +58,8 @@ impl Watchers {
         }
     }
 
-    /// Empties the rosters. The next session gets new lists, whose offsets may be from another log.
+    /// Empties the rosters. The gateway sends the next session new lists of members. Their offsets may be
+    /// from another log, and so can't be compared with those that the rosters have seen.
     pub fn on_session_lost(&self) {
         for roster in self.0.values().flatten() {
             roster.send_replace(Roster::default());

@@ -10,22 +10,25 @@ use super::session::{Origin, Session};
 use crate::command::{Ack, Lease, Received, Reply};
 use crate::error::Error;
 
-/// A lease is renewed this many times within its duration. That leaves time for a slow renewal and a resume.
+/// A lease is renewed this many times within its duration. After a renewal is due, the rest of the lease thus
+/// leaves time for a slow response and a resume.
 const RENEWALS_PER_LEASE: u64 = 3;
 
 struct Worker {
+    /// The number of leases that the worker asks to have at a time.
     credit: u32,
     jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
-    /// Set until the first `subscribe` has an outcome.
+    /// The reply to `Client::subscribe`. Taken when the gateway first accepts or refuses a `subscribe`.
     reply: Option<Reply<()>>,
     /// The ack id of the `subscribe` request for the current socket. The outcomes of earlier ones are
-    /// ignored, because a worker's subscription ends with its socket.
+    /// ignored, because the gateway unsubscribes a worker when its socket is lost.
     ack_id: Option<AckId>,
     /// True once the request `ack_id` has succeeded. A job that arrives before then was assigned earlier and
     /// has waited in the gateway's outbox, so its lease may have run out.
     is_subscribed: bool,
 }
 
+/// The driver's state for one job, that is, for a message that is leased to this client.
 struct HeldLease {
     delivery: Delivery,
     /// Set to true when this client has settled the job. Dropping the sender before that cancels the job.
@@ -36,19 +39,22 @@ struct HeldLease {
     timer: Timer,
 }
 
+/// The next step for a lease, and its time.
 #[derive(Clone, Copy)]
 enum Timer {
     /// The lease is to be renewed at this time.
     RenewAt(ClientTime),
     /// A renewal that was submitted at this time has no outcome yet.
     RenewingSince(ClientTime),
-    /// The job arrived while there was no worker, as it does after a restart. It is forgotten at this time,
-    /// when its lease has run out.
+    /// The job arrived while the client had no worker for its subscription, as happens after a restart.
+    /// Unless the application subscribes first, the job is forgotten at this time, when its lease has run
+    /// out.
     UnclaimedUntil(ClientTime),
 }
 
 #[derive(Default)]
 pub(super) struct Workers {
+    /// The workers by subscription name.
     workers: BTreeMap<String, Worker>,
     /// The leases by delivery id. The credits limit their number.
     leases: BTreeMap<String, HeldLease>,
@@ -57,9 +63,9 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    /// Abandons the jobs that an earlier process has left, so that they need not wait for their leases to run
-    /// out. If that process had saved a request to settle a job, the request is resent first, so abandoning
-    /// that job has no effect.
+    /// Returns an empty `Workers`, and abandons the `jobs` that an earlier process has left (see `stored`),
+    /// so that they need not wait for their leases to run out. If that process had saved a request to settle
+    /// a job, the request is resent first, so abandoning that job has no effect.
     pub fn restore(session: &mut Session, jobs: BTreeMap<String, String>) -> Self {
         for (delivery, subscription) in jobs {
             let settle = Settle { subscription, delivery, outcome: Outcome::Abandon, delay_seconds: None };
@@ -73,6 +79,9 @@ impl Workers {
         self.leases.iter().map(|(id, lease)| (id.clone(), lease.delivery.subscription.clone())).collect()
     }
 
+    /// Adds a worker for the subscription `name`, and subscribes it now if the client is connected. Renews
+    /// the leases of jobs that arrived before there was a worker, so that it gets them. Replies with an error
+    /// if the subscription already has a worker.
     pub fn subscribe(
         &mut self,
         session: &mut Session,
@@ -111,6 +120,7 @@ impl Workers {
         }
     }
 
+    /// Handles the outcome of a worker's `subscribe` request. A refusal removes the worker.
     pub fn on_subscribed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
         let Upstream::Subscribe { subscription: name, ack_id, .. } = request else { return };
         let Some(worker) = self.workers.get_mut(name).filter(|worker| worker.ack_id == *ack_id) else {
@@ -133,6 +143,8 @@ impl Workers {
         }
     }
 
+    /// Starts to track a new job's lease. The job goes to the application if its worker is subscribed on the
+    /// current socket, and is withheld otherwise.
     pub fn on_delivery(&mut self, session: &mut Session, received: Received, delivery: Delivery) {
         let (is_settled, receiver) = watch::channel(false);
         let job = Lease { received, delivery: delivery.clone(), is_settled: receiver };
@@ -153,6 +165,8 @@ impl Workers {
         self.leases.insert(lease.delivery.id.clone(), lease);
     }
 
+    /// Handles the outcome of a renewal. A success schedules the next renewal, and passes a withheld job to
+    /// its worker, or abandons that job if the worker is gone. A final refusal cancels the job.
     pub fn on_renewed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
         let Upstream::Settle { settle: Settle { delivery: id, .. }, .. } = request else { return };
         let Some(lease) = self.leases.get_mut(id) else { return };
@@ -179,7 +193,8 @@ impl Workers {
         }
     }
 
-    /// Notes the outcome of one of the application's requests, which may settle jobs.
+    /// Handles the outcome of one of the application's requests, if that request settles jobs. A success ends
+    /// their leases. After the error `Stale`, the leases are renewed to find out which are lost.
     pub fn on_outcome(&mut self, session: &mut Session, request: &Upstream, result: &Result<Ack, Error>) {
         let settlements = match request {
             Upstream::Settle { settle, .. } => std::slice::from_ref(settle),
@@ -224,6 +239,8 @@ impl Workers {
         self.next_deadline
     }
 
+    /// Does nothing before `next_deadline`. From then on, renews the leases that are due, abandons jobs whose
+    /// receiver is gone, and forgets unclaimed jobs whose leases have run out.
     pub fn fire_timers(&mut self, session: &mut Session) {
         let now = session.now();
         if self.next_deadline.is_none_or(|deadline| now < deadline) {
@@ -245,6 +262,7 @@ impl Workers {
         self.next_deadline = self.leases.values().filter_map(|lease| lease.timer.deadline()).min();
     }
 
+    /// Moves `next_deadline` to the timer's deadline, if that is earlier.
     fn schedule(&mut self, timer: Timer) {
         self.next_deadline = self.next_deadline.into_iter().chain(timer.deadline()).min();
     }
@@ -264,6 +282,7 @@ fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
     (worker.ack_id, worker.is_subscribed) = (Some(session.submit(request, Origin::Subscribe)), false);
 }
 
+/// Passes the lease's withheld job, if any, to the application once the current state is in the store.
 fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
     if let Some(job) = lease.withheld.take() {
         let jobs = worker.jobs.clone();
@@ -276,10 +295,12 @@ fn renew(session: &mut Session, lease: &mut HeldLease) {
     session.submit(settle_request(&lease.delivery, Outcome::Renew), Origin::Renew);
 }
 
+/// Returns the timer for renewing a lease that began, or was last renewed, at `start`.
 fn renew_after(start: ClientTime, delivery: &Delivery) -> Timer {
     Timer::RenewAt(start.plus_ms(lease_ms(delivery) / RENEWALS_PER_LEASE))
 }
 
+/// Returns the duration of the delivery's lease, in milliseconds.
 fn lease_ms(delivery: &Delivery) -> u64 {
     u64::from(delivery.wait_seconds.max(1)) * 1000
 }

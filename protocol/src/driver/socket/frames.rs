@@ -27,7 +27,8 @@ impl PongQueue {
         self.0.extend_from_slice(payload);
     }
 
-    /// Moves the pongs of `later` to the end of this queue. They replace the queued ones if both don't fit.
+    /// Moves the pongs of `later` to the end of this queue. If the two queues together exceed
+    /// `PONGS_BYTES_MAX`, this queue's pongs are dropped first.
     pub fn append(&mut self, later: &mut Self) {
         let later = std::mem::take(later);
         if self.0.is_empty() || self.0.len() + later.0.len() > PONGS_BYTES_MAX {

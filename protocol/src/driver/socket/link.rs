@@ -17,7 +17,7 @@ pub struct PeerClose(pub Option<u16>);
 /// The reason why the gateway closed a socket.
 #[derive(Debug, Clone)]
 pub enum GatewayCloseCause {
-    /// The gateway closed the socket with this frame.
+    /// The gateway closed the socket with this frame, which may be the echo of the client's close frame.
     Closed(Bytes),
     /// The client was silent for too many ping intervals.
     Silent,
@@ -37,7 +37,8 @@ pub struct WeakLink(Weak<State>);
 /// The data behind a `Link`.
 #[derive(Debug, Default)]
 struct State {
-    /// Set by the reader when bytes arrive. Cleared by the writer at each ping.
+    /// Set at each sign of life from the client: bytes arrive, or a blocked write makes progress. Cleared by
+    /// the writer at the end of each ping interval.
     has_activity: AtomicBool,
     /// Set while backpressure pauses reading, so that the writer does not mistake the client for silent.
     is_reading_paused: AtomicBool,
@@ -90,7 +91,8 @@ impl Link {
 
     // Methods for the reader.
 
-    /// Records a sign of life from the client.
+    /// Records a sign of life from the client. The writer calls this too, when a blocked write makes
+    /// progress.
     pub fn record_activity(&self) {
         self.0.has_activity.store(true, Ordering::Relaxed);
     }
@@ -118,7 +120,8 @@ impl Link {
         self.0.mailbox.lock().gateway_close_cause.clone()
     }
 
-    /// Completes when the writer has finished or `request_abort` was called. Either event wakes the task.
+    /// Completes when the writer has finished, or when a request from `request_abort` is pending. Either
+    /// event wakes the task.
     pub fn poll_reader_stop(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut mailbox = self.0.mailbox.lock();
         register(&mut mailbox.reader_waker, context);
@@ -168,8 +171,8 @@ impl Link {
         self.0.has_mail.load(Ordering::Acquire)
     }
 
-    /// Moves queued pongs into `pongs`, and completes when the reader has finished. Either event wakes the
-    /// task.
+    /// Moves queued pongs into `pongs`, and completes if the reader has finished. The task is woken when the
+    /// reader queues a pong or finishes.
     pub fn poll_reader(&self, context: &mut Context<'_>, pongs: &mut PongQueue) -> Poll<()> {
         let mut mailbox = self.0.mailbox.lock();
         register(&mut mailbox.writer_waker, context);

@@ -22,8 +22,8 @@ pub struct SocketReader {
 pub struct ReadBatch {
     /// The requests to pass to the shard, in order.
     pub requests: Vec<Request>,
-    /// The last ping of the retry guard that the client has answered. The guard sends pings to learn which
-    /// acks have reached the client. Pass it to the shard after `requests`.
+    /// The latest of the shard's pings that the client answered in this read. The shard sends pings to learn
+    /// which acks and stream ends have reached the client. Pass this one to the shard after `requests`.
     pub pong: Option<Ping>,
     /// Set if this was the last read.
     pub end: Option<ReadEnd>,
@@ -57,9 +57,9 @@ pub enum NotifyOrder {
 }
 
 impl SocketReader {
-    /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are instead
-    /// handled immediately, without the shard. The exception is a sequence ack of an id that the log never
-    /// assigned. It is a sign of lost history (R12), so it goes to the shard.
+    /// Decodes one complete client message and adds it to `batch`. The subprotocol's `ping` messages and
+    /// sequence acks are instead handled immediately, without the shard. The exception is a sequence ack of
+    /// an id that the log never assigned. It is a sign of lost history (R12), so it goes to the shard.
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
@@ -97,8 +97,9 @@ pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
 }
 
 impl ReadEnd {
-    /// Starts closing the socket after reading has ended. Returns the `SocketEnd` to report to the shard, and
-    /// when to report it.
+    /// Handles the end of reading. Passes a client's close frame to the writer, or asks the writer to close
+    /// the socket if a partly received message was dropped. Returns the `SocketEnd` to report to the shard,
+    /// and when to report it.
     pub fn start_close(self, attachment: &Attachment, link: &Link) -> (SocketEnd, NotifyOrder) {
         match self {
             Self::Lost => (SocketEnd::Lost, NotifyOrder::Immediately),
@@ -106,7 +107,8 @@ impl ReadEnd {
                 let is_close_reply = link.gateway_close_cause().is_some();
                 link.set_peer_close(close);
                 if is_close_reply {
-                    // Some clients reply to every close with 1000. Such a reply must not end the session.
+                    // Close code 1000 normally ends the session. But some clients use it to reply to every
+                    // close by the gateway, and such a reply must not end the session.
                     return (SocketEnd::Lost, NotifyOrder::Immediately);
                 }
                 let end = match close.0 {

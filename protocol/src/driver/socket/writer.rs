@@ -101,7 +101,7 @@ pub struct SocketWriter {
     is_ping_due: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
-    /// True if the task's waker has changed and the new one is not yet registered with the link.
+    /// True if the task's current waker is not yet registered with the link.
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
@@ -122,10 +122,13 @@ pub enum CloseMode {
 
 /// The result of one write attempt.
 enum WriteStep {
+    /// A write or flush made progress, and there may be more to write.
     Wrote,
+    /// The connection accepts no more bytes for now.
     Blocked,
     /// There is nothing more to write, and the task is woken when there is.
     Idle,
+    /// Writing has stopped, and the connection must be ended in this way.
     Ended(CloseMode),
 }
 
@@ -164,7 +167,7 @@ impl SocketWriter {
     }
 
     /// Records the waker of the writer's task. Returns true if it changed, in which case the caller must
-    /// register it again with every event source.
+    /// register the new waker with its own event sources, such as the ping timer.
     #[inline]
     pub fn update_waker(&mut self, waker: &Waker) -> bool {
         let is_registered = self.registered_waker.as_ref().is_some_and(|current| current.will_wake(waker));
@@ -343,8 +346,9 @@ impl SocketWriter {
         }
     }
 
-    /// Saves the remainder of a partial write. A message body is shared rather than copied, because thousands
-    /// of slow clients may be waiting on the same one.
+    /// Saves the remainder of a partial write in `partial`. `item` is the outbox item that was cut off, or
+    /// `None` if the remainder consists of pings and pongs. A message body is shared rather than copied,
+    /// because thousands of slow clients may be waiting on the same one.
     fn save_partial(&mut self, remainder: &[u8], item: Option<&SentItem>) {
         let shared = item.and_then(|item| self.outbox.lock().rest_of_message(item, remainder.len()));
         self.partial = shared.unwrap_or_else(|| Bytes::copy_from_slice(remainder).into());
@@ -386,13 +390,15 @@ impl SocketWriter {
     }
 }
 
-/// The closing handshake. It finishes any partial write, sends the close frame and shuts down the stream. The
-/// client then has [`CLOSE_WAIT_MS`] to close its side.
+/// The closing handshake. It finishes any partial write, sends the close frame and shuts down the
+/// connection's write direction. It then waits for the client to close its side. All of this may take up to
+/// [`CLOSE_WAIT_MS`].
 #[derive(Debug)]
 pub struct CloseHandshake {
     writer: SocketWriter,
     /// The part of the close frame that has not been written yet.
     close: Bytes,
+    /// True once the close frame has been written and the connection's write direction is shut down.
     is_shut_down: bool,
 }
 

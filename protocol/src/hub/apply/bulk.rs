@@ -19,18 +19,20 @@ const LOOKUP_STEPS: usize = 5;
 /// The change that a bulk record makes to each selected session.
 #[derive(Debug, Clone, Copy)]
 pub enum BulkChange<'a> {
-    /// The session joins these groups.
+    /// The session gets the record's rewind, if there is one, and joins these groups.
     Join(&'a [GroupName]),
     /// The session leaves these groups, or all of its groups if the list is empty.
     Leave(&'a [GroupName]),
-    /// The session leaves all of its groups and ends. If `notify` is true, the application is notified.
+    /// The session leaves all of its groups and ends. `reason` is included in the message to its client. If
+    /// `notify` is true, the application is notified.
     Close { reason: &'a str, notify: bool },
 }
 
 /// A bulk record's change, and the sessions and groups to which it has yet to be applied.
 #[derive(Debug, Default)]
 pub struct BulkProgress {
-    /// The groups to join or leave.
+    /// The groups to join or leave. If this is empty and `is_join` is false, each session leaves all of its
+    /// groups.
     groups: BTreeSet<GroupName>,
     /// True if the sessions join `groups`, false if they leave them.
     is_join: bool,

@@ -1,7 +1,7 @@
 //! Builds messages from records.
 //!
-//! A message depends only on its record, so it can be rebuilt later. In particular, its time-to-live counts
-//! from the record's timestamp.
+//! A message depends only on its record and on whether its group had a history rule, so it can be rebuilt
+//! later. In particular, its time-to-live counts from the record's timestamp.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::log::{
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
 
-/// The part of a record from which its messages are built.
+/// The contents of a record's body from which its messages are built.
 #[derive(Debug, Clone, Copy)]
 pub enum MessageSource<'a> {
     /// A publish, which has one message for each of its groups.
@@ -45,7 +45,8 @@ impl<'a> MessageSource<'a> {
 
     /// Builds one of a record's messages for delivery. `message_ref` holds the record's offset and the
     /// message's index in it, and `time` is the record's timestamp. The message gets a revision if it is sent
-    /// to a group for which `has_history` returns true.
+    /// to a group for which `has_history` returns true. Its memory is charged to `budget`. Returns `None` if
+    /// the record has no message at that index.
     pub fn build(
         self,
         message_ref: MessageRef,
@@ -63,10 +64,10 @@ impl<'a> MessageSource<'a> {
         Some(SharedMessage::new(message_ref, message, expires_at, budget))
     }
 
-    /// Returns a message of the record with timestamp `time`, and the end of its time-to-live. `part` is the
-    /// index of the message within the record. A publish has one message for each group, and a transaction
-    /// one for each item. Returns `None` if there is no such message. A delivery to a worker depends on its
-    /// record's offset too, so only `build` can make one.
+    /// Returns a message of the record with timestamp `time`, and the end of its time-to-live if it has one.
+    /// `part` is the index of the message within the record. A publish has one message for each group, and a
+    /// transaction one for each item. Returns `None` if there is no such message. Also returns `None` for
+    /// `Assigned`: a delivery to a worker depends on its record's offset too, so only `build` can make one.
     #[inline]
     pub fn message(self, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
         let (sender, payload, metadata, ttl_seconds) = match self {
@@ -89,9 +90,9 @@ impl<'a> MessageSource<'a> {
         Some((Message::new(sender, payload.clone(), metadata.clone()), expires_at))
     }
 
-    /// Returns the part number and group of each message that is addressed to a whole group. History keeps
-    /// only these, because a session that joins later must not get a message that was meant for only some
-    /// members. Presence messages are left out too.
+    /// Returns the index within the record, and the group, of each message that is addressed to a whole
+    /// group. History keeps only these, because a session that joins later must not get a message that was
+    /// meant for only some members. Presence messages are left out too.
     pub fn group_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
         let count = match self {
             Self::Published(published) => published.groups.len(),
@@ -119,6 +120,8 @@ impl<'a> MessageSource<'a> {
     }
 
     /// Returns a group message of the record with timestamp `time`, as a subscription first delivers it.
+    /// `origin` holds the record's offset and the message's index in it. Returns `None` if there is no such
+    /// message, or it is not sent to a group.
     pub fn queued_message(self, origin: MessageRef, time: Time) -> Option<QueuedMessage> {
         let (Message { sender, payload, metadata, .. }, _) = self.message(origin.part, time)?;
         let Sender::Group { group, user_id } = sender else { return None };
@@ -140,7 +143,8 @@ fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message
     Some((message, (ttl_seconds > 0 && !is_end).then(|| time.plus_seconds(ttl_seconds.into()))))
 }
 
-/// Returns the group that a message is sent to, unless it has a filter or exclusions.
+/// Returns the group that a message is sent to. Returns `None` if its audience is not a group, or if it has a
+/// filter or exclusions.
 fn whole_group(sent: &Sent) -> Option<&GroupName> {
     let Selection { audience: Audience::Group(group), filter: None, excluded } = &sent.selection else {
         return None;
@@ -148,6 +152,8 @@ fn whole_group(sent: &Sent) -> Option<&GroupName> {
     excluded.is_empty().then_some(group)
 }
 
+/// Returns the sender that recipients see: the group with `user_id` for a message to a group, and the server
+/// for any other audience.
 fn sender_of(sent: &Sent, user_id: Option<UserId>) -> Sender {
     match &sent.selection.audience {
         Audience::Group(group) => Sender::Group { group: group.clone(), user_id },

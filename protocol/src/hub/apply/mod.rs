@@ -47,15 +47,16 @@ pub fn validate(
     ValidatedRecord { offset, record, verdict, session, recipients, gone_boot }
 }
 
-/// Ignores a record if its session has already executed its ack id, or does not meet the record's condition.
-/// The verdict matters only in the shard that has the session.
+/// Returns `Verdict::Ignored` if the record's session has already executed the record's ack id, or does not
+/// meet the record's condition. The verdict matters only in the shard that has the session.
 ///
 /// `session` is `None` if the record has no session in this shard, or if the session's restored checkpoint
-/// already includes the record.
+/// already includes the record. Without a session, no condition counts as met.
 ///
-/// In the second case, the duplicate check must be skipped. The session already lists the record's own ack id
-/// as executed, so the record would look like a duplicate, and its other recipients would not get it.
-/// Skipping the check is safe, because a real duplicate is caught before the append (R7).
+/// For a session whose checkpoint includes the record, the duplicate check must be skipped. The session
+/// already lists the record's own ack id as executed, so the record would look like a duplicate, and its
+/// other recipients would not get it. Skipping the check is safe, because a real duplicate is caught before
+/// the append (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);

@@ -25,7 +25,8 @@ const WINDOW_SESSIONS: usize = 16 * 1024;
 #[derive(Debug)]
 pub struct RecipientSearch {
     filter: Option<Filter>,
-    /// The sessions that may match: those of the audience that are not excluded.
+    /// The sessions that may match: those of the audience that are not excluded, and that the hub's indexes
+    /// have not already ruled out.
     candidates: Vec<SessionKey>,
     /// The number of candidates evaluated so far.
     evaluated: usize,
@@ -44,12 +45,14 @@ struct Window {
     indexes: IndexMap<SessionKey, usize, BuildHasherDefault<DefaultHasher>>,
     /// The number of the filter's groups looked up so far.
     groups_done: usize,
-    /// Membership bitmasks: one per group for each block of [`SUBJECTS_MAX`] candidates.
+    /// Membership bitmasks. For each block of [`SUBJECTS_MAX`] candidates in turn, there is one per group
+    /// that the filter names. Bit `i` is set if the block's candidate `i` is in that group.
     membership_masks: Vec<u64>,
 }
 
 impl RecipientSearch {
-    /// Collects all candidates at once, and deducts one step for each from `steps`.
+    /// Starts a search. Collects all candidates (the sessions that may match) at once, and deducts one step
+    /// for each from `steps`.
     pub fn new(sessions: &SessionTable, selection: &Selection, steps: &mut usize) -> Self {
         let filter = selection.filter.clone();
         let mut candidates = candidates(sessions, selection);
@@ -63,7 +66,8 @@ impl RecipientSearch {
     }
 
     /// Evaluates candidates until `steps` runs out. When the search is complete, returns the matching
-    /// sessions, without duplicates and in a deterministic order.
+    /// sessions, without duplicates and in a deterministic order. Returns `None` if it must be continued by
+    /// another call.
     pub fn advance(&mut self, sessions: &SessionTable, steps: &mut usize) -> Option<Vec<SessionKey>> {
         let Some(filter) = &self.filter else { return Some(std::mem::take(&mut self.candidates)) };
         let group_count = filter.groups().len();
@@ -95,7 +99,8 @@ impl RecipientSearch {
 }
 
 impl Window {
-    /// Moves the window to the candidates from index `start` on.
+    /// Moves the window to the candidates from index `start` on. `group_count` is the number of groups that
+    /// the filter names.
     fn reset(&mut self, candidates: &[SessionKey], start: usize, group_count: usize) {
         self.end = candidates.len().min(start + WINDOW_SESSIONS);
         self.groups_done = 0;
@@ -108,8 +113,9 @@ impl Window {
         }
     }
 
-    /// Looks up the next group's memberships by scanning its members or the candidates, whichever are fewer.
-    /// Returns the steps taken.
+    /// Fills in the bitmasks of `group`, which must be the next of the filter's `group_count` groups.
+    /// Iterates over the group's members or the window's candidates, whichever are fewer. Returns the steps
+    /// taken.
     fn load_next_group(&mut self, sessions: &SessionTable, group: &str, group_count: usize) -> usize {
         let group_index = self.groups_done;
         self.groups_done += 1;
@@ -128,7 +134,8 @@ impl Window {
         1 + members.len().min(self.indexes.len())
     }
 
-    /// Returns the membership bitmasks for the block that starts at candidate `evaluated`.
+    /// Returns the membership bitmasks for the block that starts at index `evaluated` of
+    /// `RecipientSearch::candidates`, one for each of the `group_count` groups that the filter names.
     fn block_masks(&self, evaluated: usize, group_count: usize) -> &[u64] {
         let window_start = self.end.saturating_sub(self.indexes.len());
         let start = evaluated.saturating_sub(window_start) / SUBJECTS_MAX * group_count;
@@ -156,7 +163,7 @@ pub fn selected_where(
 
 /// Returns the sessions in the selection's audience, without duplicates and in a deterministic order. For
 /// `Audience::All` with a filter that requires certain ids, users or groups, it may return only the sessions
-/// that have them.
+/// that have them. The caller must still apply the filter and the exclusions.
 pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
     let filter = selection.filter.as_ref().filter(|_| selection.audience == Audience::All);
     let lookups = filter.and_then(Filter::index_lookups);

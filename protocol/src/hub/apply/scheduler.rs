@@ -25,8 +25,8 @@ pub struct Scheduler {
     pending: VecDeque<(Offset, Arc<Record>)>,
     /// The unfinished search for the sessions that the first waiting record selects.
     search: Option<RecipientSearch>,
-    /// The bulk record (one that changes many sessions) that is partly applied. It precedes the waiting
-    /// records.
+    /// The bulk record (one that changes many sessions or delivers many messages) that is partly applied. It
+    /// precedes the waiting records.
     pub bulk: Option<Box<BulkApply>>,
     /// The work limit of one batch, in steps.
     pub steps_max: usize,
@@ -51,7 +51,8 @@ impl Scheduler {
 
     /// Dequeues the next record, with the sessions that it selects. The list is empty if the record does not
     /// address sessions by a `Selection`, or if the fold has already passed its offset. Returns `None` if no
-    /// record is waiting, or if the search for those sessions has used up `steps`.
+    /// record is waiting, or if the search for those sessions has used up `steps`. The next call then
+    /// continues that search.
     pub fn next_record(
         &mut self,
         state: &HubState,

@@ -5,7 +5,9 @@ use crate::hub::features::history;
 use crate::hub::{ApplyContext, Change, EndCause};
 use crate::log::{Opened, Ownership, Published, Release};
 
-/// Creates a session, held and owned by the boot that appended the record.
+/// Creates a session, held and owned by the boot that appended the record, and delivers the record's rewind
+/// to it. Does nothing if the session already exists or belongs to another shard, or if the restored
+/// checkpoint includes the record.
 pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else { return };
     session.last_active_at = ctx.record.time;
@@ -66,7 +68,8 @@ pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     ctx.report(Change::BootsChanged { gone_boot: ctx.gone_boot });
 }
 
-/// Makes the boot that appended the record the holder of the record's session.
+/// Makes the boot that appended the record the holder of the record's session. That boot also becomes the
+/// owner, unless another owner has yet to release the session.
 pub fn apply_attached(ctx: &mut ApplyContext) {
     let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else { return };
     let (key, previous_holder) = (session.key(), session.ownership.holder);
@@ -77,8 +80,8 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
 }
 
 /// Applies a `Released` record, with which the boot that appended it passes the ownership of sessions to
-/// their holders. A release is ignored if that boot does not own the session, or has attached to it again
-/// since the move.
+/// their holders. A release is ignored if that boot does not own the session, or if the session has attached
+/// to that boot again since the `Attached` record that the release names.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
     for Release { connection_id, attach_offset } in releases {

@@ -30,7 +30,9 @@ use crate::wire::GroupName;
 pub struct HubState {
     /// The offset of the last validated record, even if that record was ignored.
     applied: Option<Offset>,
+    /// The approximate size of the records validated since this state was created or restored.
     applied_bytes: u64,
+    /// The fold's time.
     time: Time,
     /// The record keys and application requests seen so far, for detecting duplicates (R8).
     dedup: Dedup,
@@ -45,6 +47,7 @@ pub struct HubState {
     suspended_groups: SuspendedGroups,
     producers: Producers,
     history: History,
+    /// The streams that have started and not yet ended.
     streams: OpenStreams,
     /// The hub-wide counts of the delivery audit. Counting starts when the hub reaches feature level 3.
     counts: PublishCounts,
@@ -56,9 +59,10 @@ impl HubState {
         Self { message_ids: MessageIds::restore(RequestPages::default(), 0, boot), ..Self::default() }
     }
 
-    /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the application
-    /// requests and message ids that are remembered for deduplication. A checkpoint stores those separately,
-    /// in runs called *pages*, as it does the history. Returns `None` if a page is missing or invalid.
+    /// Restores the state from `stored`, the hub part of a checkpoint taken at `applied`, for a shard of
+    /// `boot`. `pages` holds the application requests and message ids that are remembered for deduplication.
+    /// A checkpoint stores those separately, in runs called *pages*, as it does the history in
+    /// `history_pages`. Returns `None` if a page is missing or invalid.
     pub fn restore(
         applied: Offset,
         stored: &HubCheckpoint,
@@ -112,7 +116,7 @@ impl HubState {
         }
     }
 
-    /// Returns the pages of remembered requests, in the order of `RequestKind::ALL`.
+    /// Returns the pages of remembered requests and message ids, in the order of `RequestKind::ALL`.
     pub fn pages(&self) -> [RequestPages; 3] {
         let [plain, repeatable] = self.dedup.requests().pages();
         [plain, repeatable, self.message_ids.pages()].map(RequestPages::clone)
@@ -167,10 +171,13 @@ impl HubState {
         self.subscriptions.as_deref()
     }
 
-    /// Returns the approximate size of the log that a subscription keeps from being trimmed, in bytes. The
-    /// skip list (the ranges of ignored records) of that part of the log takes memory, so it is limited too:
-    /// the result is at least a size proportional to the number of ranges, such that `SKIPPED_RANGES_MAX`
-    /// ranges equal half of the subscription's `backlog_bytes_max`.
+    /// Returns the approximate size of the log that a subscription keeps from being trimmed, in bytes.
+    /// Records count as larger if `is_log_in_memory`.
+    ///
+    /// That part of the log also has a skip list (the ranges of ignored records), which takes memory. So that
+    /// the backlog limit bounds the skip list too, the result is never less than a fixed size per range. That
+    /// size is chosen so that `SKIPPED_RANGES_MAX` ranges equal half of the subscription's
+    /// `backlog_bytes_max`.
     pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
         let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else { return 0 };
         let range_bytes = subscription.settings().backlog_bytes_max.div_ceil(2 * SKIPPED_RANGES_MAX as u64);
@@ -367,9 +374,9 @@ impl HubState {
         Verdict::TakesEffect
     }
 
-    /// Checks the conditions of a live boot's record, and applies it if all hold. Duplicates are recognised
-    /// first, so that the retry of a successful publish is reported as a duplicate even if its producer has
-    /// been fenced since.
+    /// Checks the conditions of a live boot's record, and applies it if all hold. Its append key is
+    /// remembered even if they don't. Duplicates are recognised first, so that the retry of a successful
+    /// publish is reported as a duplicate even if its producer has been fenced since.
     fn apply(&mut self, offset: Offset, record: &Record) -> Result<(), IgnoreReason> {
         self.dedup.validate(record, self.time, self.is_shared())?;
         if let Some((messages, _)) = record.body.published() {

@@ -18,8 +18,8 @@
 //! 2. Each shard visits its chunks. It records the offset V of the visit, and writes the chunk unless the
 //!    store already has the same bytes. It also copies into the checkpoint any message up to H(k-1) that its
 //!    sessions still need and that has no copy yet.
-//! 3. Once all that is stored, message copies that no session needs are deleted, as are pages that the
-//!    previous round's hub part does not use. New and grown pages are written.
+//! 3. Once all that is stored, message copies that no session needs are deleted, as are pages that neither
+//!    the previous round's hub part nor the new one uses. New and grown pages are written.
 //! 4. The hub part is written: the state at H(k), and each chunk's V. This completes the round. The log is
 //!    trimmed only up to H(k-1), so messages that are acknowledged promptly are never copied.
 //!
@@ -109,10 +109,11 @@ pub struct Checkpointer {
 /// One shard's checkpointing state.
 #[derive(Debug, Default)]
 struct ShardState {
-    /// The stored state of the shard's chunks. Entry `i` is chunk `shard index + i * shard count`.
+    /// The hash and size of each of the shard's chunks, as last stored. Entry `i` is chunk `shard index + i *
+    /// shard count`.
     chunks: Vec<StoredChunk>,
-    /// The size of the records applied ([`Shard::applied_bytes`]) at the start of the latest round, and of
-    /// the round before it.
+    /// The size of the records applied ([`Shard::applied_bytes`]) at the start of the latest round, and at
+    /// the start of the last completed round before it.
     round_start_bytes: [u64; 2],
     /// The number of completed rounds ([`Rounds::completed`]) at the start of the latest round.
     completed_rounds: u64,
@@ -164,8 +165,8 @@ struct WriteBuffer {
 }
 
 impl Checkpointer {
-    /// Creates the checkpointer. `stored` lists the parts in the store, and `applied` is the offset of the
-    /// stored hub part.
+    /// Creates the checkpointer for a hub with `shards` shards. `stored` lists the parts in the store, and
+    /// `applied` is the offset of the stored hub part, if there is one.
     pub(crate) fn new(
         shards: u16,
         config: CheckpointConfig,
@@ -218,25 +219,26 @@ impl Checkpointer {
         if shard_state.progress.is_done {
             let next_step = rounds.next_final_step(index, self.config.write_bytes);
             drop(rounds);
-            return finish_round(next_step, shard_state);
+            return start_final_step(next_step, shard_state);
         }
-        let copied_up_to = rounds.applied();
+        let copy_up_to = rounds.applied();
         drop(rounds);
-        let step = self.visit_chunks(shard, shard_state, copied_up_to);
+        let step = self.visit_chunks(shard, shard_state, copy_up_to);
         let Progress { round, is_done, .. } = shard_state.progress;
         self.rounds.lock().record_progress(round, index, is_done, shard_state.write_in_flight.is_some());
         step
     }
 
-    /// Reports the result of a shard's write. A failed write aborts the round. If the write completes a round
-    /// that allows trimming, returns the offset before which records are no longer needed.
-    pub fn on_write_done(&self, now: Time, shard: u16, is_stored: bool) -> Option<Offset> {
+    /// Reports the result of the write by the shard with index `shard`. A failed write aborts the round. If
+    /// the write completes a round that allows trimming, returns the offset before which records are no
+    /// longer needed.
+    pub fn on_write_done(&self, now: Time, shard: u16, is_success: bool) -> Option<Offset> {
         let index = usize::from(shard);
         let mut shard_state = self.shard_states.get(index)?.lock();
         let pending_write = shard_state.write_in_flight.take()?;
         let mut rounds = self.rounds.lock();
         rounds.on_write_done(index);
-        if !is_stored {
+        if !is_success {
             rounds.fail(now);
         }
         match pending_write {
@@ -245,15 +247,15 @@ impl Checkpointer {
                     let stored_chunk = &mut shard_state.chunks[index_in_shard];
                     rounds.update_chunk_bytes(stored_chunk.bytes, new_chunk.bytes);
                     // After a failed write the stored content is unknown, so forget its hash.
-                    *stored_chunk = StoredChunk { hash: new_chunk.hash.filter(|_| is_stored), ..new_chunk };
+                    *stored_chunk = StoredChunk { hash: new_chunk.hash.filter(|_| is_success), ..new_chunk };
                 }
-                rounds.on_copies_written(messages, is_stored);
+                rounds.on_copies_written(messages, is_success);
             }
-            PendingWrite::Deletes { messages, pages } => rounds.on_deleted(messages, pages, is_stored),
-            PendingWrite::Pages(pages) => rounds.on_pages_written(pages, is_stored),
-            PendingWrite::History(ids) => rounds.on_history_written(ids, is_stored),
-            PendingWrite::HistoryDeletes(ids) => rounds.on_history_deleted(ids, is_stored),
-            PendingWrite::Hub(applied) if is_stored => return rounds.complete(now, applied),
+            PendingWrite::Deletes { messages, pages } => rounds.on_deleted(messages, pages, is_success),
+            PendingWrite::Pages(pages) => rounds.on_pages_written(pages, is_success),
+            PendingWrite::History(ids) => rounds.on_history_written(ids, is_success),
+            PendingWrite::HistoryDeletes(ids) => rounds.on_history_deleted(ids, is_success),
+            PendingWrite::Hub(applied) if is_success => return rounds.complete(now, applied),
             PendingWrite::Hub(_) => {}
         }
         None
@@ -270,7 +272,9 @@ impl Checkpointer {
         self.rounds.lock().is_in_round()
     }
 
-    /// Returns the time at which to take a step even if nothing else happens.
+    /// Returns the time at which the shard must take a step to start the next round, even if nothing else
+    /// happens. Returns `None` during a round, if the shard can't be checkpointed now, or if no round is
+    /// needed.
     pub fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
         let shard_state = self.shard_states.get(usize::from(shard.id().index))?.lock();
         let rounds = self.rounds.lock();
@@ -280,14 +284,14 @@ impl Checkpointer {
         rounds.next_due_time(shard.applied_bytes(), shard_state.round_start_bytes)
     }
 
-    /// Encodes the next chunks, and copies the messages up to offset `copied_up_to` that visited chunks need.
+    /// Encodes the next chunks, and copies the messages up to offset `copy_up_to` that visited chunks need.
     /// Changed chunks and the copies are buffered, and returned as a write once the buffer is full or the
     /// shard has nothing left to visit or copy.
     fn visit_chunks(
         &self,
         shard: &Shard,
         shard_state: &mut ShardState,
-        copied_up_to: Option<Offset>,
+        copy_up_to: Option<Offset>,
     ) -> CheckpointStep {
         let Some(applied) = shard.applied_offset() else { return CheckpointStep::Idle };
         let Self { config, rounds, shard_states } = self;
@@ -310,7 +314,7 @@ impl Checkpointer {
             *visited_chunks += 1;
             let chunk = index + index_in_shard * shard_count;
             let chunk_number = chunk as u16;
-            let needed_messages = shard.needed_messages(chunk_number, copied_up_to);
+            let needed_messages = shard.needed_messages(chunk_number, copy_up_to);
             let encoded = shard.chunk_to_checkpoint(chunk_number).encode();
             step_bytes += encoded.len();
             let new_chunk = StoredChunk::from_bytes(&encoded);
@@ -332,7 +336,8 @@ impl Checkpointer {
 }
 
 impl WriteBuffer {
-    /// Buffers a part of the checkpoint that includes the log up to `covered_offset`.
+    /// Buffers a part of the checkpoint. `covered_offset` is the offset of the last record that the part
+    /// includes.
     fn save(&mut self, key: CheckpointKey, covered_offset: Offset, bytes: Bytes) {
         self.bytes += bytes.len();
         self.changes.push(CheckpointChange::Save { key, covered_offset, bytes });
@@ -341,7 +346,7 @@ impl WriteBuffer {
 
 /// Converts one of the round's final steps (deletes, pages, the hub part) to a checkpoint step. A
 /// write is recorded as in flight.
-fn finish_round(next_step: FinalStep, shard_state: &mut ShardState) -> CheckpointStep {
+fn start_final_step(next_step: FinalStep, shard_state: &mut ShardState) -> CheckpointStep {
     let (pending_write, changes) = match next_step {
         FinalStep::Wait => return CheckpointStep::Idle,
         FinalStep::Continue => return CheckpointStep::Continue,

@@ -12,17 +12,18 @@ pub struct CheckpointConfig {
     /// The log size at which appends are refused, in bytes. Growth by a quarter of this triggers a round even
     /// if the other thresholds are higher.
     pub log_bytes_max: u64,
-    /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
-    /// also be larger than all stored chunks together. The round starts `idle_delay_ms` after the previous
-    /// round, or immediately if nothing has been appended since that round.
+    /// The log size, in bytes, above which a round is run to reclaim disk space even though the log has grown
+    /// too little to trigger one. The log must also be larger than all stored chunks together. The round
+    /// starts `idle_delay_ms` after the previous round, or immediately if nothing has been appended since the
+    /// previous round started.
     pub idle_log_bytes_min: u64,
     /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
     pub idle_delay_ms: u64,
     /// The delay before a new round after a failed write, in milliseconds.
     pub retry_ms: u64,
     /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
-    /// in milliseconds. It shrinks to a third while storage is full. A gateway that lags further behind may
-    /// find the log trimmed, and must restart.
+    /// in milliseconds. It shrinks to a third while storage is full. A gateway that lags behind the log by
+    /// more than this delay may find the log trimmed, and must restart.
     pub shared_pause_ms: u64,
     /// The approximate size of one write of checkpoint parts to the store, in bytes.
     pub write_bytes: usize,
@@ -58,6 +59,7 @@ pub enum StoragePressure {
     Normal,
     /// Space is running out. `idle_delay_ms` and `retry_ms` are shortened to at most a second.
     Low,
-    /// Publishes are refused. As with `Low`, delays are shortened, and any untrimmed record triggers a round.
+    /// Publishes are refused. Delays are shortened as for `Low`. In addition, any untrimmed record triggers a
+    /// round.
     Full,
 }

@@ -32,7 +32,7 @@ pub struct Inventory {
 /// The hash and size of a stored chunk.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredChunk {
-    /// `None` after a failed write, when the stored content is unknown.
+    /// The hash of the encoded chunk. `None` after a failed write, when the stored content is unknown.
     pub hash: Option<u128>,
     pub bytes: u64,
 }
@@ -54,11 +54,12 @@ impl Default for Inventory {
 }
 
 impl StoredChunk {
-    /// Returns the low 64 bits of the hash, as kept in the hub part.
+    /// Returns the low 64 bits of the hash, as kept in the hub part, or 0 if the hash is unknown.
     pub fn short_hash(&self) -> u64 {
         self.hash.unwrap_or_default() as u64
     }
 
+    /// Computes the hash and size of an encoded chunk.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         Self { hash: Some(xxh3_128(bytes)), bytes: bytes.len() as u64 }
     }

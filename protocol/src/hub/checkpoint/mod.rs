@@ -17,9 +17,10 @@ use crate::session::{Session, SharedMessage};
 
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the delivery audit's
-    /// counts are left out, because the holder learns of acks and pongs before the other gateways do. Returns
-    /// `None` while a record has been applied to some sessions but not to others (see `is_at_single_offset`).
+    /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the sessions' counts
+    /// for the delivery audit are left out, because the holder learns of acks and pongs before the other
+    /// gateways do. Returns `None` while a record has been applied to some sessions but not to others (see
+    /// `is_at_single_offset`).
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();
@@ -62,7 +63,7 @@ impl Shard {
 
     /// Returns the messages up to offset `up_to` that a chunk's checkpoint refers to: those that its reliable
     /// sessions have not acknowledged, and their stored responses to invocations. A message that several
-    /// sessions need appears once for each.
+    /// sessions need appears once for each. The result is empty if `up_to` is `None`.
     fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
         let mut needed = Vec::new();
         for session in self.sessions_of(chunk).filter(|session| session.identity.subprotocol.is_reliable()) {
@@ -86,7 +87,7 @@ impl Shard {
     }
 
     /// Returns the term under which this boot stores checkpoints: the offset at which it became leader, or 0
-    /// in a single gateway's log.
+    /// if the log is not shared or this boot is not its leader.
     pub fn term(&self) -> Offset {
         self.role.leader_since().unwrap_or(Offset(0))
     }

@@ -46,7 +46,7 @@ pub struct CheckpointLoader {
     stored: Inventory,
 }
 
-/// The second stage of a restore: rebuilds the messages that the sessions need from the log.
+/// The second stage of a restore: reads the log to rebuild the messages that the sessions need.
 #[derive(Debug)]
 pub struct MessageResolver {
     shards: Vec<(Shard, NeededMessages)>,
@@ -99,8 +99,9 @@ impl CheckpointLoader {
         Ok(())
     }
 
-    /// Moves to the next stage, once all parts are loaded. `log_end` is the offset after the log's last
-    /// record. A checkpoint that includes later records does not belong to this log.
+    /// Moves to the next stage, once all parts are loaded. `shards` is the number of shards to create.
+    /// `log_end` is the offset after the log's last record. A checkpoint that includes later records does not
+    /// belong to this log.
     ///
     /// # Errors
     /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
@@ -180,7 +181,8 @@ impl MessageResolver {
         self.shards.iter().filter_map(|(_, needed)| needed.first_missing_offset()).min()
     }
 
-    /// Rebuilds the missing messages that `record` contains. Pass records in log order.
+    /// Rebuilds the missing messages that `record` contains. Pass records in log order, starting at
+    /// `first_missing_offset`.
     pub fn read(&mut self, offset: Offset, record: &Record) {
         for (shard, needed) in &mut self.shards {
             needed.read(offset, record, &shard.budget);
@@ -241,6 +243,7 @@ fn restore_chunk(shard: &mut Shard, chunk: u16, mut checkpoint: ChunkCheckpoint,
 struct NeededMessages {
     /// The location in the log of each needed message, in log order and without duplicates.
     message_refs: Vec<MessageRef>,
+    /// Speeds up searches in `message_refs`.
     index: BucketIndex,
     /// The message for each reference, once it has been found.
     messages: Vec<Option<Arc<SharedMessage>>>,
@@ -251,6 +254,8 @@ struct NeededMessages {
 }
 
 impl NeededMessages {
+    /// Creates the list of needed messages, and fills in those for which `copies` has the checkpoint's
+    /// encoded copy. Fails if such a copy cannot be decoded.
     fn new(
         mut message_refs: Vec<MessageRef>,
         copies: &BTreeMap<MessageRef, Bytes>,
@@ -338,8 +343,9 @@ impl NeededMessages {
 struct BucketIndex {
     /// The offset at which the first bucket starts.
     first: Offset,
-    /// The base-2 logarithm of the bucket width. It is always below 64, and so a valid shift: a range of
-    /// several offsets has at least two references, so a bucket spans at most about half of all offsets.
+    /// The base-2 logarithm of the bucket width, in offsets. It is always below 64, and so a valid shift: it
+    /// is the bit length of the offset range divided by the number of references, and a range that is not
+    /// zero has at least two references.
     bucket_bits: u32,
     /// The start index of each bucket, followed by the end of the last bucket.
     bucket_starts: Vec<usize>,
@@ -362,7 +368,8 @@ impl BucketIndex {
         index
     }
 
-    /// Returns the indexes of the references in the same bucket as `message_ref`.
+    /// Returns the indexes of the references in the same bucket as `message_ref`, or `None` if its offset is
+    /// outside all buckets.
     fn bucket_range(&self, message_ref: MessageRef) -> Option<Range<usize>> {
         let bucket = self.bucket(message_ref.offset)?;
         Some(*self.bucket_starts.get(bucket)?..*self.bucket_starts.get(bucket + 1)?)

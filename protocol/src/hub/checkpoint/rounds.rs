@@ -20,7 +20,7 @@ use crate::log::{
 use crate::session::SharedMessage;
 
 /// The maximum number of message copies examined in one step, and so deleted in one write.
-const SCAN_COPIES_MAX: usize = 4096;
+const STEP_COPIES_MAX: usize = 4096;
 /// The maximum number of request pages or history pages deleted in one write.
 const DELETE_PAGES_MAX: usize = 4096;
 /// The approximate size of a request in a page, in bytes.
@@ -70,7 +70,8 @@ pub(super) struct Rounds {
 /// A round in progress.
 #[derive(Debug, Default)]
 struct Round {
-    /// The hub-wide state of the shard with the lowest applied offset at the start of the round.
+    /// The hub-wide state of the shard that had the lowest applied offset when it joined the round. `None`
+    /// before any shard has joined, and once the write of the hub part has started.
     hub: Option<HubSnapshot>,
     /// For each visited chunk, the shard's applied offset at the visit and the hash of the chunk's bytes.
     visits: Vec<Option<(Offset, u64)>>,
@@ -79,9 +80,8 @@ struct Round {
     needed_messages: BTreeSet<MessageRef>,
     /// Shards that have visited all their chunks. Their last write may still be in flight.
     done_shards: BTreeSet<usize>,
-    /// The position of the scan that deletes the message copies that are no longer needed. Copies up to this
-    /// one have been examined.
-    scanned_up_to: Option<MessageRef>,
+    /// The last message copy that has been examined, in order to delete the copies that are no longer needed.
+    examined_up_to: Option<MessageRef>,
     /// For each `RequestKind`, the number of the first request page that this round's hub part needs.
     first_needed_pages: [u64; 3],
     /// The ids of the history pages that this round's hub part lists.
@@ -93,7 +93,7 @@ struct Round {
 struct HubSnapshot {
     applied: Offset,
     state: HubCheckpoint,
-    /// The requests remembered for deduplication, in the order of `RequestKind::ALL`.
+    /// The requests and message ids remembered for deduplication, in the order of `RequestKind::ALL`.
     pages: [RequestPages; 3],
     /// The history pages that the round has yet to look at.
     history_pages: Vec<Arc<Page>>,
@@ -118,8 +118,9 @@ pub(super) enum FinalStep {
 }
 
 impl Round {
-    /// Returns the next write that the hub part's history needs, if any. Pages that neither this round's hub
-    /// part nor the stored one lists are deleted first, to make space.
+    /// Returns the next write or deletion of history pages, or `None` if none is left. A write holds about
+    /// `write_bytes`. Pages that neither this round's hub part nor the stored one lists are deleted first, to
+    /// make space.
     fn next_history_step(&mut self, stored: &Inventory, write_bytes: usize) -> Option<FinalStep> {
         let hub = self.hub.as_mut()?;
         let is_unused =
@@ -200,7 +201,8 @@ impl Rounds {
         self.paused_at = self.is_leader.then_some(now);
     }
 
-    /// Returns the earliest start of the next round, after a failure or in the pause of a shared log.
+    /// Returns the earliest time at which the next round may start, given the retry delay after a failure and
+    /// the pause between rounds in a shared log. Returns `None` if neither applies.
     fn earliest_start(&self) -> Option<Time> {
         let divisor = if self.pressure == StoragePressure::Full { FULL_PAUSE_DIVISOR } else { 1 };
         let retry_at = self.failed_at.map(|time| time.plus_ms(self.delay_ms(self.config.retry_ms)));
@@ -229,7 +231,9 @@ impl Rounds {
     }
 
     /// Records a chunk's visit in round `number`. `visit` is the shard's applied offset and the chunk's hash.
-    /// Returns the messages in `needed_messages` that the caller must copy.
+    /// `needed_messages` are those that the chunk's sessions need from the part of the log that will be
+    /// trimmed. Returns the ones that the caller must copy: they have no copy, and no earlier visit of this
+    /// round has returned them.
     pub fn record_visit(
         &mut self,
         number: u64,
@@ -258,19 +262,20 @@ impl Rounds {
         }
     }
 
-    /// Returns the next step for a shard that has stored its sessions. If the step is a write, the shard is
-    /// marked as writing.
+    /// Returns the next step for a shard that has stored its sessions. That is `Wait` until all shards have
+    /// done so, and while any write is in flight. A write of pages holds about `write_bytes`. If the step is
+    /// a write, the shard is marked as writing.
     pub fn next_final_step(&mut self, shard: usize, write_bytes: usize) -> FinalStep {
         let Some(round) = &mut self.round else { return FinalStep::Wait };
         if !self.writing_shards.is_empty() || round.done_shards.len() < self.shard_count {
             return FinalStep::Wait;
         }
         let Some(hub) = &round.hub else { return FinalStep::Wait };
-        let scan_start = round.scanned_up_to.map_or(Bound::Unbounded, Bound::Excluded);
-        let copies = self.stored.messages.range((scan_start, Bound::Unbounded)).take(SCAN_COPIES_MAX);
+        let next_copy = round.examined_up_to.map_or(Bound::Unbounded, Bound::Excluded);
+        let copies = self.stored.messages.range((next_copy, Bound::Unbounded)).take(STEP_COPIES_MAX);
         let mut messages: Vec<MessageRef> = copies.map(|(message_ref, _)| *message_ref).collect();
         if let Some(last) = messages.last() {
-            round.scanned_up_to = Some(*last);
+            round.examined_up_to = Some(*last);
             messages.retain(|message_ref| !round.needed_messages.contains(message_ref));
             if messages.is_empty() {
                 return FinalStep::Continue;
@@ -322,6 +327,7 @@ impl Rounds {
         FinalStep::Hub(applied, Box::new(state))
     }
 
+    /// Records that a shard's write is no longer in flight, whether it succeeded or failed.
     pub fn on_write_done(&mut self, shard: usize) {
         self.writing_shards.remove(&shard);
     }
@@ -337,6 +343,7 @@ impl Rounds {
         self.chunk_bytes = self.chunk_bytes - from_bytes + to_bytes;
     }
 
+    /// Records the result of writing message copies. If `is_stored` is false, they may or may not be stored.
     pub fn on_copies_written(&mut self, messages: Vec<MessageRef>, is_stored: bool) {
         self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
     }
@@ -362,6 +369,7 @@ impl Rounds {
         self.stored.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
     }
 
+    /// Records the result of writing history pages. If `is_stored` is false, they may or may not be stored.
     pub fn on_history_written(&mut self, ids: Vec<u64>, is_stored: bool) {
         self.stored.history_pages.extend(ids.into_iter().map(|id| (id, is_stored)));
     }
@@ -376,8 +384,8 @@ impl Rounds {
 
     /// Completes the round after its hub part, as of offset `applied`, is stored. Returns the offset before
     /// which the log may be trimmed. That is one past the offset of the previous round's hub part, so
-    /// trimming lags one round behind. In a new leader's first round, its term takes the place of that
-    /// offset. Otherwise, returns `None` if there was no previous round.
+    /// trimming lags one round behind. In a new leader's first round, its term takes the place of the
+    /// previous hub part's offset. Returns `None` after the first round of a single gateway's log.
     pub fn complete(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
             self.stored.first_needed_pages = round.first_needed_pages;
@@ -406,20 +414,21 @@ impl Rounds {
             >= self.config.log_bytes_min.max(proportional_threshold).min(self.config.log_bytes_max / 4);
         self.failed_at.is_some()
             || has_grown
-            || (is_delay_over && self.is_log_too_large(applied_bytes, round_start_bytes))
+            || (is_delay_over && self.is_worth_a_round(applied_bytes, round_start_bytes))
     }
 
     /// Returns the time at which the next round is due even without new records, or `None` if none is needed.
+    /// The arguments are as for `is_due`.
     pub fn next_due_time(&self, applied_bytes: u64, round_start_bytes: [u64; 2]) -> Option<Time> {
         if self.failed_at.is_some() {
             return self.earliest_start();
         }
-        let since = self.idle_since.filter(|_| self.is_log_too_large(applied_bytes, round_start_bytes))?;
+        let since = self.idle_since.filter(|_| self.is_worth_a_round(applied_bytes, round_start_bytes))?;
         let due_at = since.plus_ms(self.idle_delay_ms(applied_bytes, round_start_bytes[0]));
         Some(self.earliest_start().map_or(due_at, |earliest| earliest.max(due_at)))
     }
 
-    /// Returns the delay before a round that is due only because `is_log_too_large` holds. It is zero if no
+    /// Returns the delay before a round that is due only because `is_worth_a_round` holds. It is zero if no
     /// record has arrived since the last round started: another round then rewrites few chunks, and allows
     /// the whole log to be trimmed.
     fn idle_delay_ms(&self, applied_bytes: u64, last_start_bytes: u64) -> u64 {
@@ -427,15 +436,15 @@ impl Rounds {
         if is_idle { 0 } else { self.delay_ms(self.config.idle_delay_ms) }
     }
 
-    /// Returns true if trimming is worth a round even though the log has grown little: the log has records
-    /// that an earlier boot checkpointed, storage is full, or the untrimmed records are larger than both
-    /// `idle_log_bytes_min` and the stored chunks. Untrimmed records above a quarter of `log_bytes_max`
-    /// always suffice.
-    fn is_log_too_large(&self, applied_bytes: u64, [_, previous_start_bytes]: [u64; 2]) -> bool {
-        let retained_bytes = applied_bytes - previous_start_bytes;
+    /// Returns true if trimming is worth a round even though the log has grown little: the log may have
+    /// records that an earlier boot checkpointed, storage is full and any record is untrimmed, or the
+    /// untrimmed records are larger than both `idle_log_bytes_min` and the stored chunks. Untrimmed records
+    /// above a quarter of `log_bytes_max` always suffice.
+    fn is_worth_a_round(&self, applied_bytes: u64, [_, previous_start_bytes]: [u64; 2]) -> bool {
+        let untrimmed_bytes = applied_bytes - previous_start_bytes;
         self.has_old_log
-            || (self.pressure == StoragePressure::Full && retained_bytes > 0)
-            || retained_bytes
+            || (self.pressure == StoragePressure::Full && untrimmed_bytes > 0)
+            || untrimmed_bytes
                 > self.config.idle_log_bytes_min.max(self.chunk_bytes).min(self.config.log_bytes_max / 4)
     }
 }

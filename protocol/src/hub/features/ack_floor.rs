@@ -25,7 +25,8 @@ pub const ACK_FLOOR_DELAY_MS: u64 = 1_000;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::AckFloors);
 
-/// Removes the acknowledged messages from the sessions' outboxes.
+/// Applies an `Acked` record: removes the acknowledged messages from the sessions' outboxes, and updates each
+/// session's count of expired messages.
 pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
     for ack_floor in ack_floors {
         if let Some(session) = ctx.sessions.find_by_opened_offset(ack_floor.session) {
@@ -60,7 +61,8 @@ struct InFlight {
 }
 
 impl AckFloors {
-    /// Returns the queue of sessions whose ack floor has moved. Adding to it wakes the shard's driver.
+    /// Returns the queue of sessions whose ack floor has moved. The queue wakes the shard's driver when it
+    /// stops being empty, or when a floor must be written without delay.
     pub fn queue(&self) -> &Arc<AckFloorQueue> {
         &self.queue
     }
@@ -108,8 +110,8 @@ impl AckFloors {
         }
     }
 
-    /// Adds the floors of an `Acked` record that has been read back to the statistics. Continues the round if
-    /// that record was the one in flight.
+    /// Handles a record of this shard that has been read back. If it is an `Acked` record that takes effect,
+    /// counts its floors in the statistics. Continues the round if it is the `Acked` record in flight.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::Acked { ack_floors } = &validated.record.body else { return };
         if validated.takes_effect() {
@@ -176,8 +178,8 @@ impl AckFloors {
     }
 }
 
-/// Returns the ack floor of a session taken from the queue, unless the floor has not moved or the session is
-/// ending.
+/// Takes the pending ack floor of a session that has been removed from the queue. The floor then no longer
+/// counts as pending. Returns `None` if no floor is pending or the session is ending.
 fn take_ack_floor(session: &Session) -> Option<AckFloor> {
     let mut outbox = session.outbox.lock();
     let (sequence_id, expired) = (outbox.take_queued_ack_floor()?, outbox.counts().expired);

@@ -30,10 +30,10 @@ const AUDIT_STEPS_MAX: usize = 10_000;
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
-    /// Resets all counts when the hub reaches feature level 3, at which the audit starts. The new counts
-    /// start with the messages that are in the outboxes at that moment. Earlier counts differ between
-    /// gateways: checkpoints of a lower level don't store them, so each gateway has counted from the
-    /// checkpoint that it restored.
+    /// Resets the counts when the hub reaches feature level 3, at which the audit starts. Chunks whose
+    /// restored checkpoint already includes the record keep theirs. The new counts start with the messages
+    /// that are in the outboxes at that moment. Earlier counts differ between gateways: checkpoints of a
+    /// lower level don't store them, so each gateway has counted from the checkpoint that it restored.
     pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
         self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
         for key in ctx.sessions.keys() {
@@ -41,7 +41,8 @@ impl EndedCounts {
         }
     }
 
-    /// Adds the counts of a session that a record has ended.
+    /// Adds the counts of a session that a record has ended. Its waiting messages count as ended
+    /// unacknowledged.
     pub fn on_session_removed(&mut self, EndedSession { session, .. }: &EndedSession) {
         let mut counts = balance(session, session.owed);
         counts.ended_unacknowledged += std::mem::take(&mut counts.waiting);
@@ -54,13 +55,14 @@ impl EndedCounts {
         self.0.get(&chunk).copied()
     }
 
+    /// Restores the sum for `chunk` from that chunk's checkpoint, if it has one.
     pub fn restore(&mut self, chunk: u16, counts: Option<DeliveryCounts>) {
         self.0.extend(counts.map(|counts| (chunk, counts)));
     }
 
-    /// Sums the live and ended sessions of the chunks from `first_chunk` on, up to a work limit. Also returns
-    /// the chunk to continue with, if any. A session that ends between two batches stays in its chunk, so it
-    /// is counted once.
+    /// Sums the counts of the live and ended sessions in the chunks from `first_chunk` on, up to a work
+    /// limit. Also returns the chunk to continue with, if any. A session that ends between two batches stays
+    /// in its chunk, so it is counted once.
     pub fn audit(&self, sessions: &SessionTable, first_chunk: u16) -> (DeliveryCounts, Option<u16>) {
         let (mut sum, mut steps, mut next_chunk) = (DeliveryCounts::default(), 0, None);
         for (chunk, keys) in sessions.by_chunk().range(first_chunk..) {
@@ -78,8 +80,9 @@ impl EndedCounts {
     }
 }
 
-/// Returns a session's counts with their *imbalance*: the number of messages by which the two equations fail.
-/// It is computed per session, so that one session's lost message can't hide another's duplicate.
+/// Returns a session's counts with their *imbalance*: the number of messages by which the two equations in
+/// the module's documentation fail. `owed` is the number of messages that have been addressed to the session.
+/// The imbalance is computed per session, so that one session's lost message can't hide another's duplicate.
 pub fn balance(session: &Session, owed: u64) -> DeliveryCounts {
     let counts = session.outbox.lock().counts();
     let accounted = counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;

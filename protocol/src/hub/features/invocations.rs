@@ -12,7 +12,8 @@
 //! the call and the record, the client's retry calls the handler again with the same event id.
 //!
 //! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`, which continues the
-//! session's queue of requests. It starts the next invocation, or releases a session that has moved away.
+//! session's queue of requests. That function starts the next invocation, or releases a session that has
+//! moved away.
 
 use std::collections::BTreeMap;
 
@@ -70,8 +71,9 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Calls the handler for an invocation with a new id. Otherwise answers it at once or, if it duplicates an
-/// invocation in flight, makes it share that one's response. Returns the request if it must wait because of
+/// Calls the handler for an invocation with a new id. A duplicate of an invocation in flight shares that
+/// one's response. Any other invocation with a known id is answered at once, and so is every invocation while
+/// the hub's feature level is too low. Returns the request if it must wait because of
 /// `RUNNING_INVOCATIONS_MAX`.
 fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Request> {
     let Upstream::Invoke { invocation_id, event, payload, metadata } = &request.message else { return None };
@@ -119,8 +121,9 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
     None
 }
 
-/// Proposes the `Invoked` record for a handler's response, or reports the handler's failure to the client.
-/// Does nothing if the call was cancelled or dropped.
+/// Proposes the `Invoked` record for a handler's response, or reports the handler's failure to the client. An
+/// unusable response also gets a record, but one without a reply. Does nothing if the call was cancelled or
+/// dropped.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let Some(session) = ctx.sessions.get_mut(call.session) else { return };
     let mut running = session.invocations.iter_mut().flat_map(|invocations| &mut invocations.running);
@@ -153,7 +156,8 @@ pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, i
     finish(ctx, key, invocation, outcome);
 }
 
-/// Answers a running invocation and its duplicates.
+/// Removes a running invocation, and answers it and its duplicates: from what the session has stored for `id`
+/// if `outcome` is `Ok`, or else with the error. Sends nothing while the session's socket is unconfirmed.
 fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<(), AckError>) {
     let Some(invocations) = ctx.sessions.get_mut(key).and_then(|session| session.invocations.as_mut()) else {
         return;
@@ -163,7 +167,7 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
     };
     let status = invocations.look_up(id);
     // Send no response while the session's socket is unconfirmed (R6). The requests then came from an older
-    // socket, and the client may have repeated them on another gateway since. If so, it already has a
+    // socket, and the client may have repeated them on another gateway since. If so, the client already has a
     // response, and must not get a second one that is not marked as a duplicate.
     let is_unconfirmed = ctx.is_unconfirmed(key);
     for (index, bytes) in running.request_bytes.into_iter().enumerate() {
@@ -228,16 +232,16 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     }
 }
 
-/// Drops the handler calls of a session that has moved to another gateway. Its client can repeat the
-/// invocations there.
+/// Aborts the unanswered handler calls of a session that has moved to another gateway, and sends no
+/// responses. The session's client can repeat the invocations there.
 pub fn drop_calls(ctx: &mut LiveContext, key: SessionKey) {
     for (_, bytes) in abort_calls(ctx, key, |_| true) {
         ctx.sessions[key].outbox.lock().resolve_requests(1, bytes);
     }
 }
 
-/// Aborts the selected invocations whose handler has not answered. Returns the invocation id and the size in
-/// bytes of each request that waited for them.
+/// Aborts and removes the running invocations whose id satisfies `is_selected` and whose handler has not
+/// answered. Returns the invocation id and the size in bytes of each request that waited for them.
 fn abort_calls(
     ctx: &mut LiveContext,
     key: SessionKey,

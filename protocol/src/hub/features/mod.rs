@@ -1,7 +1,7 @@
-//! The hub's features, and the dispatch of records and events to them.
+//! The hub's features, and the dispatch of records, changes and timers to them.
 //!
-//! A feature is a struct with private fields. It never sees the shard, only an `ApplyContext` (the apply
-//! side) or a `LiveContext` (the live side):
+//! A feature is a module, usually with a struct whose fields are private. It never sees the shard, only an
+//! `ApplyContext` (the apply side) or a `LiveContext` (the live side):
 //!
 //! * On the apply side it changes the state that all gateways share. That state is either *per chunk*, stored
 //!   with the chunk's sessions and independent of other chunks, or *hub-wide*. Hub-wide state depends only on
@@ -59,7 +59,7 @@ pub enum RecordClass<'a> {
     Conditional(Condition),
     /// The record contains messages, which a restore from a checkpoint must be able to rebuild.
     Delivery(MessageSource<'a>),
-    /// The record changes each selected session. It is applied in steps, a limited number of sessions at a
+    /// The record changes each selected session. It is applied in batches, a limited number of sessions at a
     /// time, and not by [`Features::apply`].
     Bulk(&'a Selection, BulkChange<'a>),
 }
@@ -134,7 +134,8 @@ pub struct Features {
     pub ended_counts: EndedCounts,
     /// Accounts for the memory of message ids, producers and open streams, and frees expired ids.
     pub publish_state: PublishStateUpkeep,
-    /// Charges history to the memory budget, and has expired messages pruned in an idle hub.
+    /// Charges history to the memory budget. In an idle hub, appends records so that expired messages are
+    /// pruned.
     pub history: HistoryUpkeep,
     /// Ends the streams that are idle, have failed or have lost their session.
     pub streams: StreamEnds,
@@ -158,7 +159,8 @@ impl Features {
         }
     }
 
-    /// Applies the body of a record that takes effect.
+    /// Applies the body of a record that takes effect to the sessions and to the features' per-chunk state.
+    /// Does nothing for bulk records, which `BulkApply` applies.
     pub fn apply(&mut self, ctx: &mut ApplyContext) {
         match &ctx.record.body {
             Body::Opened(opened) => sessions::apply_opened(ctx, opened),
@@ -288,7 +290,7 @@ impl Features {
         self.notifications.len() == 0 && self.presence.is_idle() && self.subscriptions.is_idle()
     }
 
-    /// Returns the chunks in which a feature has state that all gateways agree on. A chunk may be repeated.
+    /// Returns the chunks that have unsent `disconnected` or presence notifications. A chunk may be repeated.
     pub fn chunks(&self) -> impl Iterator<Item = u16> {
         self.notifications.chunks().chain(self.presence.chunks())
     }

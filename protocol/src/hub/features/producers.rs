@@ -3,8 +3,9 @@
 //! A producer's epoch is the offset of the `Producer` record that started it.
 //!
 //! The epoch is checked only by the fold, and not before the append, because a gateway may lag behind the
-//! log. An epoch that looks wrong to it may be a new one that it has not read yet. A request with an old
-//! epoch may also be a retry, whose original succeeded in a record that the gateway has not read yet.
+//! log. An epoch that looks wrong to the gateway may be a new one whose record it has not read yet. A request
+//! with an old epoch may also be a retry, whose original succeeded in a record that the gateway has not read
+//! yet.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +40,8 @@ impl Producers {
         self.0.len() * PRODUCER_BYTES
     }
 
-    /// Returns true if `epoch` is its producer's current one. An unknown producer has none, so removing a
-    /// producer fences it.
+    /// Returns true if `epoch` is its producer's current one. An unknown producer has no current epoch, so
+    /// removing a producer fences all its instances.
     pub fn is_current(&self, epoch: ProducerEpoch) -> bool {
         self.0.get(&epoch.name_hash) == Some(&epoch.offset)
     }

@@ -14,10 +14,10 @@ use crate::session::Ping;
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
 pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
 
-/// Adds the record's request to a reliable session's list of unconfirmed requests, if it has an ack id and is
-/// a publish, transaction or event while the guard is on, or is the retry of one. A retry that the guard has
-/// recognised is not executed, and is logged as `RetrySuppressed`. The retry replaces its original in the
-/// list, because the retry's ack can be lost too.
+/// Adds the record's request to a reliable session's list of unconfirmed requests, if it has an ack id. This
+/// applies to publishes, transactions and events while the guard is on, and always to `RetrySuppressed`
+/// records. Such a record logs a retry that the guard has recognised, and that is therefore not executed. The
+/// retry replaces its original in the list, because the retry's ack can be lost too.
 pub fn apply_request(ctx: &mut ApplyContext) {
     let (record, offset) = (ctx.record, ctx.offset);
     let original = match record.body {
@@ -68,17 +68,19 @@ pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Sends a ping if its pong would confirm a request, and restarts the timer.
+/// Sends a ping if its pong would confirm a request, provided that this gateway holds and owns the session
+/// and its socket is confirmed (R6). Also tells the guard which socket is current, and whether the gateway
+/// has stopped reading from it. Restarts the timer while the session has a socket and unconfirmed requests.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     let (is_unconfirmed, period_ms) = (ctx.is_unconfirmed(key), ctx.state.rules().guard_period_ms());
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     session.retry_guard.has_timer = false;
-    let is_idle = session.oldest_pending_arrival().is_none();
+    let has_no_pending_request = session.oldest_pending_arrival().is_none();
     let mut outbox = session.outbox.lock();
     let Some(socket) = outbox.attached_socket() else { return };
     session.retry_guard.set_reading_stopped(ctx.now, !outbox.is_within_request_limits(), period_ms);
     if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
-        if is_idle {
+        if has_no_pending_request {
             // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
             // first request, but the client may never send one.
             session.retry_guard.switch_socket(socket);
@@ -92,7 +94,8 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     schedule_ping(ctx, key);
 }
 
-/// Forgets the requests that a pong confirms, and reports them to the log.
+/// Forgets the requests that the pong for `ping` confirms, and adds the confirmation to the next `Report`
+/// record.
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     let period_ms = ctx.state.rules().guard_period_ms();
     let Some(session) = ctx.sessions.get_mut(handle.key) else { return };

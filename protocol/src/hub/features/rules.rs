@@ -33,9 +33,9 @@ pub struct HubRules {
     rules: Rules,
     /// The parsed pattern of each history rule, or `None` if it is invalid and so matches nothing.
     history_patterns: Vec<Option<GroupPattern>>,
-    /// The same for each presence rule.
+    /// Like `history_patterns`, for the presence rules.
     presence_patterns: Vec<Option<GroupPattern>>,
-    /// The same for each rule for presence events.
+    /// Like `history_patterns`, for the rules for presence events.
     presence_event_patterns: Vec<Option<GroupPattern>>,
     /// The offset of the `Configured` record that set `rules`, if any.
     configured_offset: Option<Offset>,
@@ -110,15 +110,15 @@ impl HubRules {
         &self.rules
     }
 
-    /// Returns the rule by which a group keeps history, if any.
+    /// Returns the first history rule that matches a group, if any. A companion group never has one.
     #[inline]
     pub fn history_rule(&self, group: &str) -> Option<&HistoryRule> {
         first_match(&self.history_patterns, &self.rules.history, group).filter(|_| !self.is_companion(group))
     }
 
-    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in the scheduler's steps. The
-    /// cost must be counted because it can be high: clients choose the group names, and the number of rules
-    /// has no limit.
+    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in *steps*, the unit in which a
+    /// shard counts its work. The cost must be counted because it can be high: clients choose the group
+    /// names, and the number of rules has no limit.
     #[inline]
     pub fn history_rule_steps(&self, group: &str) -> usize {
         self.history_patterns.len() * group.len()
@@ -132,7 +132,7 @@ impl HubRules {
             .filter(|_| !self.is_companion(group))
     }
 
-    /// Returns true if any group has presence messages or presence events.
+    /// Returns true if there is a rule for presence messages or for presence events.
     pub fn has_presence(&self) -> bool {
         !self.rules.presence.is_empty() || !self.rules.presence_events.is_empty()
     }
@@ -170,8 +170,8 @@ impl HubRules {
         }
     }
 
-    /// Returns true if the name ends in the suffix of a presence rule. Such a group is never watched and
-    /// keeps no history.
+    /// Returns true if the group's name ends in the suffix of a presence rule. Such a group is never watched
+    /// and keeps no history.
     pub fn is_companion(&self, group: &str) -> bool {
         self.rules.presence.iter().any(|rule| group.ends_with(&rule.suffix))
     }
@@ -184,13 +184,15 @@ impl HubRules {
         self.rules.retry_guard_seconds > 0
     }
 
-    /// Returns the length of the guard period in milliseconds, or 0 if the guard was never on.
+    /// Returns the length of the retry guard's period, in milliseconds. If the guard is off, returns the last
+    /// period that it had, or 0 if it was never on.
     pub fn guard_period_ms(&self) -> u64 {
         u64::from(self.last_retry_guard_seconds) * 1_000
     }
 
     /// Applies a `Level` record. `readable_max` is the highest record version that all live gateways of a
-    /// shared log can read. Fails if `level` is above that, or is not above the current level.
+    /// shared log can read, and `None` if the log is not shared. Fails if `level` is above `readable_max`, or
+    /// is not above the current level.
     pub fn raise_level(&mut self, level: u8, readable_max: Option<u8>) -> Result<(), IgnoreReason> {
         if level <= self.level || readable_max.is_some_and(|version| level > version) {
             return Err(IgnoreReason::ConditionFailed);
@@ -238,7 +240,7 @@ pub struct RulesStatus {
     pub level: u8,
     /// The rules in force.
     pub rules: Rules,
-    /// The offset of the last `Configured` record, if any.
+    /// The offset of the last `Configured` record that took effect, if any.
     pub configured_offset: Option<Offset>,
     /// The highest record version that all of the hub's live gateways can read. `None` if the log is not
     /// shared.
@@ -250,7 +252,8 @@ pub struct RulesStatus {
 /// The feature level and rules that a gateway would like a hub to have.
 #[derive(Debug, Clone)]
 pub struct WantedRules {
-    /// The highest level that every running gateway allows, including those that have not joined the hub.
+    /// The highest feature level that every running gateway allows, including those that have not joined the
+    /// hub.
     pub level: u8,
     /// The rules in this gateway's configuration.
     pub rules: Rules,
@@ -265,9 +268,10 @@ impl RulesStatus {
     /// Returns the command that brings the hub a step closer to `wanted`, if this gateway may issue one. Ask
     /// again with a new status after the command.
     ///
-    /// Only the leader acts. A hub gets its first rules at once. A later change waits until all gateways are
-    /// configured alike. It therefore takes effect at the end of a rolling restart, and not whenever a
-    /// differently configured gateway becomes the leader.
+    /// Only the leader acts. A hub with a shared log gets its first rules at once. Any other change waits
+    /// until all gateways are configured alike. It therefore takes effect at the end of a rolling restart,
+    /// and not whenever a differently configured gateway becomes the leader. A change that deletes data also
+    /// needs `wanted.may_delete`.
     pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
         let level = wanted.level.min(self.readable_max.unwrap_or(RECORD_VERSION));
         if !self.is_leader {
@@ -286,7 +290,8 @@ impl RulesStatus {
         (is_due && self.level >= LEVEL_EXACTLY_ONCE).then(|| self.configure(rules))
     }
 
-    /// Returns the command that replaces the rules in this status. It fails if they have changed meanwhile.
+    /// Returns the command that sets the hub's rules to `rules`. The command fails if the hub's rules have
+    /// changed since this status was taken.
     pub fn configure(&self, rules: Rules) -> Action {
         Action::Configure { rules, previous: self.configured_offset }
     }

@@ -8,8 +8,9 @@ use crate::hub::ApplyContext;
 use crate::hub::apply::messages::MessageSource;
 use crate::log::{Audience, Body};
 
-/// Delivers the record's messages from number `next_part` on, until `steps`, the work left in this batch,
-/// runs out. Returns true when the transaction is complete.
+/// Delivers a transaction's messages from index `next_part` on, until `steps`, the work left in this batch,
+/// runs out. Updates both values. Once all messages are delivered, acknowledges the transaction's input, if
+/// it names any, and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
     let Body::Transaction(transaction) = &ctx.record.body else { return true };
     let source = MessageSource::Transaction(transaction);

@@ -29,8 +29,10 @@ use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation
 /// shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Handles the result of a user event's call: appends the response to the log or acks the client's event, and
-/// may end the session after a failure. The result is ignored if the session has ended or is ending.
+/// Handles the result of a user event's call. A success is appended as a `Handled` record, unless there is no
+/// reply, new connection state or ack id. A failure, which includes a reply that is too large for the outbox,
+/// is reported in the event's ack, if it has one, and may end the session. The result is ignored if the
+/// session has ended or is ending.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let CallId { session: key, number: batch, .. } = call;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -93,7 +95,8 @@ pub fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
     }
 }
 
-/// Proposes the record that removes completed notifications.
+/// Proposes the `Notified` record that removes these sessions' `disconnected` notifications, which are
+/// complete.
 pub fn propose_notified(ctx: &mut LiveContext, connection_ids: Vec<ConnectionId>) {
     ctx.propose(Body::Notified { connection_ids }, Purpose::Background);
 }
@@ -105,7 +108,7 @@ pub struct Notifications {
     by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, PendingNotification>>,
     /// The number of notifications in all chunks.
     len: usize,
-    /// The memory that is charged to `budget` for the notifications.
+    /// The memory that is charged to `budget` for the notifications, in bytes.
     bytes: usize,
     budget: Arc<MemoryBudget>,
     /// True if an event handler of the application subscribes to `disconnected` events.
@@ -167,7 +170,8 @@ impl Notifications {
         }
     }
 
-    /// Takes over and sends the notifications whose notifier is gone, if this boot is the hub's leader.
+    /// Takes over and sends the notifications whose notifier is gone, or unknown after a restore. Does
+    /// nothing unless this boot is the hub's leader.
     pub fn take_over_from_gone_notifiers(&mut self, ctx: &mut LiveContext) {
         if !ctx.role.leads(ctx.state) {
             return;
@@ -255,8 +259,9 @@ impl EventError {
 /// notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
     // The event needs a number that no other event of the session has. An `Ended` record carries one. Other
-    // records don't, and only the holder knows which numbers are used. Each boot that serves the session has
-    // its own range of numbers, so take the last number of the current range.
+    // records that end a session don't, and only the holder knows which numbers are used. Each boot that
+    // serves the session has its own range of numbers, so take the last number of the current range, which
+    // the holder's other events don't reach.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
         EndCause::Decided { event_number, .. } if ended.is_for_token_expiry() => {

@@ -20,7 +20,7 @@ pub const LIST_PAGE_MAX: usize = 512;
 pub struct Page<Row, Name> {
     /// The entries, sorted by name.
     pub rows: Vec<Row>,
-    /// The cursor: the next page starts after this name. `None` on the last page.
+    /// The name after which the next page starts. `None` on the last page.
     pub next_cursor: Option<Name>,
 }
 
@@ -72,8 +72,8 @@ pub struct Member {
 }
 
 impl Shard {
-    /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
-    /// Sessions that are finishing their last requests or ending are left out.
+    /// Returns up to `count_max` of a group's members in this shard, in connection id order, starting after
+    /// the id `after`. Sessions that are finishing their last requests or ending are left out.
     pub fn list_members(
         &self,
         group: &GroupName,
@@ -94,7 +94,7 @@ impl Shard {
     }
 
     /// Returns the page of sessions after the id `after`. If `group` is set, the page is filtered to that
-    /// group's members.
+    /// group's members, and so may be empty without being the last.
     pub fn list_sessions(
         &self,
         after: Option<&ConnectionId>,

@@ -50,7 +50,7 @@ impl Shard {
     }
 
     /// Returns a group's history without the messages that have expired by `now`, or `None` if the group has
-    /// no history rule. It is the same in all shards.
+    /// no history rule. The history is the same in all shards.
     pub fn history(&self, group: &GroupName, now: Time) -> Option<HistoryView<'_>> {
         self.state.history_view(group, now.max(self.state.time()))
     }
@@ -130,7 +130,7 @@ impl Shard {
         subscriptions.take(count_max).map(|subscription| self.status_of(subscription)).collect()
     }
 
-    /// Like [`Shard::subscription`], with the open messages and the workers.
+    /// Returns the same as [`Shard::subscription`], together with the open messages and the workers.
     pub fn subscription_details(&self, name: &SubscriptionName) -> Option<SubscriptionDetails> {
         let subscription = self.state.subscriptions()?.get(name)?;
         Some(SubscriptionDetails::new(subscription, self.status_of(subscription)))
@@ -156,8 +156,9 @@ impl Shard {
         }
     }
 
-    /// Returns the delivery audit's counts for a batch of this shard's live and ended sessions. Start with a
-    /// `cursor` of 0, and add up the counts until the returned cursor is `None`.
+    /// Returns the delivery audit's counts for some of this shard's live and ended sessions, and the `cursor`
+    /// for the next call. Start with a `cursor` of 0, and add up the counts until the returned cursor is
+    /// `None`.
     pub fn audit_sessions(&self, cursor: u16) -> (DeliveryCounts, Option<u16>) {
         self.features.ended_counts.audit(&self.sessions, cursor)
     }
@@ -187,7 +188,7 @@ impl Shard {
         self.state.time()
     }
 
-    /// Returns the approximate bytes of the records applied since the shard was created or restored.
+    /// Returns the approximate size of the records applied since the shard was created or restored, in bytes.
     pub fn applied_bytes(&self) -> u64 {
         self.state.applied_bytes()
     }
@@ -280,7 +281,8 @@ impl Shard {
         self.features.notifications.len()
     }
 
-    /// Returns the number of `joined` and `left` events that have yet to reach an event handler.
+    /// Returns the number of `joined` and `left` events for event handlers that the log does not record as
+    /// sent or dropped yet.
     pub fn pending_presence_events(&self) -> usize {
         self.features.presence.pending_events()
     }

@@ -1,7 +1,7 @@
 //! A shard's statistics, for metrics.
 //!
 //! The counters are plain integers that the driver publishes once per iteration of its loop, so a delivery
-//! needs no atomic operation. The fold does not depend on them.
+//! needs no atomic operation. The fold does not depend on the counters.
 
 use crate::hub::{IgnoreReason, Verdict};
 use crate::log::{Body, StreamChange, Streamed};
@@ -94,7 +94,8 @@ pub struct Stats {
     pub presence_messages: u64,
     /// Suspensions of a group's presence messages.
     pub presence_suspensions: u64,
-    /// Presence events that were dropped because too many were waiting for event handlers.
+    /// Presence events that were dropped because too many were waiting for event handlers, or their memory
+    /// was full.
     pub presence_events_dropped: u64,
     /// Transactions that took effect.
     pub transactions: u64,
@@ -106,7 +107,7 @@ pub struct Stats {
     pub invocations_failed: u64,
     /// Joins with a rewind, whether the join asked for it or a history rule gave it one by default.
     pub rewinds: u64,
-    /// Messages that those joins delivered from history.
+    /// Messages that the joins counted in `rewinds` delivered from history.
     pub rewound_messages: u64,
     /// The joins counted in `rewinds` whose rewind was incomplete.
     pub rewinds_incomplete: u64,
@@ -138,7 +139,8 @@ impl Stats {
         }
     }
 
-    /// Counts a request that was not executed because of its message id or its producer epoch.
+    /// Counts a request that was not executed because of its message id or its producer epoch. Other
+    /// rejections are not counted.
     pub(in crate::hub) fn record_rejection(&mut self, rejection: Rejection) {
         match rejection {
             Rejection::DuplicateMessage => self.message_id_duplicates += 1,

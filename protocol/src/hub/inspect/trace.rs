@@ -1,7 +1,7 @@
 //! Hooks for tracing individual messages through the fold and to some of their receivers.
 //!
-//! An observer only receives notifications and cannot change state. The hooks pass no time, so an observer
-//! that measures durations must read a clock itself.
+//! An observer only watches, and cannot change the shard's state. The hooks pass no time, so an observer that
+//! measures durations must read a clock itself.
 
 use std::fmt::Debug;
 
@@ -19,21 +19,22 @@ const CANDIDATES_MAX: usize = 64;
 /// Selects the messages to trace.
 pub trait Observer: Debug + Send + Sync {
     /// Called before a record takes effect, except while the stored log is replayed at startup, and except
-    /// for *bulk records*, which change many sessions and are applied in slices. `is_own` is true if the
-    /// calling shard proposed the record. Returns an observer if the record is to be traced.
+    /// for *bulk records*, which change many sessions or deliver many messages, and are applied in batches.
+    /// `is_own` is true if the calling shard proposed the record. Returns an observer if the record is to be
+    /// traced.
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;
 }
 
 /// Traces one record in one shard. Dropped when the record has taken effect.
 pub trait FoldObserver {
-    /// Called before the message is delivered to a session that this gateway holds. Returns an observer if
-    /// the delivery is to be traced.
+    /// Called before the message is delivered, for up to `OBSERVED_RECEIVERS_MAX` of the receiving sessions
+    /// that this gateway holds. Returns an observer if the delivery is to be traced.
     fn on_deliver(&self, receiver: &SessionIdentity) -> Option<Box<dyn DeliveryObserver>>;
 }
 
-/// Notifies the observer of a record that takes effect. If the record is traced, also attaches delivery
-/// observers to some of its receivers' outboxes. Must run before the message is put into those outboxes,
-/// because afterwards a socket's writer on another thread may already have taken the message.
+/// Asks `observer` whether to trace a record that takes effect. If so, attaches delivery observers to some of
+/// the receivers' outboxes, and returns the record's `FoldObserver`. Must run before the message is put into
+/// those outboxes, because afterwards a socket's writer on another thread may already have taken the message.
 pub fn observe(
     observer: &dyn Observer,
     validated: &ValidatedRecord,

@@ -19,7 +19,7 @@ pub struct HolderCounts {
     pub awaiting_release: usize,
 }
 
-/// Maintains [`HolderCounts`] and tracks outstanding releases.
+/// Maintains [`HolderCounts`] and tracks the sessions that wait for their previous owner's release.
 #[derive(Debug)]
 pub struct OwnershipTracker {
     own_boot: BootId,
@@ -44,7 +44,8 @@ impl OwnershipTracker {
         self.awaited_releases.values().min().map(|(since, owner)| (*owner, *since))
     }
 
-    /// Records an ownership change. `before` is `None` for a new session, and `after` for a removed one.
+    /// Records an ownership change. `before` is `None` for a new session, and `after` is `None` for a removed
+    /// one.
     pub fn record_change(&mut self, key: SessionKey, before: Option<Ownership>, after: Option<Ownership>) {
         if let Some(ownership) = before {
             *self.counter_for(ownership) -= 1;

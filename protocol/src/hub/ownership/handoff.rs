@@ -1,4 +1,5 @@
-//! The live side's reactions when a session changes its holder or owner.
+//! The live side's reactions when a session changes its holder or owner. Also proposes the `NodeGone` and
+//! `Released` records that cause such changes.
 //!
 //! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
@@ -27,7 +28,8 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
 
 /// Reacts to an applied `Attached` record. Counts the session against its user's session limit. Starts the
 /// resume check if the session has moved here from another holder, and cancels the check if another gateway
-/// holds the session.
+/// holds the session. `previous_holder` is the holder before the record, or `None` if the session was an
+/// orphan.
 ///
 /// If the holder has changed, also doubles the outbox limits (R14), cancels the retention timer and queues
 /// the session for `process_ownership_changes`. If the new holder is another gateway, drops the local socket,
@@ -45,7 +47,8 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
         outbox.start_resume_check(!ctx.role.is_concurrent_with(previous_holder));
     }
     if is_held_here {
-        // The socket may have acknowledged messages from the previous holder before they were applied here.
+        // The client may have acknowledged messages that it got from the previous holder, before this gateway
+        // had applied their records. Handle such an ack now.
         outbox.apply_early_ack();
     }
     if session.ownership.holder == previous_holder {
@@ -66,15 +69,16 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     ctx.handoffs.mark_changed(key);
 }
 
-/// Detaches the socket of a reliable session whose holder in a shared log, `gone_boot`, is gone. Queues the
-/// session for `process_ownership_changes`.
+/// Reacts to a reliable session becoming an orphan: its holder in a shared log, `gone_boot`, is gone.
+/// Detaches the session with `detach_from_gone_boot`, and queues it for `process_ownership_changes`.
 pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
     detach_from_gone_boot(ctx, key, !ctx.role.is_concurrent_with(gone_boot));
     ctx.handoffs.mark_changed(key);
 }
 
-/// Detaches a session from its old socket after a gateway without a cluster has restarted, and restarts the
-/// session's retention period.
+/// Reacts to a reliable session passing to a new boot, because a gateway without a cluster has restarted.
+/// Detaches the session with `detach_from_gone_boot`, restarts its retention period, and does any work that
+/// is due for its streams.
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
@@ -97,8 +101,9 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
 ///
 /// * A `Released` record from a session's current holder means that the holder has lost the session's socket.
 ///   This is noted in `Session::lost_attachment`.
-/// * If this shard proposed a `Released` record, its releases are marked as resolved.
-/// * If the record is a request that another boot appended for a session now held here, its ack is sent.
+/// * If this shard proposed a `Released` record, the record's releases are marked as resolved.
+/// * If the record is a request that another boot appended for a session now held here, and it takes effect,
+///   its ack is sent. No ack is sent while this boot has an `Attached` record in flight for the session.
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;
@@ -183,8 +188,8 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     if queued.is_empty() {
         return;
     }
-    // First propose a `Report` record, which says which acks have reached their clients. Without that, the
-    // next owner's retry guard could mistake a new request for a retry of an equal, earlier one.
+    // First propose a `Report` record, which says which acks have reached their clients. Without that report,
+    // the next owner's retry guard could mistake a new request for a retry of an equal, earlier one.
     reports::flush(ctx);
     let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
         Some(Release { connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(), attach_offset })

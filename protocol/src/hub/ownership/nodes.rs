@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use crate::log::{BootId, NodeCheckpoint, NodeName, NodeStarted, Offset};
 
-/// The maximum number of gateway names to remember. Above it, the name that has been gone longest is dropped.
-/// The name of a live boot is never dropped.
+/// The number of gateway names above which the gateway that has been gone longest is forgotten. A live
+/// gateway is never forgotten, so the number may be exceeded.
 const NODES_MAX: usize = 1_000;
 
 /// The membership of a shared log: the latest boot of each gateway.
@@ -57,10 +57,11 @@ impl Nodes {
         self.by_name.get(name).filter(|node| node.is_live).map(|node| node.boot)
     }
 
-    /// Adds `boot` at `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
-    /// nothing, if `boot` is already the gateway's latest boot, or if a boot of that gateway started or ended
-    /// at or after `started.observed_end`, the end of the log when the record was proposed. The second check
-    /// keeps a late duplicate from reviving a boot that is gone.
+    /// Applies the `NodeStarted` record at `offset`: adds `boot`, replacing any earlier boot of the same
+    /// gateway, and returns true. Returns false, and changes nothing, if `boot` is already the gateway's
+    /// latest boot, or if a boot of that gateway started or ended at or after `started.observed_end`, the end
+    /// of the log when the record was proposed. The check of `observed_end` keeps a late duplicate from
+    /// reviving a boot that is gone.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
         if let Some(node) = self.by_name.get(name) {

@@ -18,15 +18,16 @@ pub struct PendingHandoffs {
     /// Sessions for the next `Released` record, each with the offset of the `Attached` record that the
     /// release responds to.
     queued_releases: Vec<(SessionKey, Offset)>,
-    /// Releases that are queued or in flight, each with the offset of its attachment.
+    /// The sessions whose release is queued or in flight, each with the offset of the attachment that the
+    /// release responds to.
     unresolved_releases: BTreeMap<SessionKey, Offset>,
 }
 
 /// The state of an `Attached` record in flight. A session has at most one.
 #[derive(Debug)]
 pub struct PendingAttachment {
-    /// The resume that waits for the record. `None` if this boot already held the session and attached the
-    /// socket at once. Only the socket's requests and acks then wait for the record.
+    /// The newest resume that waits for the record. `None` if this boot already held the session and attached
+    /// the socket at once. Only the socket's requests and acks then wait for the record.
     pub waiting_resume: Option<ResumeRequest>,
     /// True if another socket has resumed the session on this gateway since the record was proposed.
     pub has_newer_socket: bool,
@@ -38,8 +39,9 @@ impl PendingHandoffs {
         self.attachments.contains_key(&session.identity.connection_id)
     }
 
-    /// Records that a session has a new socket, which needs an `Attached` record. Returns the previous state
-    /// if a record is already in flight.
+    /// Notes that a session has a new socket, which needs an `Attached` record. If such a record is already
+    /// in flight, replaces its state and returns the previous state. Otherwise returns `None`, and the caller
+    /// must propose the record.
     pub fn add_socket(
         &mut self,
         id: ConnectionId,
@@ -49,7 +51,8 @@ impl PendingHandoffs {
         self.attachments.insert(id, PendingAttachment { waiting_resume, has_newer_socket })
     }
 
-    /// Removes and returns the state of the session's `Attached` record, once that record is resolved.
+    /// Removes and returns the state of the session's `Attached` record. Call it when that record is
+    /// resolved.
     pub fn take_attachment(&mut self, id: &ConnectionId) -> Option<PendingAttachment> {
         self.attachments.remove(id)
     }
@@ -77,7 +80,8 @@ impl PendingHandoffs {
         std::mem::take(&mut self.queued_releases)
     }
 
-    /// Completes a release whose record has been read back.
+    /// Forgets the session's unresolved release, if it responds to the attachment at `attach_offset`. Call it
+    /// when the release's record has been read back.
     pub fn resolve_release(&mut self, key: SessionKey, attach_offset: Offset) {
         if self.unresolved_releases.get(&key) == Some(&attach_offset) {
             self.unresolved_releases.remove(&key);

@@ -7,14 +7,14 @@
 //! this gateway           at once                         once `Attached` is applied
 //! ```
 //! A gateway may lag behind the log and not know that the client has connected elsewhere in the meantime. The
-//! messages it sends are still correct, but requests from the client's older socket, on the other gateway,
-//! could execute after requests from the new one. Requests and sequence acks therefore wait for an `Attached`
-//! record that was proposed after their socket arrived.
+//! messages that the lagging gateway sends are still correct, but requests from the client's older socket, on
+//! the other gateway, could execute after requests from the new one. Requests and sequence acks therefore
+//! wait for an `Attached` record that was proposed after their socket arrived.
 //!
-//! Until that record is applied, the socket is *unconfirmed*. If another gateway's `Attached` is applied
-//! during that wait, the unconfirmed socket stays open: its own record comes later in the log and will close
-//! the other socket. The unconfirmed socket loses to the other one only if its own record fails, or if a
-//! request of the other socket is executed first.
+//! Until that record is applied, the socket is *unconfirmed*. If another gateway's `Attached` is applied in
+//! that time, the unconfirmed socket stays open: its own record comes later in the log and will close the
+//! other socket. The unconfirmed socket loses to the other one only if its own record fails, or if a request
+//! of the other socket is executed first.
 //!
 //! A lagging gateway may not know a sequence id that the resume's URL names. Such a socket waits for its
 //! `Attached` record even if this gateway is the holder. Once that record is applied, the gateway has caught
@@ -29,11 +29,11 @@ use crate::log::{Body, SessionIdentity};
 use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
-/// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append,
-/// unless the log is shared and the resume names a sequence id that this gateway does not know.
-/// Otherwise the socket waits until its `Attached` record has been applied. An invalid resume is refused. A
-/// client that keeps resuming without acknowledging a message gets `TooEarly`, and its socket must wait
-/// before it tries again.
+/// Resumes a session. If this boot already holds the session, the socket is attached without waiting for an
+/// append, unless the log is shared and the resume names a sequence id that this gateway does not know. In
+/// that case, or if this boot is not the holder, the socket waits until its `Attached` record has been
+/// applied. An invalid resume is refused. A client that keeps resuming without acknowledging a message gets
+/// `TooEarly`, and its socket must wait before it tries again.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else { return };
     if ctx.state.is_shared() {
@@ -42,9 +42,9 @@ pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     streams::run_due_work(ctx, key);
 }
 
-/// Attaches, refuses or defers a resume. Returns the session if the socket was attached immediately.
-/// `is_caught_up` is true if the shard has applied every record that any gateway had applied when the socket
-/// arrived.
+/// Attaches the resume's socket, refuses it, or lets it wait for an `Attached` record. Returns the session if
+/// the socket was attached immediately. `is_caught_up` is true if the shard has applied every record that any
+/// gateway had applied when the socket arrived.
 fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool) -> Option<SessionKey> {
     let may_lag = |ctx: &LiveContext, key: SessionKey| {
         let is_unknown = |id| !ctx.sessions[key].outbox.lock().may_have_sent(id);
@@ -61,8 +61,8 @@ fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool)
     None
 }
 
-/// Validates a resume. Returns the session if the socket can be attached immediately, or `Ok(None)` if the
-/// socket must wait for an `Attached` record.
+/// Validates a resume. Returns the session if this boot holds it, or `Ok(None)` if the socket must wait for
+/// an `Attached` record. If the resume must back off, `check_backoff` also extends the session's retention.
 fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Option<SessionKey>, OpenError> {
     if !ctx.role.is_live() {
         return Err(OpenError::Unavailable);
@@ -80,7 +80,7 @@ fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Opt
     }
     if let Phase::Finishing(reason) | Phase::Ending(reason) = session.phase {
         // If the client itself ended the session, refuse for good, even before the `Ended` record is stored.
-        // Otherwise let the client retry.
+        // For any other reason of the end, let the client retry.
         return Err(if end::is_caused_by_client(reason) {
             OpenError::Refused
         } else {
@@ -107,14 +107,16 @@ fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError
     Err(OpenError::TooEarly { delay_ms, is_first, first_message_bytes: bytes.unwrap_or_default() })
 }
 
-/// Proposes an `Attached` record to confirm the new socket of a session that this boot already holds.
+/// Proposes an `Attached` record to confirm the new socket of a session that this boot already holds, unless
+/// one is in flight for the session.
 fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
     let SessionIdentity { connection_id, subprotocol, .. } = ctx.sessions[key].identity.clone();
     propose_attached(ctx, connection_id, subprotocol, None);
 }
 
-/// Proposes an `Attached` record, unless one is in flight. In that case, the new socket takes the place of
-/// any older socket that waits for that record, and the older socket is refused.
+/// Proposes an `Attached` record, unless one is in flight for the session. If one is, the new socket takes
+/// the place of any older socket that waits for that record, and the older socket is refused.
+/// `waiting_resume` is `None` if the new socket is already attached.
 fn propose_attached(
     ctx: &mut LiveContext,
     connection_id: ConnectionId,
@@ -130,10 +132,10 @@ fn propose_attached(
     }
 }
 
-/// Continues a resume after its `Attached` record was applied, was ignored, or definitely failed to append.
-/// Drops the session's current socket if this boot is not the holder, then attaches or refuses the socket
-/// that waited for the record. A socket that arrived after the record was proposed may need a record of its
-/// own.
+/// Continues a resume after its `Attached` record was applied (`outcome` is `Ok`), was ignored, or definitely
+/// failed to append. Drops the session's current socket if this boot is not the holder, then attaches or
+/// refuses the socket that waited for the record. A socket that arrived after the record was proposed may
+/// need a record of its own.
 pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome: Result<(), OpenError>) {
     let Some(attachment) = ctx.handoffs.take_attachment(id) else { return };
     let PendingAttachment { waiting_resume, has_newer_socket } = attachment;

@@ -11,7 +11,7 @@ use crate::session::Session;
 pub struct Role {
     boot: BootId,
     is_live: bool,
-    /// True once this boot has joined a shared log. It stays true when the boot is gone.
+    /// True once this boot has joined a shared log. It stays true after the boot is gone.
     has_joined: bool,
     /// The offset at which this boot became the leader, if it has.
     leader_since: Option<Offset>,
@@ -41,7 +41,8 @@ impl Role {
         self.is_live && boot == Some(self.boot)
     }
 
-    /// Returns the offset at which this boot became the leader of a shared log. It leads until it is gone.
+    /// Returns the offset at which this boot became the leader of a shared log. Returns `None` if it never
+    /// did. A leader leads until it is gone, but the offset is still returned after that.
     pub fn leader_since(&self) -> Option<Offset> {
         self.leader_since
     }
@@ -51,9 +52,9 @@ impl Role {
         self.is_live && (self.leader_since.is_some() || !state.is_shared())
     }
 
-    /// Returns true if this boot makes the decisions for a session: it is both holder and owner, or the
-    /// session has no holder and this boot is the leader. The decisions are those of R5: overflow, expiry and
-    /// eviction.
+    /// Returns true if this boot is live and makes the decisions for a session: it is both holder and owner,
+    /// or the session has no holder and this boot is the leader. The decisions are those of R5: overflow,
+    /// expiry and eviction.
     pub fn is_responsible_for(&self, session: &Session) -> bool {
         match session.ownership.holder {
             Some(_) => self.is_live && session.ownership.is_held_and_owned_by(self.boot),
@@ -75,8 +76,9 @@ impl Role {
     /// Updates the role for a record that has been validated, but not yet applied to the sessions.
     ///
     /// Outputs `StartRecordStale` if this boot's start record was ignored, and `DeclaredGone` if the record
-    /// declares this boot gone. Outputs `TooOld` if the hub's feature level is above the record version that
-    /// this build can read.
+    /// declares this boot gone. Outputs `TooOld` instead if the hub's feature level is above the record
+    /// version that this build can read, or the start record was ignored for that reason. After
+    /// `DeclaredGone` or `TooOld`, this boot is not live.
     ///
     /// A boot that becomes the leader is responsible for the orphans from then on. They are queued in
     /// `handoffs`, so that their limits and retention get enforced.

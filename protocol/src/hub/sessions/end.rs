@@ -12,7 +12,8 @@ use crate::wire::{Close, Downstream};
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
 /// are dropped. Its socket is closed, with the frame `close` if one is given. Its outbox is freed
 /// immediately, unless the socket is already writing its last messages before a close, or the log is shared.
-/// In a shared log, a resume may still cancel the end. Does nothing if the session is already ending.
+/// In a shared log, a resume on another gateway may still cancel the end. Does nothing if the session is
+/// already ending.
 pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, close: Option<Close>) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if matches!(session.phase, Phase::Ending(_)) {
@@ -60,8 +61,8 @@ pub fn propose_restored_ends(ctx: &mut LiveContext) {
     }
 }
 
-/// Proposes an `Ended` record. If `attach_offset` is set, the record takes effect only if that is still the
-/// session's latest attachment.
+/// Proposes an `Ended` record. If `attach_offset` is set, the record takes effect only if the session's
+/// latest attachment is still the one at that offset.
 pub fn propose_end(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -71,7 +72,7 @@ pub fn propose_end(
 ) {
     let Session { identity, ownership, events, outbox, .. } = &mut ctx.sessions[key];
     // The `disconnected` event needs a number. Only the holder knows the session's next event number, so
-    // other gateways use one that is reserved for this case.
+    // other gateways use a number that is reserved for this case.
     let is_holder = ownership.is_held_by(ctx.boot);
     let event_number =
         || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
@@ -98,9 +99,10 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     ctx.handoffs.mark_changed(key);
 }
 
-/// Closes the socket of a session that a record has ended, and drops the session's timer and pending appends.
-/// Also reports the end to logs and metrics if this boot was the session's holder. The leader reports it
-/// instead if the session had no holder, or ended because its holder is gone.
+/// Closes the socket of a session that a record has ended, cancels the session's retention timer, and stops
+/// waiting for the records of its batch. Also reports the end to logs and metrics if this boot was the
+/// session's holder. The leader reports the end instead if the session had no holder, or ended because its
+/// holder is gone.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let is_token_expired = ended.is_for_token_expiry();
     let EndedSession { key, session, cause, notifier, .. } = ended;
@@ -137,9 +139,9 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     session.requests.unresolved_records().for_each(|record| ctx.proposer.resolve(record.key.append.counter));
 }
 
-/// Closes the socket to report that a request was not executed, and drops the requests queued after it. The
-/// session then ends. Used for raw clients, which can't receive an error ack, and for errors after which the
-/// session must not continue.
+/// Closes the socket to report that a request was not executed, and drops the session's queued requests. The
+/// session becomes finishing, so it ends once its batch is resolved. Used for raw clients, which can't
+/// receive an error ack, and for errors after which the session must not continue.
 pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseRequest) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     drop_queued_requests(session);
@@ -150,7 +152,7 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
 }
 
 /// Drops the session's requests that are still waiting to be appended (R7), including those delayed by a rate
-/// limit.
+/// limit. They get no response.
 pub fn drop_queued_requests(session: &mut Session) {
     let mut outbox = session.outbox.lock();
     let throttled = std::iter::from_fn(|| session.throttle.as_mut()?.pop());

@@ -1,10 +1,10 @@
 //! Ends sessions to free memory (R9): those whose outbox is over its limits, and the victims of eviction
 //! rounds.
 //!
-//! An *eviction round* starts when the process is over its memory budget, and spans all its shards (see
-//! [`EvictionParticipant`]). Each shard measures the memory of its sessions in a *usage scan*, and reports
-//! it. The round then picks the *victims*, the sessions to end, from all reports, and each shard ends its
-//! own.
+//! An *eviction round* starts when the process is over its memory budget, and spans all of the process's
+//! shards (see [`EvictionParticipant`]). Each shard measures the memory of its sessions in a *usage scan*,
+//! and reports it. The round then picks the *victims*, the sessions to end, from all reports, and each shard
+//! ends its own.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -21,8 +21,8 @@ use crate::session::{
 };
 use crate::wire::{Close, ConnectionId};
 
-/// The work limit for one batch of a usage scan, about 4 ms (R15). It is counted in steps: an outbox entry
-/// costs one.
+/// The number of steps after which a batch of a usage scan starts no further session (R15). That is about 4
+/// ms of work. An outbox entry costs one step.
 pub const USAGE_SCAN_STEPS_MAX: usize = 200_000;
 /// The steps that a session costs in a usage scan, apart from its outbox entries.
 const SESSION_STEPS: usize = 20;
@@ -43,9 +43,9 @@ pub struct Eviction {
 impl Eviction {
     /// Joins the eviction rounds when the shard becomes live. A round wakes the shard through `wakeup`.
     ///
-    /// The memory in use at this point holds data that was restored from the log. The budget is raised by
-    /// that amount for one retention period (R14). That data was within the budget before the restart, and
-    /// clients need time to resume and acknowledge it.
+    /// Also raises the memory budget, for one retention period, by the memory that the shard uses at this
+    /// point (R14). That memory holds data restored from the log. The data was within the budget before the
+    /// restart, and clients need time to resume and acknowledge it.
     pub fn start(&mut self, ctx: &mut LiveContext, wakeup: &Arc<AckFloorQueue>) {
         let restored_bytes = ctx.budget.used_bytes();
         if restored_bytes > 0 {
@@ -83,8 +83,8 @@ impl Eviction {
         }
     }
 
-    /// Does the work that an eviction round has for this shard, if any. Called after every input, so that no
-    /// kind of load can delay a round.
+    /// Does the work that an eviction round has for this shard, if any: ends victims, or starts a usage scan.
+    /// Called after every input, so that no kind of load can delay a round.
     pub fn serve_round(&mut self, ctx: &mut LiveContext) {
         if let Some(report) = self.end_victims(ctx)
             && self.scan.is_none()
@@ -94,8 +94,9 @@ impl Eviction {
         }
     }
 
-    /// Scans the next batch of sessions, and sets a timer for the one after it. After the last batch, submits
-    /// the report, ends the victims picked so far, and starts a pause or another round if needed.
+    /// Continues the usage scan in progress, if any: measures the next batch of sessions, and sets a timer
+    /// for the following batch. After the last batch, submits the report, ends the victims picked so far, and
+    /// starts a pause or another round if needed.
     pub fn continue_scan(&mut self, ctx: &mut LiveContext) {
         let Some((mut report, from)) = self.scan.take() else { return };
         if let Some(next) = scan_batch(ctx, &mut report, from) {
@@ -133,8 +134,8 @@ impl Eviction {
     }
 }
 
-/// Adds sessions to a usage report, in connection id order from `from`. Returns the first id that did not fit
-/// into this batch.
+/// Adds sessions to a usage report, in connection id order from `from`, and skips those that are ending.
+/// Returns the first id that did not fit into this batch, or `None` if the scan is complete.
 fn scan_batch(
     ctx: &LiveContext,
     report: &mut UsageReport,

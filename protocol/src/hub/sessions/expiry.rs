@@ -17,9 +17,10 @@ const EXPIRING_GROUPS_MAX: usize = 10_000;
 /// The queue of sessions whose retention has expired.
 #[derive(Debug, Default)]
 pub struct Expiry {
-    /// Sessions waiting to be ended, in order.
+    /// The expired sessions that wait to be ended, in the order of their expiry.
     waiting: VecDeque<SessionKey>,
-    /// Sessions being ended, each with its number of groups at that time.
+    /// The expired sessions whose `Ended` record is in flight, each with the number of groups that it had
+    /// when the record was proposed.
     ending: BTreeMap<SessionKey, usize>,
     /// The sum of the counts in `ending`.
     ending_memberships: usize,
@@ -40,8 +41,9 @@ impl Expiry {
         }
     }
 
-    /// Ends expired sessions, up to `EXPIRING_GROUPS_MAX` group memberships at a time. A session with more
-    /// than that is ended alone. Does nothing while the gateway is isolated.
+    /// Ends the queued sessions, up to `EXPIRING_GROUPS_MAX` group memberships at a time. A session with more
+    /// than that is ended alone. A session that has been resumed in the meantime is only removed from the
+    /// queue. Does nothing while the gateway is isolated.
     pub fn end_expired(&mut self, ctx: &mut LiveContext) {
         while !self.is_paused
             && let Some(key) = self.waiting.pop_front()
@@ -69,7 +71,8 @@ impl Expiry {
         self.ending_memberships -= self.ending.remove(&key).unwrap_or_default();
     }
 
-    /// Pauses expiry while the gateway is isolated. When the isolation ends, every retention period restarts.
+    /// Pauses expiry while the gateway is isolated. When the isolation ends, the retention period of every
+    /// session without a socket restarts.
     pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         let was_isolated = std::mem::replace(&mut self.is_paused, is_isolated);
         if was_isolated && !is_isolated {
@@ -81,16 +84,16 @@ impl Expiry {
     }
 }
 
-/// Starts or restarts a detached session's retention. No timer is set if another boot decides the session's
-/// end.
+/// Starts or restarts a detached session's retention period, counted from `since`. If this boot is not
+/// responsible for the session (R5), only cancels the session's retention timer.
 pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
     let deadline = since.plus_seconds(u64::from(ctx.sessions[key].retention_seconds));
     set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
 }
 
-/// Shortens the retention of a session whose client has closed its WebSocket without a close code. The
-/// JavaScript SDK closes like that in two cases: it has been stopped, or its keep-alive has timed out and it
-/// will resume at once.
+/// Shortens a running retention period to at most `retention_after_close_seconds` from now, because the
+/// client has closed its WebSocket without a close code. The JavaScript SDK closes like that in two cases: it
+/// has been stopped, or its keep-alive has timed out and it will resume at once.
 ///
 /// The close is not in the log. So the session gets its full retention again when this gateway restarts or
 /// stops being isolated, or another gateway takes the session over. That is intended, because any of these
@@ -112,8 +115,7 @@ pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Tim
 }
 
 /// Ends a session's retention early, to make space for a new session of its user. The session stops counting
-/// against the user's limit at once. Does nothing unless this boot is serving the hub and `is_evictable`
-/// returns true.
+/// against the user's limit at once. Does nothing unless this boot is live and `is_evictable` returns true.
 pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     let Some(key) = ctx.sessions.key_of(connection_id) else { return };
     let session = &mut ctx.sessions[key];
@@ -144,9 +146,12 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
         && !handoffs.is_attaching(session)
 }
 
-/// Notifies the other gateways that a session held here has no socket, so that they can end it with
-/// `expire_early`. The notification is a `Released` record from the holder itself. Since the session has not
-/// moved, the record does not change the session's ownership.
+/// Tells the other gateways that a session held here has no socket, so that they can end it with
+/// `expire_early`. To do so, queues a release of the session. Since the session has not moved, the `Released`
+/// record does not change its ownership.
+///
+/// Does nothing if the log is not shared, if it already records the loss of the socket, or if `is_evictable`
+/// returns false.
 pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else { return };
     if session.ownership.is_held_by(ctx.boot)

@@ -1,5 +1,7 @@
-//! Rate limiting. Requests are delayed before they are validated or appended (R4). A session whose *backlog*,
-//! its queue of delayed requests, grows too long is ended.
+//! Rate limiting. Requests over the rate limits are delayed before they are validated or appended (R4).
+//!
+//! In this module, a session's *backlog* is its queue of delayed requests, and is unrelated to a
+//! subscription's backlog. A session whose backlog grows too long is ended.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +12,7 @@ use crate::session::{Arrival, Backlog, CloseRequest, Request, Session, Throttle}
 use crate::wire::{Close, Upstream};
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.
+/// `arrival` says when and on which socket the requests arrived.
 pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, arrival: Arrival, requests: Vec<Request>) {
     let session = &mut ctx.sessions[key];
     if ctx.rate_limits.is_unlimited() && session.throttled_count() == 0 {
@@ -50,12 +53,13 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 }
 
 /// Serves a session whose only remaining requests are in its backlog: queues those that are due, or refuses
-/// all of them and closes the socket if the backlog is too long. Returns false if
-/// requests remain in the backlog and none was queued for the next batch.
+/// all of them and closes the socket if the backlog is too long. Returns true if the caller should try again
+/// to start a batch or to end the session. Returns false if the session must wait: requests remain in the
+/// backlog, and none was queued for the next batch.
 ///
 /// A session is ended for exceeding its rate limit only here, after all its earlier requests have been
-/// answered. By then the session remembers their ack ids. If the backlog holds a resent copy of such a
-/// request, the copy is thus answered as a duplicate, not refused.
+/// answered. By then the session remembers the ack ids of those requests. If the backlog holds a resent copy
+/// of one of them, the copy is thus answered as a duplicate, not refused.
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     invocations::start_waiting(ctx, key);
@@ -81,9 +85,9 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
 
 /// Drops delayed requests after the socket is lost, from the first one with an ack id onwards.
 ///
-/// Azure's client libraries resend requests that have an ack id, and some use a new ack id for that. Keeping
-/// such a request would execute it twice. Requests without an ack id are never resent, so they are kept,
-/// unless they follow a dropped request and would overtake its retry.
+/// Azure's client libraries resend requests that have an ack id, and some use a new ack id for that. If the
+/// original were kept too, the request could be executed twice. Requests without an ack id are never resent,
+/// so they are kept, unless they follow a dropped request and would overtake its retry.
 pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
     let Session { throttle: Some(throttle), outbox, .. } = &mut ctx.sessions[key] else { return };
     for request in throttle.take_from_first_ack_id() {

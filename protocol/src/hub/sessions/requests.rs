@@ -40,12 +40,12 @@ pub fn receive(
     invocations::apply_cancels(ctx, handle.key, &mut requests);
     rate_limit::queue_requests(ctx, handle.key, arrival, requests);
     append_next_batch(ctx, handle.key);
-    let has_backlog = |session: &Session| {
+    let has_waiting_requests = |session: &Session| {
         session.requests.has_queued()
             || !session.requests.invocations.is_empty()
             || session.throttled_count() > 0
     };
-    if ctx.sessions.get(handle.key).is_some_and(has_backlog) {
+    if ctx.sessions.get(handle.key).is_some_and(has_waiting_requests) {
         // Queued requests use memory. The budget is otherwise checked when records are applied, which does
         // not happen while the log is stalled.
         eviction.check_pressure(ctx.budget);
@@ -60,8 +60,9 @@ pub fn receive(
 /// is in flight, while the socket is *unconfirmed* (its `Attached` record has not been applied yet), or while
 /// the session is ending, paused or moving between gateways.
 ///
-/// Once nothing is in flight, this function also releases a session that has moved away, and ends a finishing
-/// session that has no requests left.
+/// Once nothing is in flight, this function also queues the release of a session that has moved away. For a
+/// session without queued requests, it serves the requests that a rate limit has delayed. It ends a finishing
+/// session that has no requests left at all.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
@@ -159,8 +160,9 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Resolves the request whose record has been read back. The request fails if the fold rejected the record,
-/// for example because of its message id, producer epoch or rewind. If the fold ignored the record as a
-/// duplicate of an earlier one with the same ack id, the request has been executed and counts as applied.
+/// for example because of its message id, producer epoch or rewind. A raw client's socket is then closed. If
+/// the fold ignored the record as a duplicate of an earlier one with the same ack id, the request has been
+/// executed and counts as applied.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let rewind_error = history::rewind::refusal(ctx, validated);
     let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
@@ -227,13 +229,14 @@ pub fn on_batch_failed(
     true
 }
 
-/// Answers the resolved requests at the front of the batch. Starts the next batch once all are answered,
-/// unless the socket still waits for its `Attached` record.
+/// Answers the resolved requests at the front of the batch, and starts the next batch once all are answered.
+/// While the socket still waits for its `Attached` record, nothing is sent and no batch starts.
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Some(session) = ctx.sessions.get_mut(key) else { return };
-    // A socket gets no acks until its `Attached` record has confirmed it. While this gateway is the session's
-    // holder, the acks wait. Otherwise they are discarded, because another gateway now answers the client.
+    // A socket gets no acks until its `Attached` record has confirmed it. If this gateway is the session's
+    // holder, the acks wait for that record. If it is not, they are discarded, because another gateway now
+    // answers the client.
     if is_unconfirmed && session.ownership.is_held_by(ctx.boot) {
         return;
     }
@@ -271,8 +274,9 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     (0..unlogged_duplicates).for_each(|_| reports::count_duplicate(ctx));
 }
 
-/// Ends a finishing session without waiting for its event handler call, which may be slow and whose reply
-/// could not be delivered. The call runs to completion. Requests queued after the call are not executed.
+/// Ends the session if it is finishing and waits for an event handler call. The call may be slow, and its
+/// reply could not be delivered anyway. The call runs to completion. Requests queued after the call are not
+/// executed.
 pub fn end_if_awaiting_call(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(Session { phase: Phase::Finishing(reason), requests, .. }) = ctx.sessions.get(key)
         && requests.is_awaiting_handler()

@@ -16,9 +16,9 @@ use crate::session::{AttachId, CloseRequest, Phase, Session, SessionCharge, is_w
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
-/// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses it if the
-/// session is to publish as a producer, and the hub's feature level is too low for producers, or if its
-/// rewind can't be delivered.
+/// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
+/// the session's rewind can't be delivered, or if the session is to publish as a producer while the hub's
+/// feature level is too low for producers.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest { open_id, session, rewind } = request;
     let NewSession { identity, roles, groups, reconnection_token: token, state, producer, token_lifetime_ms } =
@@ -54,7 +54,8 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     }
 }
 
-/// Reserves capacity for a new session. Returns `None` at a session limit or the memory budget.
+/// Reserves capacity for a new session. Returns `None` if the process's or the user's session limit is
+/// reached, or the memory budget does not admit the session.
 fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
     if ctx.budget.process_sessions() >= ctx.config.sessions.sessions_max {
         return None;
@@ -109,8 +110,8 @@ pub fn attach_first(
 
 /// Attaches a socket that resumes a session, replacing the old socket if there is one. Ends the session if
 /// the resume's URL names a sequence id that this shard has not assigned, because the log must then have lost
-/// records (R12). The caller must therefore make sure that such an id is not unknown merely because the shard
-/// lags behind the log.
+/// records (R12). A shard that lags behind the log may not know a valid id either, so the caller must rule
+/// that out first.
 pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeRequest) {
     let ResumeRequest { open_id, token, options, .. } = request;
     if ctx.sessions[key].outbox.lock().is_attached() {
@@ -137,8 +138,8 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
 }
 
 /// Handles the sequence ids in a resume's URL, if it has any. Returns false if they reveal a rollback (R12).
-/// Otherwise frees the messages that the URL acknowledges, and cancels the resume check: the URL has shown
-/// how far the client has got, so new messages need not wait for its first sequence ack.
+/// If they are valid, frees the messages that the URL acknowledges, and cancels the resume check: the URL has
+/// shown how far the client has got, so new messages need not wait for its first sequence ack.
 fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options: ResumeOptions) -> bool {
     let Some(last_seen) = options.last_seen() else { return true };
     let mut outbox = session.outbox.lock();
@@ -150,14 +151,15 @@ fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options
     true
 }
 
-/// Counts the queued messages of a session as sent, because it has a new socket.
+/// Adds the messages in a session's outbox to the statistics of outgoing messages, because they are about to
+/// be sent on a new socket.
 fn count_outgoing(ctx: &mut LiveContext, key: SessionKey) {
     let outbox = ctx.sessions[key].outbox.lock();
     ctx.stats.outgoing.add(outbox.message_count(), outbox.content_bytes());
 }
 
-/// Attaches the socket `open_id` to the session's outbox, cancels the retention timer, and accepts the
-/// socket.
+/// Attaches the socket `open_id` to the session's outbox, cancels the retention timer, and tells the driver
+/// that the socket is accepted.
 fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
@@ -169,7 +171,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
 
 /// Handles a closed or lost socket, unless a newer socket has replaced it. A reliable session waits for its
 /// client to resume, unless the client closed with code 1000 (normal closure) or violated the protocol. In
-/// all other cases the session ends once its pending requests are resolved.
+/// those two cases, or if it is unreliable, the session ends once its pending requests are resolved.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };

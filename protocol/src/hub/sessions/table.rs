@@ -23,8 +23,9 @@ use crate::session::{
 };
 use crate::wire::{ConnectionId, GroupName, UserId};
 
-/// The cost of adding or removing a group membership, in steps. About a microsecond. A step is the unit of
-/// work by which the shard's scheduler limits how long it applies records without a break.
+/// The cost of adding or removing a group membership, in steps. The operation takes about a microsecond. A
+/// step is the unit of work by which the shard's scheduler limits how long it applies records without a
+/// break.
 pub const INDEXING_STEPS: usize = 50;
 /// The cost of delivering a message to one session, in the scheduler's steps.
 const DELIVERY_STEPS: usize = 5;
@@ -42,10 +43,10 @@ pub type MembershipChange = (EventSubject, GroupName, PresenceKind);
 #[derive(Debug, Default)]
 pub struct Group {
     members: Members,
-    /// The number of publishes to the group. The delivery audit needs the number of messages that each
-    /// session is *owed*, that is, were addressed to it. A session subtracts this count from its
-    /// `Session::owed` when it joins, and adds the count when it leaves. That adds the publishes during its
-    /// membership, without a publish having to update each member.
+    /// The number of publishes to the group since this entry was created. The delivery audit needs the number
+    /// of messages that each session is *owed*, that is, were addressed to it. A session subtracts
+    /// `published` from its `Session::owed` when it joins, and adds `published` when it leaves. The net
+    /// effect is to add the publishes during its membership, without a publish having to update each member.
     published: u64,
 }
 
@@ -182,7 +183,8 @@ impl SessionTable {
         &self.indexes.by_group
     }
 
-    /// Returns the number of messages that have been addressed to a session in this table.
+    /// Returns the number of messages that have been addressed to `session`, for the delivery audit. The
+    /// session must be in this table.
     pub fn owed_to(&self, session: &Session) -> u64 {
         let groups = session.groups.iter().filter_map(|name| self.indexes.by_group.get(name));
         groups.fold(session.owed, |owed, group| owed.wrapping_add(group.published))
@@ -192,7 +194,7 @@ impl SessionTable {
         &self.ownership
     }
 
-    /// Returns the steps spent on indexing and deliveries since the last call.
+    /// Returns the steps of work, such as indexing and deliveries, that were counted since the last call.
     pub fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.steps_used)
     }
@@ -207,7 +209,7 @@ impl SessionTable {
         self.coverage.is_some()
     }
 
-    /// Adds a session from a checkpoint. `find` returns the messages that it refers to.
+    /// Adds a session from a checkpoint. `find` looks up each message that `stored` refers to.
     pub fn restore(
         &mut self,
         stored: SessionCheckpoint,
@@ -217,9 +219,9 @@ impl SessionTable {
         self.insert(Session::restore(stored, find, outbox_limits, request_limits, &self.budget))
     }
 
-    /// Returns the sessions that the record at `offset` must be applied to: those whose checkpoint does not
-    /// include it. Once `offset` is past everything that the restored chunks cover, `is_catching_up` becomes
-    /// false.
+    /// Returns a view of the sessions that the record at `offset` may change: those whose checkpoint does not
+    /// include the record. Once `offset` is past everything that the restored chunks cover, `is_catching_up`
+    /// becomes false.
     pub fn uncovered_at(&mut self, offset: Offset) -> UncoveredSessions<'_> {
         self.coverage.take_if(|coverage| coverage.max_offset < Some(offset));
         UncoveredSessions { table: self, offset }
@@ -313,8 +315,8 @@ impl UncoveredSessions<'_> {
         self.table.coverage.as_ref().is_none_or(|coverage| coverage.offset_of(chunk) < Some(self.offset))
     }
 
-    /// Returns true if the record applies to the session with this key. The session must still be in the
-    /// table.
+    /// Returns true if the session with this key is uncovered: its checkpoint does not include the record.
+    /// The session must still be in the table.
     pub fn contains(&self, key: SessionKey) -> bool {
         // After the replay no session is covered. Test that first, to avoid the cache miss of reading the
         // session.
@@ -326,6 +328,7 @@ impl UncoveredSessions<'_> {
         self.table.keys_where(|session| self.contains_chunk(session.chunk))
     }
 
+    /// Returns the session with this key, or `None` if it is covered or has been removed.
     pub fn get(&mut self, key: SessionKey) -> Option<SessionMut<'_>> {
         self.contains_chunk(self.table.get(key)?.chunk).then_some(SessionMut { table: self.table, key })
     }
@@ -350,6 +353,7 @@ impl UncoveredSessions<'_> {
         std::mem::take(&mut self.table.membership_changes)
     }
 
+    /// Like `get`, by connection id.
     pub fn find(&mut self, connection_id: &ConnectionId) -> Option<SessionMut<'_>> {
         self.get(self.table.key_of(connection_id)?)
     }
@@ -359,8 +363,9 @@ impl UncoveredSessions<'_> {
         self.get(*self.table.indexes.by_opened_offset.get(&offset)?)
     }
 
-    /// Creates a session that `boot` holds and owns. Returns `None` if the session exists, belongs to another
-    /// shard, or is covered. A covered session has either been restored or has already ended.
+    /// Creates the session of an `Opened` record, with `boot` as its holder and owner. Returns `None` if the
+    /// session exists, belongs to another shard, or is covered. If it is covered, its chunk's checkpoint
+    /// already includes the record, so the session has either been restored or has ended.
     pub fn open(&mut self, opened: &Opened, boot: BootId) -> Option<SessionMut<'_>> {
         let id = &opened.identity.connection_id;
         let chunk = chunk_of(id);
@@ -431,14 +436,15 @@ impl UncoveredSessions<'_> {
         self.table.steps_used += steps;
     }
 
-    /// Returns the steps spent on indexing and deliveries since the last call.
+    /// Returns the steps of work, such as indexing and deliveries, that were counted since the last call.
     pub fn take_steps(&mut self) -> usize {
         self.table.take_steps()
     }
 }
 
-/// Prefetches the next outboxes by reading one byte of each. The CPU can wait for these cache misses in
-/// parallel. Locking each outbox for its delivery would wait for them one at a time.
+/// Loads the first `PREFETCH_OUTBOXES` of `outboxes` into the CPU cache by reading one byte of each. The CPU
+/// can wait for these cache misses in parallel. Without the prefetch, it would wait for them one at a time,
+/// as each outbox is locked for its delivery.
 fn prefetch<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
     std::hint::black_box(outboxes.take(PREFETCH_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
 }
@@ -486,7 +492,8 @@ impl SessionMut<'_> {
         self.owed = self.owed.wrapping_sub(owed).wrapping_add(waiting);
     }
 
-    /// Changes the session's ownership. All changes must go through here to keep the counts correct.
+    /// Changes the session's ownership. All changes must go through here to keep the table's
+    /// `OwnershipTracker` correct.
     pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {
         let before = self.ownership;
         let (result, after) = (update(&mut self.ownership), self.ownership);
@@ -523,7 +530,8 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Collects pairs of a chunk and an offset that it covers. A chunk's highest offset wins.
+    /// Builds the coverage from pairs of a chunk and the offset up to which its checkpoint covers the log. If
+    /// a chunk appears several times, its highest offset counts.
     pub fn new(covered: impl Iterator<Item = (u16, Offset)>) -> Self {
         let mut chunks = vec![None; usize::from(CHUNKS)];
         for (chunk, offset) in covered {

@@ -22,7 +22,8 @@ pub struct ChunkCheckpoint {
     pub sessions: Vec<SessionCheckpoint>,
     /// The `disconnected` events not yet delivered to the application, sorted by connection id.
     pub pending_notifications: Vec<Disconnected>,
-    /// The delivery audit's sums over the chunk's ended sessions, if there are any.
+    /// The delivery audit's counts, summed over the chunk's ended sessions. `None` if it has no such counts,
+    /// as is always the case below feature level 3.
     pub ended_counts: Option<DeliveryCounts>,
     /// The unsent presence notifications for companion groups, sorted by connection id, then oldest first.
     pub presence_messages: Vec<PresenceNotification>,
@@ -57,7 +58,7 @@ pub struct SessionCheckpoint {
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
     /// Set if the session's end was decided but is not in the log yet.
     pub end_reason: Option<EndReason>,
-    /// The opaque state that event handlers have set (`ce-connectionState`).
+    /// The connection state: the opaque value that event handlers have set (`ce-connectionState`).
     pub state: Option<HandlerState>,
     /// The number of times that the session has passed to another boot, by a restart or a move.
     pub boot_count: u32,
@@ -71,8 +72,8 @@ pub struct SessionCheckpoint {
     pub counts: Option<DeliveryCounts>,
     /// The producer epoch that the session's publishes carry.
     pub producer: Option<ProducerEpoch>,
-    /// The requests that the client may retry under a new ack id, each with its record's offset, oldest
-    /// first.
+    /// The executed requests whose acks may not have reached the client, so that it may retry them under a
+    /// new ack id. Each has its record's offset. Oldest first.
     pub unconfirmed: Vec<(Offset, AckKey)>,
     /// The executed invocations, oldest first. Each key's `ack_id` field holds the hash of the invocation id.
     pub invocations: Vec<AckKey>,
@@ -80,8 +81,8 @@ pub struct SessionCheckpoint {
     /// the body if there is one.
     pub responses: Vec<(u64, Option<MessageRef>)>,
     /// For each unacknowledged message, true if it is sent with a *revision*, the offset of its record. Empty
-    /// if none is. A restore can't derive this: it depends on the history rules at the time of delivery,
-    /// which may have changed since.
+    /// if no message is. A restore can't derive these flags: they depend on the hub's history rules at the
+    /// time of delivery, which may have changed since.
     pub has_revision: Vec<bool>,
     /// The outcomes of the session's joins and publishes in groups with history.
     pub receipts: ReceiptsCheckpoint,
@@ -91,7 +92,8 @@ pub struct SessionCheckpoint {
 }
 
 impl SessionCheckpoint {
-    /// Iterates over the messages that a restore must find: unacknowledged ones, and the bodies of responses.
+    /// Iterates over the locations of the messages that a restore must find: unacknowledged ones, and the
+    /// bodies of the responses to invocations.
     pub fn message_refs(&self) -> impl Iterator<Item = MessageRef> {
         let unacknowledged = self.unacknowledged.iter().map(|(_, message)| *message);
         unacknowledged.chain(self.responses.iter().filter_map(|(_, body)| *body))
@@ -314,7 +316,7 @@ impl stored::Session {
 }
 
 impl stored::PermissionRules {
-    /// Returns the stored form of the rules, or `None` if there are none.
+    /// Returns the stored form of one of a session's permissions, or `None` if it allows and denies nothing.
     fn from_non_empty(rules: &PermissionRulesCheckpoint) -> Option<Self> {
         (*rules != PermissionRulesCheckpoint::default()).then(|| Self {
             allows_all: rules.allows_all,

@@ -17,7 +17,7 @@ use crate::wire::{GroupName, Message};
 /// mark of the last message that it has pruned, to tell whether a rewind is complete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Mark {
-    /// The offset of the message's record, or 0 if there is no such message.
+    /// The offset of the message's record. It is 0 in the default mark, which stands for no message.
     pub offset: Offset,
     /// The fold's time at that record.
     pub time: Time,
@@ -63,9 +63,10 @@ pub struct HistoryCheckpoint {
     /// Stands in for the last pruned message of every group that has no history buffer. Such a group may have
     /// lost messages up to this mark, but none after it.
     pub default_pruned_mark: Mark,
-    /// The mark of the hub's last message, whether or not history has kept it.
+    /// The mark of the last message published in the hub, whether or not a history buffer has kept it.
     pub last_message: Mark,
-    /// The offset of the last message that was pruned to stay within the hub's byte limit.
+    /// The offset of the last message that was pruned to keep the hub's whole history within its byte limit,
+    /// or 0 if none was.
     pub evicted_through: Offset,
     /// The pages, oldest first. Each has its id, and a bitmap of the items that have been removed from it.
     /// Item `i` is bit `i % 8` of byte `i / 8`, and missing bytes are 0.

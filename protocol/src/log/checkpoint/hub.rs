@@ -24,14 +24,15 @@ pub struct HubCheckpoint {
     /// Lists which records of each *proposer* have been applied. A proposer is one shard in one boot. The
     /// fold uses this to ignore the duplicates that retried appends leave in the log (R8).
     pub proposers: Vec<AppliedAppends>,
-    /// The hub remembers application requests to recognise their retries, and numbers them in order. This
-    /// holds the range of numbers that it still remembers, for each kind of request. The requests themselves
-    /// are in other parts of the checkpoint.
+    /// The ranges of the application requests and message ids that the hub still remembers in order to
+    /// recognise retries. The hub numbers the entries of each kind consecutively, and the ranges refer to
+    /// those numbers. The requests and ids themselves are in other parts of the checkpoint.
     pub requests: RequestsCheckpoint,
     /// For each chunk, in chunk order, the offset up to which its stored state includes the log. This is a
     /// lower bound: a chunk may have been saved again, at a later offset, since the hub part was written.
     pub chunk_offsets: Vec<Offset>,
-    /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
+    /// The low 64 bits of the XXH3-128 hash of each chunk's bytes, in chunk order. Empty unless the log is
+    /// shared.
     pub chunk_hashes: Vec<u64>,
     /// The gateways that share the log or once did, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
@@ -171,9 +172,9 @@ pub struct NodeCheckpoint {
     pub name: NodeName,
     /// The gateway's latest boot.
     pub boot: BootId,
-    /// The offset at which that boot joined.
+    /// The offset at which `boot` joined the log.
     pub joined_offset: Offset,
-    /// The offset of the last record that changed this entry.
+    /// The offset at which `boot` joined or, if it is gone, at which it was declared gone.
     pub changed_offset: Offset,
     /// False once the boot is gone.
     pub is_live: bool,

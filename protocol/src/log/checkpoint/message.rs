@@ -1,4 +1,5 @@
-//! The checkpoint parts that hold copies of unacknowledged messages, so that the log can be trimmed (R13).
+//! The checkpoint parts that hold copies of the messages that sessions still need, so that the log can be
+//! trimmed (R13).
 
 use bytes::Bytes;
 
@@ -9,7 +10,7 @@ use crate::log::records::fields::{
 use crate::log::{Time, generated as stored};
 use crate::wire::{Delivery, Message, MessageDetail, Sender, UserId};
 
-/// A stored copy of an unacknowledged message.
+/// A stored copy of a message that a session still needs, such as an unacknowledged one.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MessageCheckpoint {
     /// The message.

@@ -12,8 +12,8 @@
 //!
 //! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk,
 //! whatever the number of shards. A chunk refers to its sessions' unacknowledged messages by record offset
-//! and index within the record. The messages themselves stay in the log. One that a session still needs is
-//! copied to a `message/` key before its record is trimmed.
+//! and index within the record. The messages themselves stay in the log. A message that a session still needs
+//! is copied to a `message/` key before its record is trimmed.
 //!
 //! Each part is one byte with the format version, followed by a protobuf message of
 //! `protocol/proto/log.proto`. Decoding fails on an unknown version, an unknown enum value or inconsistent
@@ -50,8 +50,9 @@ use super::{Offset, RecordError};
 use crate::wire::ConnectionId;
 
 /// The highest checkpoint version that this build can read. Each part is written with the lowest version that
-/// can represent it. Version 2 adds the gateways of a shared log. Each later version adds the state of the
-/// feature level with the same number.
+/// can represent it, except that from feature level 3 on, the hub part's version is that level. Version 2
+/// adds the gateways of a shared log. Each later version adds the state of the feature level with the same
+/// number.
 pub const CHECKPOINT_VERSION: u8 = 5;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
@@ -84,7 +85,7 @@ impl MessageRef {
         Self::at(Offset(offset.0.saturating_add(1)))
     }
 
-    /// Returns the lowest reference that follows this one.
+    /// Returns the reference to the next index in the same record, whether or not such a message exists.
     pub fn next(self) -> Self {
         Self { part: self.part.saturating_add(1), ..self }
     }

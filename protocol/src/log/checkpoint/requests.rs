@@ -25,11 +25,12 @@ pub struct RememberedRequest {
     pub offset: Offset,
 }
 
-/// The number of requests in a checkpoint page. Part of the checkpoint format. This crate's tests use small
-/// pages, so that pages fill up and are deleted.
+/// The number of requests in a full checkpoint page. Part of the checkpoint format. This crate's tests use
+/// small pages, so that pages fill up and are deleted.
 pub const REQUESTS_PER_PAGE: u64 = if cfg!(test) { 4 } else { 1024 };
 
-/// The range of remembered requests of one kind. Requests are numbered in arrival order.
+/// The range of remembered requests of one kind. The requests of each kind are numbered consecutively, in log
+/// order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestRange {
     /// The number of the oldest request.
@@ -39,7 +40,7 @@ pub struct RequestRange {
 }
 
 impl RequestRange {
-    /// Returns the range of pages that contain these requests.
+    /// Returns the numbers of the pages that contain these requests.
     pub fn pages(self) -> std::ops::Range<u64> {
         self.first / REQUESTS_PER_PAGE..self.next.div_ceil(REQUESTS_PER_PAGE)
     }
@@ -81,7 +82,8 @@ pub struct RequestPage {
     pub number: u64,
 }
 
-/// The ranges of application requests that a hub remembers. The requests themselves are stored in pages.
+/// The ranges of the application requests and message ids that a hub remembers. The requests themselves are
+/// stored in pages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestsCheckpoint {
     /// The range of plain requests.

@@ -39,7 +39,7 @@ pub struct SubscriptionCheckpoint {
 }
 
 /// A message that has been delivered to a worker, and has not *ended*: it has not been completed, published
-/// as a dead letter, or skipped.
+/// as a dead letter, or skipped (dropped without a dead letter).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenMessage {
     /// The id of the latest delivery.
@@ -48,7 +48,7 @@ pub struct OpenMessage {
     pub attempts: u32,
     /// The time at which the message was published.
     pub published_at: Time,
-    /// The size of its payload and metadata, in bytes.
+    /// The size of the message's payload and metadata, in bytes.
     pub bytes: u32,
     /// The session that got the latest delivery, or `None` if a pull did.
     pub connection_id: Option<ConnectionId>,
@@ -76,23 +76,23 @@ pub enum OpenState {
         /// The time from which the leader may end the lease.
         until: Time,
     },
-    /// It waits for its next attempt.
+    /// The message waits for its next attempt.
     Backoff {
         /// The time from which it may be delivered again.
         until: Time,
     },
-    /// It waits to be published as a dead letter.
+    /// The message waits to be published as a dead letter.
     Dead(DeadReason),
 }
 
 /// The reason why a message becomes a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeadReason {
-    /// A worker has settled it with `deadLetter`.
+    /// A worker has settled the message with `deadLetter`.
     Rejected,
-    /// Its last attempt has failed.
+    /// The last attempt that the subscription allows for the message has failed.
     DeliveriesExceeded,
-    /// It is older than the subscription's retention.
+    /// The message is older than the subscription's retention.
     Expired,
 }
 
@@ -114,11 +114,12 @@ pub struct Worker {
     pub joined: Offset,
     /// The boot that appended that record. The worker is removed when that boot is gone.
     pub boot: BootId,
-    /// The session, or `None` for a pull.
+    /// The worker's session, or `None` for a pull.
     pub connection_id: Option<ConnectionId>,
     /// The maximum number of leases that the worker may have at a time.
     pub credit: u32,
-    /// The maximum size of the leased payloads and metadata, in bytes. The first lease may exceed it.
+    /// The maximum total size of the payloads and metadata that are leased to the worker, in bytes. A worker
+    /// without a lease may get a message that exceeds it.
     pub bytes_max: u64,
 }
 

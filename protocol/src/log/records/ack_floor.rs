@@ -12,7 +12,7 @@ use crate::wire::{SequenceId, allocation_bytes};
 pub struct AckFloor {
     /// The session, identified by the offset of its `Opened` record.
     pub session: Offset,
-    /// The sequence id just before the session's first unacknowledged message.
+    /// The sequence id up to which the client needs no message any more.
     pub sequence_id: SequenceId,
     /// The number of the session's messages whose time-to-live passed before they were sent. Only the
     /// session's holder sees that happen, so the holder logs the total, which the other gateways need for

@@ -92,12 +92,14 @@ pub struct Heartbeat {
     pub status: NodeStatus,
 }
 
-/// An owner's release of one session.
+/// An owner's release of one session that has moved to another gateway. A holder may also release a session
+/// that has not moved, to report that the session has lost its socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Release {
     /// The session.
     pub connection_id: ConnectionId,
-    /// The offset of the `Attached` record that this release responds to. See
+    /// The offset of the `Attached` record that this release responds to. If the session has not moved, the
+    /// offset of the holder's own latest attachment. See
     /// [`Ownership::release`](crate::log::Ownership::release).
     pub attach_offset: Offset,
 }

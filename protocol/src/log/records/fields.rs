@@ -52,7 +52,8 @@ pub fn join_u128(high: u64, low: u64) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
 
-/// Delta-encodes numbers, starting from 0. The subtraction wraps, so `delta_decode` can decode any sequence.
+/// Replaces each number with its difference from the previous one, or from 0 for the first. The subtraction
+/// wraps, so `delta_decode` can decode any sequence.
 pub fn delta_encode(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut previous = 0;
     numbers.map(|number| number.wrapping_sub(std::mem::replace(&mut previous, number))).collect()

@@ -26,8 +26,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed
 use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
 use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream};
 
-/// An XXH3-64 hash of all fields that affect the execution of a request. Requests that are never
-/// executed are hashed only in part, because their fingerprints are never stored.
+/// An XXH3-64 hash of all fields that affect the execution of a request. The kinds of request whose
+/// fingerprints are never stored, such as pings, are hashed only in part.
 ///
 /// The hash is part of the record format, so it never changes within a record version. The only public
 /// constructor takes a request, so an ack id cannot be remembered without its request's fingerprint.
@@ -98,7 +98,8 @@ impl Fingerprint {
 }
 
 impl RequestDigest {
-    /// Returns only the `id` of the digest that [`of_message`](Self::of_message) returns.
+    /// Returns the hash of the message id that the record's metadata has under the key `id_key`. This is the
+    /// `id` of the digest that [`of_message`](Self::of_message) returns, and is `None` in the same cases.
     pub fn message_id(body: &Body, id_key: &str) -> Option<u128> {
         let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) = body else {
             return None;

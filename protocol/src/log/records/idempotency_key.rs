@@ -21,9 +21,9 @@ use crate::log::generated as stored;
 /// A request is *repeatable* if it carries the time at which it was first sent. The application thereby asks
 /// that every retry get the same response, even a refusal. Other requests are *plain*.
 ///
-/// The key is part of the record format, so its hashes never change within a record version. It includes the
-/// limits on how long and how many requests are remembered, so that a configuration change never changes the
-/// meaning of an old log.
+/// The key is part of the record format, so its hashes never change within a record version. The key also
+/// carries the limits on how many requests are remembered, and for how long, so that a configuration change
+/// never changes the meaning of an old log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyKey {
     /// The hashes that identify the request.
@@ -36,8 +36,8 @@ pub struct IdempotencyKey {
     /// application's clock. Every retry carries the same value, so the hub can tell whether a request that it
     /// does not remember is old enough to have been executed and then forgotten.
     pub first_sent_at: Option<u64>,
-    /// If true, the request is refused when a different request has the same id. For a repeatable request,
-    /// that holds even if this is false.
+    /// If true, the request is refused when the hub remembers a different request with the same id. A
+    /// repeatable request is refused in that case regardless of this field.
     pub is_strict: bool,
 }
 

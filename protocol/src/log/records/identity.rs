@@ -13,8 +13,8 @@ pub struct SessionIdentity {
     pub user_id: Option<UserId>,
     /// The subprotocol of the session's sockets.
     pub subprotocol: Subprotocol,
-    /// The negotiated subprotocol name, if the gateway does not implement it. The client is then treated as a
-    /// raw client.
+    /// The name of the negotiated subprotocol, if it is one that the gateway does not implement. The client
+    /// is then treated as a raw client.
     pub custom_subprotocol: Option<String>,
 }
 

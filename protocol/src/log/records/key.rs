@@ -48,8 +48,9 @@ pub struct AppendKey {
     /// A counter that is unique within that boot and shard.
     pub counter: u64,
     /// The lowest counter of this boot and shard whose append still had an unknown outcome when this record
-    /// was proposed. A record with a lower counter that appears later in the log is therefore a duplicate.
-    /// The fold thus need not remember the lower counters one by one.
+    /// was proposed. That includes this record's own counter. A record with a lower counter that appears
+    /// later in the log is therefore a duplicate. The fold thus need not remember the lower counters one by
+    /// one.
     pub resolved_below: u64,
 }
 

@@ -133,7 +133,8 @@ impl Record {
         record.encode_raw(out);
     }
 
-    /// Decodes a record. The payload is copied, so a retained message does not keep the whole buffer alive.
+    /// Decodes a record. The payload is copied, so a message that stays in memory does not keep the whole
+    /// buffer alive.
     ///
     /// # Errors
     /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
@@ -178,8 +179,8 @@ pub enum Body {
     Booted {
         /// If true, the application is notified of each session that ends.
         notify_disconnected: bool,
-        /// If true, all sessions end: the log was restored from a backup, so their clients may have received
-        /// messages that it lacks (R12).
+        /// If true, reliable sessions end too: the log was restored from a backup, so their clients may have
+        /// received messages that it lacks (R12).
         ends_all_sessions: bool,
         /// The time from the log's previous record to the start of the process, in milliseconds. It may be an
         /// error of the wall clock, so it does not count towards deduplication windows, leases or the
@@ -303,9 +304,9 @@ pub enum Body {
         /// The new socket's subprotocol, which must match the session's.
         subprotocol: Subprotocol,
     },
-    /// The proposer gives up ownership of sessions that have moved, and for which it has nothing in flight. A
-    /// holder may also release a session that has not moved. It then keeps the session, and the release only
-    /// records that the session has lost its socket.
+    /// The proposer gives up ownership of sessions that have moved to another gateway, and for which it has
+    /// no records in flight. A holder may also release a session that has not moved. It then keeps the
+    /// session, and the release only records that the session has lost its socket.
     Released {
         /// The released sessions, at least one.
         releases: Vec<Release>,
@@ -341,8 +342,9 @@ pub enum Body {
     },
     /// An event handler has answered an invocation.
     Invoked(Invoked),
-    /// A client or the application publishes messages, acknowledges their input or settles leases, all or
-    /// nothing. The leader also uses this record to publish a subscription's dead letters.
+    /// A client or the application does any of the following, all or nothing: publishes messages,
+    /// acknowledges the received messages that they result from, and settles leases. The leader also uses
+    /// this record to publish a subscription's dead letters.
     Transaction(Transaction),
     /// The application deletes a group's history.
     HistoryDeleted(GroupName),
@@ -366,7 +368,7 @@ pub struct BodyInfo {
     pub name: &'static str,
     /// The lowest format version that can represent the record.
     pub version: u8,
-    /// The treatment of the record when the log is full.
+    /// The class that determines whether a full log still accepts the record.
     pub class: ReserveClass,
 }
 
@@ -380,9 +382,9 @@ pub enum ReserveClass {
     /// May use half of the reserve. Such a record delivers or settles a subscription's messages, or adds a
     /// worker. Without these records, a backlog that fills the log could never shrink.
     Worker,
-    /// May use all of the reserve. Such a record starts a gateway, ends or moves sessions, ends a stream,
-    /// revokes a permission, changes the hub's level, rules, producers or subscriptions, reports confirmed
-    /// acks, or frees space.
+    /// May use all of the reserve. Such a record starts a gateway without a cluster, ends or moves sessions,
+    /// ends a stream, revokes a permission, changes the hub's level, rules, producers or subscriptions,
+    /// reports confirmed acks, or frees space.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -390,7 +392,7 @@ pub enum ReserveClass {
 }
 
 impl ReserveClass {
-    /// Returns the class of an append, which is the lowest of its records.
+    /// Returns the class of an append, which is the lowest class of any of its records.
     #[inline]
     pub fn of_all(records: &[Arc<Record>]) -> Self {
         records.iter().map(|record| record.body.info().class).min().unwrap_or(Self::Unconditional)
@@ -458,8 +460,9 @@ impl Body {
         self.info().class >= ReserveClass::Essential
     }
 
-    /// Returns the number of messages and their bytes of payload and metadata, if a client or the application
-    /// publishes with this record, or if it is any other transaction. Returns `None` for other records.
+    /// Returns the number of messages that the record publishes, and the size of their payloads and metadata
+    /// in bytes. Returns `Some` for every `Published`, `Sent`, `Transaction` and `Streamed` record, even one
+    /// without messages, and `None` for other records.
     #[inline]
     pub fn published(&self) -> Option<(usize, usize)> {
         match self {
@@ -504,7 +507,8 @@ impl Body {
         }
     }
 
-    /// Returns the rewind of a record that makes sessions join groups, and those groups.
+    /// Returns the rewind of a record that makes sessions join groups, and those groups. Returns `None` if
+    /// the record has no rewind.
     #[inline]
     pub fn rewind(&self) -> Option<(&RewindPlan, &[GroupName])> {
         let (Self::Opened(Opened { rewind, groups, .. })
@@ -761,7 +765,7 @@ impl Rules {
         if *self == self.at_level(3) { 3 } else { 4 }
     }
 
-    /// Returns the rules without those that need a feature level above `level`.
+    /// Returns a copy without the rules that need a feature level above `level`.
     pub fn at_level(&self, level: u8) -> Self {
         let (retry_guard_seconds, message_ids) = (self.retry_guard_seconds, self.message_ids.clone());
         match level {

@@ -1,7 +1,7 @@
 //! Presence notifications, and the record that sends and removes them.
 //!
-//! A *presence notification* is the stored intent to tell somebody about a group's members. It has one of two
-//! destinations: the group's companion group, or the application's event handlers.
+//! A *presence notification* is a report about a group's members that the hub stores until it has been sent.
+//! It has one of two destinations: the group's companion group, or the application's event handlers.
 
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ pub struct NotificationKey {
     pub connection_id: ConnectionId,
     /// The offset of the record that caused the notification.
     pub offset: Offset,
-    /// Counts the notifications that this record caused for this session, from 0.
+    /// The notification's index, from 0, among those that the record at `offset` caused for this session.
     pub index: u32,
 }
 
@@ -57,9 +57,9 @@ impl PresenceKind {
 pub struct PresenceNotification {
     /// The session's identity and connection state when the notification was made.
     pub subject: EventSubject,
-    /// See [`NotificationKey::offset`].
+    /// The offset of the record that caused the notification.
     pub offset: Offset,
-    /// See [`NotificationKey::index`].
+    /// The notification's index, from 0, among those that the record at `offset` caused for this session.
     pub index: u32,
     /// The fold's time at `offset`.
     pub time: Time,
@@ -76,21 +76,22 @@ impl PresenceNotification {
         NotificationKey { connection_id, offset: self.offset, index: self.index }
     }
 
-    /// Returns the id of the event for a handler, which is the same for every delivery attempt.
+    /// Returns the id with which the notification is sent to an event handler. It is the same for every
+    /// attempt.
     pub fn event_id(&self) -> EventId {
         EventId::FromNotification(self.offset, self.index)
     }
 }
 
-/// The record with which a hub's leader delivers presence messages and removes notifications. Doing both in
-/// one record makes each message arrive exactly once.
+/// The record with which a hub's leader delivers presence messages, and removes the notifications that have
+/// been sent from their queues. Doing both in one record makes each message arrive exactly once.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NotificationsSent {
     /// The messages to deliver, in order.
     pub messages: Vec<PresenceMessage>,
     /// If true, the record has one message, and first suspends or resumes the presence messages of that
-    /// message's group. It suspends them if the message has `is_suspended` set, and resumes them otherwise.
-    /// The record is ignored if the group is in that state already.
+    /// message's group. It suspends them if the message's `is_suspended` is true, and resumes them if it is
+    /// false. The record is ignored if the group is in that state already.
     pub changes_suspension: bool,
     /// The notifications to remove from the queue for companion groups.
     pub removed_for_watchers: Vec<NotificationKey>,
@@ -103,12 +104,12 @@ pub struct NotificationsSent {
 pub struct PresenceMessage {
     /// The watched group.
     pub group: GroupName,
-    /// The group that the message is sent to.
+    /// The companion group of `group`, to which the message is sent.
     pub companion: GroupName,
     /// If not empty, only these members of `companion` receive the message.
     pub recipients: Vec<ConnectionId>,
-    /// The state of `group` that the message was made for. The message is delivered only if the group is
-    /// still in that state: suspended if this is true, and not suspended otherwise.
+    /// True if the message is meant for a time at which `group` is suspended, and false if it is meant for a
+    /// time at which it is not. The message is delivered only if the group is in that state.
     pub is_suspended: bool,
     /// The message's payload.
     pub json: Bytes,

@@ -2,8 +2,8 @@
 //! publish.
 //!
 //! Each instance has a *producer epoch*: the offset of the `Producer` record that started it. Applications
-//! write it as `NAME@POSITION`, the producer's name and that record's position. It is unrelated to the epoch
-//! of the log.
+//! write a producer epoch as `NAME@POSITION`, the producer's name and that record's position. A producer
+//! epoch is unrelated to the epoch of the log.
 
 use std::fmt;
 
@@ -60,9 +60,9 @@ impl ProducerEpoch {
         Some(offset.map_or(Self::FENCED, |offset| Self { name_hash, offset: offset.0 }))
     }
 
-    /// Returns the producer epoch in the role `oncewire.producer.NAME@POSITION`, or `None` if there is no
-    /// such role. A malformed role, or roles that disagree, give [`Self::FENCED`]: ignoring them would let a
-    /// replaced instance of the producer publish.
+    /// Returns the producer epoch named by a role of the form `oncewire.producer.NAME@POSITION`, or `None` if
+    /// no role has that prefix. A malformed role, or roles that disagree, give [`Self::FENCED`]: ignoring
+    /// them would let a replaced instance of the producer publish.
     pub fn from_roles(roles: &[String], log_epoch: LogEpoch) -> Option<Self> {
         let texts = roles.iter().filter_map(|role| role.strip_prefix(Self::ROLE_PREFIX));
         let epochs = texts.map(|text| Self::parse(text, log_epoch).unwrap_or(Self::FENCED));

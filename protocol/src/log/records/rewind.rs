@@ -15,12 +15,12 @@ pub struct RewindPlan {
     /// The start that the join asked for. If `None`, each group uses its default: the `rewind_on_join`
     /// setting of the history rule that matches the group.
     pub start: Option<RewindStart>,
-    /// The number of the record's groups that kept history when it was proposed. If fewer do when it is
-    /// applied, the rewind is incomplete.
+    /// The number of joined groups that kept history when the join's record was proposed. If fewer do when
+    /// the record is applied, the rewind is incomplete.
     pub group_count: u32,
     /// The maximum number of messages for one session, from all groups together.
     pub messages_max: u32,
-    /// The maximum total size of their payloads and metadata, in bytes.
+    /// The maximum total size of the payloads and metadata of the messages for one session, in bytes.
     pub bytes_max: u64,
 }
 
@@ -45,7 +45,8 @@ pub enum RewindStart {
 }
 
 impl RewindStart {
-    /// Parses the `rewind_on_join` of a history rule. Returns `None` unless it is a count or a time.
+    /// Parses the `rewind_on_join` of a history rule. Returns `None` unless it is a count or a duration. A
+    /// count is capped at `REWIND_MESSAGES_MAX`.
     pub fn of_rule(text: &str) -> Option<Self> {
         match Rewind::parse(text).ok()? {
             Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),

@@ -70,7 +70,7 @@ impl Selection {
         selection
     }
 
-    /// Decodes a record's selection, which must be present.
+    /// Decodes a record's selection. Fails if it is missing or invalid.
     pub(super) fn from_stored(selection: Option<stored::Selection>) -> Result<Self, RecordError> {
         let selection = selection.ok_or(RecordError::Invalid("selection"))?;
         let audience = match (selection.group, selection.user_id, selection.connection_id) {

@@ -63,7 +63,8 @@ stored_enum!(Permission, "permission", [JoinLeaveGroup, SendToGroup]);
 pub enum EndReason {
     /// The client closed the session, or a session that is not reliable lost its socket.
     ClientClosed,
-    /// The client violated the protocol, or a request failed in a way that can only be reported by closing.
+    /// The client violated the protocol, or a request failed in a way that can only be reported by closing
+    /// the socket.
     ProtocolViolation,
     /// The outbox exceeded its limits.
     OutboxFull,

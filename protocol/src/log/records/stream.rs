@@ -34,7 +34,7 @@ pub struct Streamed {
     pub stream: Arc<Stream>,
     /// The number of the record's first message within the stream. 1 for a start.
     pub number: u64,
-    /// The step.
+    /// The kind of step, and its contents.
     pub change: StreamChange,
 }
 
@@ -44,11 +44,11 @@ pub enum StreamChange {
     /// Opens the stream, and publishes nothing.
     Start,
     /// Publishes consecutive parts. The list is empty if the client repeats the start under a new ack id. The
-    /// record then only marks that id as executed.
+    /// record's only effect is then that the session remembers that ack id as executed.
     Parts(Vec<Payload>),
     /// Publishes the terminal message, and closes the stream.
     End {
-        /// The reason, or `None` if the stream ends normally.
+        /// The error that ends the stream, or `None` if the stream ends normally.
         error: Option<StreamError>,
         /// If set, the record is ignored unless the stream's start is at this offset. An end that a gateway
         /// decides on, as after an idle timeout, is appended outside the session's batches, so it is not
@@ -63,9 +63,9 @@ pub enum StreamChange {
 pub struct OpenStream {
     /// The stream.
     pub stream: Arc<Stream>,
-    /// The offset of the record that started it.
+    /// The offset of the record that started the stream.
     pub start_offset: Offset,
-    /// The number of its next message.
+    /// The number that the stream's next message will get, starting at 1.
     pub next_number: u64,
 }
 
@@ -77,9 +77,9 @@ pub type OpenStreamsById = BTreeMap<StreamId, OpenStream>;
 pub struct EndedStream {
     /// The publisher's id for the stream.
     pub id: StreamId,
-    /// The reason, or `None` if the stream ended normally.
+    /// The error that ended the stream, or `None` if the stream ended normally.
     pub error: Option<StreamError>,
-    /// The fold's time at the end.
+    /// The fold's time when the stream ended.
     pub time: Time,
 }
 

@@ -29,7 +29,8 @@ pub struct SubscriptionSettings {
     pub ack_wait_seconds: u32,
     /// The number of times that a message is delivered before it becomes a dead letter.
     pub deliveries_max: u32,
-    /// The delay after the first, second and each further failed attempt, in seconds. The last one repeats.
+    /// The delay after the first, second and each further failed attempt, in seconds. The last entry applies
+    /// to all later attempts.
     pub backoff_seconds: Vec<u32>,
     /// The maximum number of *open* messages: those that are leased, wait for their next attempt, or wait to
     /// be published as dead letters. With 1, messages are processed in order.
@@ -38,7 +39,8 @@ pub struct SubscriptionSettings {
     pub dead_letter_group: Option<GroupName>,
     /// The age at which a message without a lease becomes a dead letter, in seconds.
     pub retention_seconds: u32,
-    /// The number of waiting and open messages at which publishes to the groups are refused.
+    /// The number of waiting and open messages at which publishes to the groups are refused. `None` means no
+    /// limit.
     pub backlog_max: Option<u64>,
     /// The maximum size of the part of the log that can't be trimmed because the subscription still needs
     /// messages in it, in bytes.
@@ -64,7 +66,7 @@ impl Default for SubscriptionSettings {
     }
 }
 
-/// What happens when a subscription reaches its `backlog_bytes_max`.
+/// The reaction when a subscription reaches its `backlog_bytes_max`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BacklogPolicy {
     /// The hub refuses new publishes.
@@ -77,7 +79,7 @@ pub enum BacklogPolicy {
 /// The place in the log at which a new subscription starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SubscriptionStart {
-    /// After the record that creates it.
+    /// After the record that creates the subscription.
     #[default]
     New,
     /// At the *log start*: the first offset of the part of the log that the hub keeps readable.
@@ -93,7 +95,7 @@ pub struct SubscriptionChange {
     pub name: SubscriptionName,
     /// The new settings, or `None` to delete the subscription.
     pub settings: Option<SubscriptionSettings>,
-    /// The place at which the subscription starts. Ignored if it exists already.
+    /// The place at which the subscription starts. Ignored if the subscription exists already.
     pub start: SubscriptionStart,
 }
 
@@ -101,7 +103,7 @@ pub struct SubscriptionChange {
 #[derive(Debug, Clone, PartialEq)]
 pub enum WorkerChange {
     /// A session subscribes, or a *pull* (an HTTP request for the next messages) begins. If the session is
-    /// already a worker of this subscription, the new entry replaces the old one. A pull stops being a worker
+    /// already a worker of this subscription, this join replaces its earlier one. A pull stops being a worker
     /// with the first record that assigns messages to it.
     Join {
         /// The subscription.
@@ -110,7 +112,8 @@ pub enum WorkerChange {
         connection_id: Option<ConnectionId>,
         /// The maximum number of leases, including those that the session already has.
         credit: u32,
-        /// The maximum size of the leased payloads and metadata, in bytes. The first lease may exceed it.
+        /// The maximum total size of the payloads and metadata that are leased to the worker, in bytes. A
+        /// worker without a lease may get a message that exceeds it.
         bytes_max: u64,
     },
     /// A session unsubscribes. It keeps its leases.
@@ -120,7 +123,7 @@ pub enum WorkerChange {
         /// The session.
         connection_id: ConnectionId,
     },
-    /// A worker's socket or pull has ended. Its leases stay.
+    /// A worker leaves because its socket or pull has ended. Its leases remain valid.
     Leave {
         /// The subscription.
         subscription: SubscriptionName,
@@ -138,8 +141,9 @@ pub enum WorkerChange {
 pub struct Assigned {
     /// The subscription.
     pub subscription: SubscriptionName,
-    /// The offset of the leader's last record for the subscription, or else of the record that created it.
-    /// This record is ignored if the subscription's actual last such record is a different one (R14).
+    /// The offset of the leader's previous record for the subscription or, if there is none, of the record
+    /// that created the subscription. This record is ignored if the fold has a different offset for that
+    /// previous record (R14).
     pub previous: Offset,
     /// The upper 64 bits of the epoch in which the messages were published, for the delivery ids.
     pub epoch_prefix: u64,
@@ -161,7 +165,7 @@ pub struct QueuedMessage {
     pub published_at: Time,
     /// The number of this delivery, starting at 1.
     pub attempt: u32,
-    /// The group that it was published to.
+    /// The group that the message was published to.
     pub group: GroupName,
     /// The publisher's user.
     pub user_id: Option<UserId>,
@@ -172,8 +176,9 @@ pub struct QueuedMessage {
 }
 
 /// The leader ends leases that have run out, removes messages that no worker will get, and moves the cursor.
-/// If this is part of a `Transaction`, which publishes the removed messages as dead letters, they are counted
-/// as dead-lettered. As a record of its own, it drops them, and they are counted as skipped.
+/// If the `Advanced` is part of a `Transaction`, that transaction publishes the removed messages as dead
+/// letters, and they are counted as dead-lettered. If it is a record of its own, the messages are dropped,
+/// and counted as skipped.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Advanced {
     /// The subscription.
@@ -189,9 +194,10 @@ pub struct Advanced {
     pub cursor: MessageRef,
 }
 
-/// Identifies a lease. Its text is `EPOCH.REVISION.PART.LEASE`. The first three fields are the same in all
-/// deliveries of a message, so they can serve as an idempotency key. The last is higher in each later
-/// delivery, so it can serve as a fencing token.
+/// Identifies a lease. Its text is `EPOCH.REVISION.PART.LEASE`: `epoch_prefix`, the offset and index in
+/// `message`, and `lease`. The first three fields of the text are the same in all deliveries of a message, so
+/// they can serve as an idempotency key. The last is higher in each later delivery, so it can serve as a
+/// fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeliveryId {
     /// The upper 64 bits of the log's epoch when the message was published.
@@ -218,7 +224,7 @@ pub struct Settlement {
 /// The reason why a transaction's settlements are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SettlementError {
-    /// There are more than `TRANSACTION_SETTLEMENTS_MAX`.
+    /// There are more than `TRANSACTION_SETTLEMENTS_MAX` settlements.
     #[error("A transaction may settle at most {TRANSACTION_SETTLEMENTS_MAX} deliveries.")]
     TooMany,
     /// Two settlements name the same lease.
@@ -229,7 +235,7 @@ pub enum SettlementError {
     DelayTooLong,
 }
 
-/// The reason why the fold ignores a request that concerns a subscription.
+/// The reason why a request that concerns a subscription has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SubscriptionError {
     /// A settlement names a lease that is not current.
@@ -244,7 +250,7 @@ pub enum SubscriptionError {
     /// The hub has reached its limit of subscriptions.
     #[error("The hub has reached its limit of subscriptions.")]
     TooManySubscriptions,
-    /// The subscription exists with other groups.
+    /// The subscription already exists with other group patterns, which can't be changed.
     #[error("The subscription exists, and its groups can't be changed.")]
     GroupsChanged,
     /// The position to start from is before the log start, or the log has not reached it.
@@ -278,7 +284,7 @@ impl fmt::Display for DeliveryId {
 }
 
 impl Settlement {
-    /// Checks the settlements of one transaction, as far as that needs no state.
+    /// Runs the checks on one transaction's settlements that need no state of the hub.
     ///
     /// # Errors
     /// Fails if there are too many, if two name the same lease, or if a delay is too long.
@@ -318,7 +324,7 @@ impl WorkerChange {
         subscription
     }
 
-    /// Returns the session whose request this is, if any.
+    /// Returns the session that subscribes or unsubscribes. Returns `None` for a pull, and for `Leave`.
     pub fn connection_id(&self) -> Option<&ConnectionId> {
         match self {
             Self::Join { connection_id, .. } => connection_id.as_ref(),
@@ -333,12 +339,13 @@ impl WorkerChange {
 }
 
 impl Assigned {
-    /// Returns the id of the lease on a message, if this record is at `offset`.
+    /// Returns the id of the lease that this record grants on `message`. `offset` is this record's offset.
     pub fn delivery_id(&self, message: &QueuedMessage, offset: Offset) -> DeliveryId {
         DeliveryId { epoch_prefix: self.epoch_prefix, message: message.origin, lease: offset }
     }
 
-    /// Returns a message as its worker gets it. `place` has this record's offset and the message's index.
+    /// Returns a message as its worker gets it. `place` has this record's offset and the message's index in
+    /// `messages`. Returns `None` if that index is out of range.
     pub fn delivery(&self, place: MessageRef) -> Option<Message> {
         let queued = self.messages.get(place.part as usize)?;
         let sender = Sender::Group { group: queued.group.clone(), user_id: queued.user_id.clone() };
@@ -398,14 +405,14 @@ pub(in crate::log) fn decode_subscription_name(name: &str) -> Result<Subscriptio
     SubscriptionName::new(name).map_err(|_| RecordError::Invalid("subscription"))
 }
 
-/// Decodes a reference, which must be present.
+/// Decodes a message reference. Fails if it is missing.
 pub(in crate::log) fn decode_message_ref(
     stored: Option<stored::MessageRef>,
 ) -> Result<MessageRef, RecordError> {
     stored.map(Into::into).ok_or(RecordError::Invalid("message reference"))
 }
 
-/// Decodes an id, which must be present.
+/// Decodes a delivery id. Fails if it or its message reference is missing.
 pub(in crate::log) fn decode_delivery_id(
     stored: Option<stored::DeliveryId>,
 ) -> Result<DeliveryId, RecordError> {

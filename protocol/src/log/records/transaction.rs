@@ -7,10 +7,11 @@ use super::{Advanced, RecordError, Sent, Settlement};
 use crate::log::generated as stored;
 use crate::wire::{ConnectionId, SequenceId, UserId};
 
-/// Messages that each receiver gets in order, with no other message between them.
+/// Messages, settlements and a sequence ack that take effect together or not at all. Each receiver gets its
+/// messages in order, with no other message between them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Transaction {
-    /// The publishing session, or `None` for the application.
+    /// The publishing session, or `None` if the transaction is from the application or the leader.
     pub publisher: Option<ConnectionId>,
     /// The publisher's user.
     pub user_id: Option<UserId>,

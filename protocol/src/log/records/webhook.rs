@@ -28,7 +28,8 @@ impl fmt::Debug for HandlerState {
 /// a million boots and a billion events per boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
-    /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.
+    /// An id that is the event's number (see `EventId::number`), below [`EventId::ACK_ID_BASE`]. 0 is the
+    /// `connect` event.
     FromCounter(u64),
     /// An id derived from the client's ack id, so a resent event has the same id, even in another boot.
     FromAckId(AckId),
@@ -55,16 +56,17 @@ impl EventId {
     /// The size of the block of presence event ids that each log offset has. An event whose index is below
     /// this has the id `NOTIFICATION_BASE + offset * IDS_PER_OFFSET + index`.
     const IDS_PER_OFFSET: u128 = 65_536;
-    /// A session gets a new range of event ids each time it passes to another boot, up to this many times.
-    /// After that, it keeps the last range.
+    /// A session gets a new range of event numbers each time it passes to another boot, up to this many
+    /// times. After that, it keeps the last range.
     pub const BOOTS_MAX: u32 = 999_999;
-    /// The number of ids that each boot has for one session.
+    /// The size of the range of event numbers that each boot has for one session.
     const IDS_PER_BOOT: u64 = 1_000_000_000;
 
     /// Returns the number of a session's event. `boot_count` is the number of times that the session has
     /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range
     /// of numbers, because the event counts of earlier boots are not in the log. If a boot's range runs out,
-    /// all further events get its second-to-last number. The last is reserved for `last_number`.
+    /// all further events get the range's second-to-last number. The last number is reserved for
+    /// `last_number`.
     pub fn number(boot_count: u32, event_count: u64) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
             + event_count.min(Self::IDS_PER_BOOT - 2)
@@ -99,7 +101,7 @@ impl fmt::Display for EventId {
     }
 }
 
-/// The session details that are sent to an event handler with each event.
+/// The details of a session that are sent to an event handler with each event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventSubject {
     /// The session's identity.

@@ -48,7 +48,7 @@ impl HubId {
 pub struct Principal(pub(super) u64);
 
 impl Principal {
-    /// Shared by all sessions that have neither a user nor an address tag.
+    /// The principal of all sessions that have neither a user nor an address tag.
     const UNKNOWN: Self = Self(u64::MAX);
 
     /// Returns the principal of a session.

@@ -22,17 +22,19 @@ use super::account::{Account, HubId, Principal};
 use super::ledger::{Ledger, Usage};
 use crate::session::AckFloorQueue;
 
-/// The most sessions that one round selects. If they are not enough, another round follows.
+/// The maximum number of sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
 /// A round stops selecting once the *session state* of its victims (groups, permissions and executed ack ids)
 /// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
 /// state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// A report lists only the principals that use the most memory in its shard. It may list this many, plus a
-/// fraction of [`VICTIMS_MAX`] that equals the shard's fraction of the process's memory.
+/// The base number of principals that a report may list. A report lists only the principals that use the most
+/// memory in its shard: at most this many, plus [`VICTIMS_MAX`] times the shard's fraction of the process's
+/// memory.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
-/// The thresholds derived from the memory budget.
+/// The current size of the memory budget, from which the thresholds for eviction are derived, and the memory
+/// of partially received messages.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Thresholds {
     pub budget_bytes: usize,
@@ -53,14 +55,14 @@ impl Thresholds {
     }
 
     /// Returns the *hard limit*, 1.5 times the budget. Above it, no memory can be reserved for new session
-    /// state. Above it, a gateway also stops relying on other gateways to evict the sessions that only they
-    /// may end, and evicts its own sessions instead.
+    /// state. Above the hard limit, a gateway also stops relying on other gateways to evict the sessions that
+    /// only they may end, and evicts its own sessions instead.
     pub fn hard_limit(self) -> usize {
         self.budget_bytes.saturating_add(self.budget_bytes / 2)
     }
 
-    /// Returns the usage that a round aims for. It is below the budget, so that the next message does not
-    /// start another round.
+    /// Returns the pressure that a round aims for, in bytes. It is below the budget, so that the next message
+    /// does not start another round.
     fn target(self) -> usize {
         self.budget_bytes - self.budget_bytes / 16
     }
@@ -90,7 +92,8 @@ pub struct UsageReport {
     /// The id that the coordinator has given the shard, unique in the process.
     shard: u64,
     hub: HubId,
-    /// The number of sessions counted, including those that `principals` does not list.
+    /// The number of sessions counted. Like `bytes` and `state_bytes`, it includes the sessions that
+    /// `principals` does not list.
     sessions: usize,
     bytes: usize,
     state_bytes: usize,
@@ -108,7 +111,7 @@ struct PrincipalUsage {
 }
 
 impl UsageReport {
-    /// Counts a session that is not ending already.
+    /// Adds a session to the report. The caller must leave out sessions that are already ending.
     pub fn add(&mut self, principal: Principal, candidate: EvictionCandidate) {
         self.sessions += 1;
         if candidate.usage.bytes == 0 {
@@ -121,8 +124,9 @@ impl UsageReport {
         entry.candidates.push((candidate, self.shard));
     }
 
-    /// Keeps only the largest principals, which bounds the time that selecting victims takes. `process_bytes`
-    /// is the pressure of the whole process.
+    /// Keeps only the largest principals, which bounds the time that selecting victims takes. If any
+    /// principal is dropped, sets `victims_max` to the number of those kept. `process_bytes` is the pressure
+    /// of the whole process.
     fn truncate(&mut self, process_bytes: usize) {
         let count =
             LISTED_PRINCIPALS_MIN + self.bytes / process_bytes.max(self.bytes).div_ceil(VICTIMS_MAX).max(1);
@@ -142,7 +146,8 @@ impl UsageReport {
 pub(super) struct Coordinator {
     state: Mutex<State>,
     /// A round starts only above this pressure, in bytes. It is `usize::MAX` during a round. After a round
-    /// without victims it is set above that round's pressure, which *pauses* the rounds. Otherwise it is 0.
+    /// without victims it is set above that round's pressure, which *pauses* the rounds. At all other times
+    /// it is 0.
     start_threshold: AtomicUsize,
 }
 
@@ -194,8 +199,8 @@ pub struct EvictionWork {
     pub report: Option<UsageReport>,
 }
 
-/// A shard's membership in the rounds. A round waits for the shards that were members at its start, unless
-/// they leave.
+/// A shard's membership in the eviction rounds. A round waits for the shards that were members at its start,
+/// unless they leave.
 #[derive(Debug)]
 pub struct EvictionParticipant {
     coordinator: Arc<Coordinator>,
@@ -217,7 +222,8 @@ impl EvictionParticipant {
         Self { coordinator: Arc::clone(coordinator), shard, hub, signal }
     }
 
-    /// Starts a round, unless one is running or the rounds are paused.
+    /// Starts a round, unless one is running, or the rounds are paused and `pressure` has not grown enough to
+    /// end the pause.
     pub(super) fn request_round(&self, pressure: usize) {
         let should_start = || pressure > self.coordinator.start_threshold.load(Ordering::Relaxed);
         if !should_start() {
@@ -256,7 +262,8 @@ impl EvictionParticipant {
         Some(EvictionWork { victims: std::mem::take(&mut member.victims), report })
     }
 
-    /// Submits a report; the last one completes the round. Returns true if the round had no victims. Rounds
+    /// Submits this shard's report. The round's last report completes the round: the victims are selected,
+    /// and their shards are woken. Returns true if this report completed a round that had no victims. Rounds
     /// are then paused until the pressure grows or the caller calls [`EvictionParticipant::end_pause`].
     pub(super) fn submit(&self, mut report: UsageReport, pressure: usize, thresholds: Thresholds) -> bool {
         report.truncate(pressure);
@@ -308,12 +315,13 @@ impl Drop for EvictionParticipant {
     }
 }
 
-/// Returns the victims as (shard, session) pairs, or none if the reported pressure is within the budget.
+/// Returns the victims as pairs of shard id and session key, or none if the reported pressure is within the
+/// budget.
 ///
 /// Repeatedly takes the largest session of the *account* (a principal in one hub) that must give memory back
-/// next, as [`Ledger::largest`] decides. Stops when the pressure falls to `Thresholds::target`, or
-/// `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached. Sessions that only another gateway may end are never
-/// returned.
+/// next, as [`Ledger::largest`] decides. Stops when the pressure would fall to `Thresholds::target`, when
+/// `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached, or when the reports do not show which session is
+/// next. Sessions that only another gateway may end are never returned.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));
@@ -324,18 +332,18 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut candidates = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
     // A session that only another gateway may end is counted as freed: that gateway holds the same messages
-    // and is expected to select it too. `remote_credit` is the number of bytes that may still be counted this
-    // way. It is limited so that above the hard limit this gateway ends its own sessions instead.
-    let mut remote_credit = thresholds.hard_limit() - thresholds.target();
+    // and is expected to select it too. `remote_allowance` is the number of bytes that may still be counted
+    // this way. It is limited so that above the hard limit this gateway ends its own sessions instead.
+    let mut remote_allowance = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
         let Some((candidate, shard)) = candidates.pop() else { break };
         let mut freed = candidate.usage.bytes;
         if !candidate.is_local {
-            freed = freed.min(remote_credit);
-            remote_credit -= freed;
-        } else if remote_credit == 0 && freed.saturating_mul(2 * sessions) <= bytes {
-            // The credit is used up, so much of the memory belongs to other gateways' sessions. Ending a
+            freed = freed.min(remote_allowance);
+            remote_allowance -= freed;
+        } else if remote_allowance == 0 && freed.saturating_mul(2 * sessions) <= bytes {
+            // The allowance is used up, so much of the memory belongs to other gateways' sessions. Ending a
             // local session of at most half the average size would free too little.
             continue;
         } else {
@@ -357,8 +365,8 @@ struct CandidateQueue {
     ledger: Ledger,
     /// Each account's remaining sessions, with their shard ids.
     by_account: BTreeMap<Account, BinaryHeap<(EvictionCandidate, u64)>>,
-    /// The number of candidates that may still be taken from each shard. The queue ends when one reaches
-    /// zero.
+    /// The number of candidates that may still be taken from each shard. Once any shard's number reaches
+    /// zero, `pop` returns no more sessions.
     victims_left: BTreeMap<u64, usize>,
 }
 
@@ -378,8 +386,8 @@ impl CandidateQueue {
         queue
     }
 
-    /// Returns the next session and its shard, or `None` if the reports, which may be truncated, do not show
-    /// which session is next.
+    /// Removes and returns the next session, with its shard's id. Returns `None` if no session is left, or if
+    /// the reports, which may be truncated, do not show which session is next.
     fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;

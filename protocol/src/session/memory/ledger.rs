@@ -1,5 +1,5 @@
-//! Memory usage by hub and by principal, and the rule that selects the account that has to give memory back.
-//! An *account* is one principal in one hub.
+//! Memory usage by hub and by principal, and the selection of the account that has to give memory back. An
+//! *account* is one principal in one hub.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
@@ -16,7 +16,7 @@ pub struct Usage {
     /// The size by which sessions, and the principals of a hub, are ranked. It is like `bytes`, but messages
     /// that are in several outboxes count for less, because evicting one session does not free them.
     pub weight: usize,
-    /// Bytes, with each shared message divided evenly among the outboxes that contain it.
+    /// The size in bytes, with each shared message divided evenly among the outboxes that contain it.
     pub bytes: usize,
 }
 
@@ -34,7 +34,7 @@ impl AddAssign for Usage {
     }
 }
 
-/// Ranks accounts. Each operation takes logarithmic time.
+/// Ranks accounts by their memory usage. Each operation takes logarithmic time.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// Bytes per hub.
@@ -63,12 +63,13 @@ impl Ledger {
         self.hubs.update((), hub.0, 0, bytes);
     }
 
-    /// Returns the account that must give memory back next.
+    /// Returns the account that must give memory back next, or `None` if there is no such account, as in an
+    /// empty ledger.
     ///
     /// If the largest principal of the process is dominant (see `DOMINANCE_FACTOR`), the result is that
-    /// principal's largest account, even if its memory is spread over many hubs. Otherwise the result is the
-    /// largest principal of the largest hub, so that many small principals in one hub cannot get the sessions
-    /// of another hub evicted.
+    /// principal's largest account, even if its memory is spread over many hubs. If it is not dominant, the
+    /// result is the account with the highest `Usage::weight` in the largest hub, so that many small
+    /// principals in one hub cannot get the sessions of another hub evicted.
     pub fn largest(&self) -> Option<Account> {
         let (hub_bytes, hub) = self.hubs.largest(())?;
         let (principal_bytes, principal) = self.principals.largest(())?;

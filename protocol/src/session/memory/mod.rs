@@ -8,9 +8,9 @@
 //! `disconnected` notifications that the application has yet to receive, history, and other hub-wide state
 //! have separate limits, on top of the budget.
 //!
-//! Applying a record can't fail for lack of memory (R4), so a [`Reservation`] precedes proposing a record
-//! that adds session state. Otherwise, while the log is slow, many requests would count on the same free
-//! memory.
+//! Applying a record can't fail for lack of memory (R4), so a shard takes a [`Reservation`] before it
+//! proposes a record that adds session state. Without reservations, many requests would count on the same
+//! free memory while the log is slow.
 
 mod account;
 mod eviction;
@@ -35,7 +35,7 @@ use super::AckFloorQueue;
 use eviction::{Coordinator, Thresholds};
 use partial_messages::{PartialKey, PartialMessages};
 
-/// Partial messages may always use the budget divided by this number. Beyond that share they may use only
+/// Partial messages may always use the budget divided by this number. Beyond that amount they may use only
 /// memory that is free, and are aborted instead of causing evictions: the sender can repeat an aborted
 /// message.
 const PARTIAL_MESSAGES_DIVISOR: usize = 4;
@@ -53,9 +53,9 @@ const HUB_STATE_DIVISOR: usize = 4;
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
 /// The size up to which the response to an invocation is stored however short memory is, in bytes.
 const SMALL_RESPONSE_BYTES: usize = 4096;
-/// The minimum reservation of a new session, in bytes. A smaller minimum applies if this is more than 1/256
-/// of the budget. This value exceeds the memory of any one group membership, so that an account that is
-/// refused a join can't open a session instead.
+/// The minimum reservation of a new session, in bytes. If 1/256 of the budget is less, that is the minimum
+/// instead. This constant exceeds the memory of any one group membership, so that an account that is refused
+/// a join can't open a session instead.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// Returns the memory for the history of all hubs and shards, in bytes, given the size of the budget. It
@@ -69,20 +69,22 @@ pub fn history_share_bytes(budget_bytes: usize) -> usize {
 /// part, and every charge also counts towards the process-wide budget, the *root*.
 #[derive(Debug)]
 pub struct MemoryBudget {
-    /// Messages, outbox entries, replies and pending requests.
+    /// The bytes of messages, outbox entries, replies and pending requests.
     used_bytes: AtomicUsize,
-    /// Session state: groups, permissions and executed ack ids.
+    /// The bytes of session state: groups, permissions and executed ack ids.
     state_bytes: AtomicUsize,
-    /// Ended sessions whose notification to the application is pending.
+    /// The bytes held for ended sessions whose notification to the application is pending.
     notification_bytes: AtomicUsize,
+    /// The number of sessions, including those being opened.
     sessions: AtomicUsize,
     /// The size of the process-wide budget, in bytes. A part has the same value: it has no limit of its own.
     bytes_max: usize,
     /// A temporary increase of the budget (see `raise_limit`). At most `bytes_max` of it takes effect.
     extra_bytes: AtomicUsize,
+    /// The hub to which this part's charges are attributed. The root has the default id.
     hub: HubId,
     process: Arc<ProcessState>,
-    /// `None` in the root itself.
+    /// The process-wide budget that this is a part of, or `None` if this is that budget.
     root: Option<Arc<MemoryBudget>>,
 }
 
@@ -96,12 +98,13 @@ struct ProcessState {
     hub_state_bytes: AtomicUsize,
     /// The history buffers of all shards, in bytes.
     history_bytes: AtomicUsize,
-    /// Charged for each session on top of its state.
+    /// The bytes that are charged for each session on top of its state.
     session_overhead_bytes: usize,
     state_accounts: Mutex<StateAccounts>,
+    /// The bytes of all partially received messages.
     partial_bytes: AtomicUsize,
     partial_messages: Mutex<PartialMessages>,
-    /// Numbers partial messages in order of creation.
+    /// The counter that numbers partial messages in order of creation.
     last_partial_number: AtomicU64,
     coordinator: Arc<Coordinator>,
 }
@@ -116,6 +119,7 @@ impl StateAccounts {
         self.0.get(&account).copied().unwrap_or_default()
     }
 
+    /// Subtracts `from` bytes from the account and from its hub's total, and adds `to` bytes to both.
     fn update(&mut self, account: Account, from: usize, to: usize) {
         let application = Account::application(account.hub);
         for account in std::iter::once(account).chain((account != application).then_some(application)) {
@@ -198,8 +202,8 @@ impl MemoryBudget {
         self.hub_state_bytes_max() / 4 * 3
     }
 
-    /// Returns the memory for hub-wide state, in bytes. Records of other gateways, or of an earlier boot, can
-    /// exceed it, because applying a record enforces no limit (R5).
+    /// Returns the memory allowed for hub-wide state, in bytes. Records of other gateways, or of an earlier
+    /// boot, can make the state exceed it, because applying a record enforces no limit (R5).
     pub fn hub_state_bytes_max(&self) -> usize {
         (self.bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN)
     }
@@ -214,7 +218,7 @@ impl MemoryBudget {
         self.process.history_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the memory for history, in bytes. See [`history_share_bytes`].
+    /// Returns the memory intended for history, in bytes. See [`history_share_bytes`].
     pub fn history_bytes_max(&self) -> usize {
         history_share_bytes(self.bytes_max)
     }
@@ -253,9 +257,9 @@ impl MemoryBudget {
         self.can_reserve_locked(&self.process.state_accounts.lock(), account, bytes)
     }
 
-    /// Reserves bytes of session state for an account. Returns `None` above the hard limit (1.5 times the
-    /// budget), and may return `None` once session state alone fills the budget. The largest accounts are
-    /// then refused first; `can_reserve_locked` has the rule.
+    /// Reserves bytes of session state for an account. Returns `None` if that would take the memory in use
+    /// above the hard limit (1.5 times the budget). May also return `None` once session state alone fills the
+    /// budget. The largest accounts are then refused first, as `can_reserve_locked` describes.
     pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let mut accounts = self.process.state_accounts.lock();
         if !self.can_reserve_locked(&accounts, account, bytes) {
@@ -266,7 +270,9 @@ impl MemoryBudget {
         Some(Reservation { process: Arc::clone(&self.process), account, bytes })
     }
 
-    /// Reserves the state of a new session. An account that would be refused a join is refused a session too.
+    /// Like `reserve`, for the `bytes` of a new session's state. Reserves at least the minimum that
+    /// `SESSION_RESERVATION_BYTES_MIN` describes, so that an account that would be refused a join is refused
+    /// a session too.
     pub fn reserve_session(&self, principal: Principal, bytes: usize) -> Option<Reservation> {
         let bytes_min = SESSION_RESERVATION_BYTES_MIN.min(self.bytes_max / 256);
         self.reserve(self.account(Some(principal)), bytes.max(bytes_min))
@@ -315,8 +321,9 @@ impl MemoryBudget {
         }
     }
 
-    /// Submits a shard's usage report. Returns true if the report completed a round that chose nothing to
-    /// evict. Rounds are then paused, and the caller must call `end_pause` on `participant` later.
+    /// Submits a shard's usage report to the current eviction round. Returns true if the report completed a
+    /// round that chose nothing to evict. Rounds are then paused, and the caller must call `end_pause` on
+    /// `participant` later.
     pub fn submit_report(&self, participant: &EvictionParticipant, report: UsageReport) -> bool {
         let thresholds = self.thresholds();
         participant.submit(report, self.pressure(thresholds), thresholds)
@@ -351,7 +358,8 @@ impl MemoryBudget {
         Thresholds { budget_bytes: self.root().limit_bytes(), partial_bytes }
     }
 
-    /// Returns the usage to compare with the budget, in bytes. See [`Thresholds::pressure`].
+    /// Returns the memory usage of the whole process that is compared with the budget, in bytes. See
+    /// [`Thresholds::pressure`].
     fn pressure(&self, thresholds: Thresholds) -> usize {
         let root = self.root();
         let state_bytes = root.state_bytes();
@@ -460,7 +468,8 @@ impl MemoryCharge {
         self.bytes
     }
 
-    /// Sets the current usage in bytes. A change below `CHARGE_STEP_BYTES` is deferred, unless `bytes` is 0.
+    /// Sets the charge to `bytes`. Does nothing if that differs from the current charge by less than
+    /// `CHARGE_STEP_BYTES`, unless `bytes` is 0.
     pub fn set(&mut self, bytes: usize) {
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES || bytes == 0 {
             self.set_exact(bytes);
@@ -508,7 +517,8 @@ impl SessionCharge {
         self.bytes
     }
 
-    /// Sets the size of the session's state in bytes. A change below `CHARGE_STEP_BYTES` is deferred.
+    /// Sets the charge to `bytes`, the size of the session's state, plus the per-session overhead. Does
+    /// nothing if that sum differs from the current charge by less than `CHARGE_STEP_BYTES`.
     pub fn set(&mut self, bytes: usize) {
         let bytes = bytes + self.budget.process.session_overhead_bytes;
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES {
@@ -550,9 +560,12 @@ impl PartialCharge {
         Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }
     }
 
-    /// Sets the size in bytes, and aborts messages of the largest accounts, possibly this one, until the rest
-    /// fit. Returns false if not enough could be freed. The caller must then drop the message, which stays
-    /// charged until it does.
+    /// Sets the message's size in bytes. If the message has grown and partial messages now exceed their
+    /// limit, aborts messages of the largest accounts, possibly this message, until the rest fit.
+    ///
+    /// Returns false if the limit is still exceeded, and either this message's account is the largest or the
+    /// excess is above `partial_messages_share`. The caller must then drop the message, which stays charged
+    /// until it does. An abort of this message is reported through `abort`, not by the result.
     #[must_use]
     pub fn set(&mut self, bytes: usize) -> bool {
         let Self { budget, key, abort } = self;

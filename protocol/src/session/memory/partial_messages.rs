@@ -1,5 +1,6 @@
 //! Tracks partially received messages and request bodies by *account*: one principal in one hub. When memory
-//! is short, the largest account's messages are *aborted*: dropped before they are complete.
+//! is short, the messages of an account that holds many bytes are *aborted*: dropped before they are
+//! complete.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ pub trait Abort: fmt::Debug + Send + Sync {
 }
 
 /// Identifies a partial message. Keys sort by account, then by size, then from newest to oldest. An account's
-/// last key is thus its largest message, which is aborted first.
+/// last key is thus its largest message, or the oldest of several that large. It is aborted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartialKey {
     pub account: Account,
@@ -49,12 +50,15 @@ impl PartialMessages {
         true
     }
 
-    /// Returns the largest account, whose messages are aborted first when memory is short.
+    /// Returns the account whose messages are aborted first when memory is short: usually the largest
+    /// principal of the hub with the most bytes (see `Ledger::largest`). Returns `None` if there are no
+    /// partial messages.
     pub fn largest(&self) -> Option<Account> {
         self.ledger.largest()
     }
 
-    /// Aborts an account's largest message and returns its bytes, or `None` if it has no abortable message.
+    /// Aborts an account's largest abortable message and returns its size in bytes, or `None` if there is
+    /// none.
     pub fn abort_largest(&mut self, account: Account) -> Option<usize> {
         let last = PartialKey { account, bytes: usize::MAX, number: Reverse(0) };
         let key = *self.abortable.range(..=last).next_back().filter(|(key, _)| key.account == account)?.0;

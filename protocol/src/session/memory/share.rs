@@ -9,6 +9,7 @@ use super::MemoryBudget;
 #[derive(Debug)]
 pub struct ShareCharge {
     budget: Arc<MemoryBudget>,
+    /// Adds a number of bytes, which may be negative, to the share's usage.
     adjust: fn(&MemoryBudget, isize),
     bytes: usize,
 }

@@ -15,9 +15,11 @@ pub(super) struct Departures {
     /// Messages that were dropped by [`Outbox::free`], which empties the outbox for good, or that were
     /// delivered after that call.
     pub discarded: u64,
-    /// Messages that had left before the last call of [`Outbox::restart_counts`].
+    /// Messages that had left before the last call of `Outbox::restart_counts`. The other fields exclude
+    /// them.
     uncounted: u64,
-    /// True if `expired` has grown since its value was last put in an `Acked` record, which logs ack floors.
+    /// True if `expired` has grown since the last `Outbox::take_queued_ack_floor`, whose caller logs its
+    /// value in an `Acked` record.
     pub has_unlogged_expiry: bool,
     /// True if the session is unreliable (it can't be resumed) and another boot holds it.
     is_foreign: bool,
@@ -55,7 +57,8 @@ impl Outbox {
         self.departures.discarded = counts.ended_unacknowledged;
     }
 
-    /// Raises the number of expired messages to the total that the session's holder has logged.
+    /// Raises the number of expired messages to the `total` that the session's holder has logged, but not
+    /// above the number of messages that have left this outbox by ack or expiry.
     pub fn on_expiry_logged(&mut self, total: u64) {
         self.departures.expired = self.departures.expired.max(total.min(self.departures.removed));
     }

@@ -1,10 +1,12 @@
 //! A session's outgoing queue: unacknowledged messages, replies, and a pending close.
 //!
-//! A *delivery* adds a message to the outbox, as an *entry*. Its *position* is the number of deliveries
-//! before it. A *reply* is a control message, such as an ack. The *cursor* marks the next entry to send.
+//! A *delivery* adds a message to the outbox, as an *entry*. The entry's *position* is the number of
+//! deliveries before it, and is unrelated to a position in the log. A *reply* is a control message, such as
+//! an ack. The *cursor* marks the next entry to send.
 //!
 //! The shard pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
-//! the session's only outgoing queue, so a slow socket fills nothing else. When a socket is lost, the cursor
+//! the session's only outgoing queue, so a slow socket fills nothing else. The socket's reader uses it too,
+//! to pass on sequence acks and to count the requests that are pending. When a socket is lost, the cursor
 //! returns to the first unacknowledged entry, so redelivery needs no separate code.
 //!
 //! ```text
@@ -65,9 +67,12 @@ pub enum CloseRequest {
 /// The approximate memory of a pending request in bytes, excluding its frame.
 const REQUEST_BYTES: usize = 256;
 
-/// Eviction ranks sessions by `Usage::weight`. A shared message's bytes are split among the outboxes that
-/// hold it. For the weight, each outbox's part is divided again by the number of those outboxes, but by at
-/// most this number. Without that cap, sessions could avoid eviction by sharing their messages widely.
+/// The largest factor by which sharing a message reduces an outbox's `Usage::weight`, by which eviction ranks
+/// sessions.
+///
+/// If N outboxes hold a message, each uses 1/N of its bytes. For the weight, that amount is divided by N
+/// again, or by this number if it is smaller. Without the cap, sessions could avoid eviction by sharing their
+/// messages widely.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// An unacknowledged message. An entry takes 16 bytes.
@@ -81,7 +86,8 @@ struct Entry {
 /// A control message that is waiting to be written, such as an ack, a pong or `Connected`.
 #[derive(Debug)]
 struct Reply {
-    /// The number of the session's deliveries that must be sent before this reply.
+    /// The reply is sent once the cursor has reached this position, that is, after this many of the session's
+    /// deliveries. With 0, it waits for no message.
     after_deliveries: u64,
     content: ReplyContent,
 }
@@ -167,16 +173,20 @@ pub struct Outbox {
     replies: VecDeque<Reply>,
     /// The number of replies at the front that have been handed to the writer.
     replies_sent: usize,
+    /// The memory of `replies`, in bytes.
     reply_bytes: usize,
     /// The number of requests that have been read but not resolved.
     requests: usize,
+    /// The total size of the unresolved requests on the wire, in bytes.
     request_bytes: usize,
     /// The id of the newest socket, even if it is no longer attached.
     attach_id: AttachId,
+    /// Set once the attached socket is to be closed.
     closing: Option<CloseRequest>,
     /// The waker of a reader that has stopped at one of the `request_limits`.
     reader_waker: Option<Waker>,
-    /// The waker of a writer that is blocked in the middle of a write.
+    /// The waker of a writer that is blocked in the middle of a write. It is woken only when the socket is
+    /// closed or detached.
     blocked_writer_waker: Option<Waker>,
     /// The outbox's own memory, as counted against the memory budget.
     charge: MemoryCharge,
@@ -267,7 +277,8 @@ impl Outbox {
         self.ack_floor_tracker = ack_floor_tracker;
     }
 
-    /// Returns the ack floor: the id before the first unacknowledged message. Returns `None` for an
+    /// Returns the ack floor as this outbox knows it, which may be ahead of the log: the first unacknowledged
+    /// message's id minus 1, or the last assigned id if there is no such message. Returns `None` for an
     /// unreliable session or a freed outbox.
     pub fn ack_floor(&self) -> Option<SequenceId> {
         let first = self.entries.iter().find(|entry| entry.message.is_some());
@@ -275,10 +286,13 @@ impl Outbox {
         has_floor.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
     }
 
-    /// Returns the ack floor if an update is pending: the floor has advanced since the last call, or the last
-    /// update was lost. The caller must write it to the log. Returns `None` if messages have expired unsent
-    /// and the log does not have their count yet. Only an `Acked` record can carry that count, so the update
-    /// waits for `take_queued_ack_floor`.
+    /// Returns the ack floor if an update is pending, and clears that state. An update is pending if the
+    /// floor has advanced since it was last taken, or if the last update was lost. The caller must write the
+    /// floor to the log.
+    ///
+    /// Also returns `None`, and leaves the update pending, if messages have expired unsent and the log does
+    /// not have their count yet. Only an `Acked` record can carry that count, so the update waits for
+    /// `take_queued_ack_floor`.
     pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
         let is_pending = !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
         if is_pending { self.ack_floor() } else { None }
@@ -388,7 +402,7 @@ impl Outbox {
         self.writer_waker = writer;
     }
 
-    /// Ends the effect of `hold_messages`, if any. Returns the writer to wake.
+    /// Ends the effect of `hold_messages`, if any. Returns the writer to wake, if any.
     pub fn release_messages(&mut self) -> Option<Waker> {
         let index = self.replies.iter().rposition(|reply| matches!(reply.content, ReplyContent::Hold))?;
         self.reply_bytes -= self.replies.remove(index)?.memory_bytes();
@@ -436,8 +450,8 @@ impl Outbox {
         self.content_bytes
     }
 
-    /// Returns this outbox's share of the memory in use. It visits every message, so call it only when the
-    /// memory budget is exceeded.
+    /// Returns the memory that is attributed to this outbox: its own, plus a fraction of each shared message.
+    /// It visits every message, so call it only when the memory budget is exceeded.
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::exclusive(self.charge.bytes());
         for (_, message) in self.unacknowledged() {
@@ -453,8 +467,8 @@ impl Outbox {
         self.entries.len()
     }
 
-    /// Attaches a new socket and disconnects the previous one, if any. Transmission restarts at the first
-    /// unacknowledged message, and unwritten replies are dropped.
+    /// Attaches a new socket and returns its id. Disconnects the previous socket, if any. Transmission
+    /// restarts at the first unacknowledged message, and unwritten replies are dropped.
     pub fn attach(&mut self) -> AttachId {
         if let Some(check) = &mut self.resume_check {
             check.on_attach();
@@ -474,7 +488,8 @@ impl Outbox {
         is_current
     }
 
-    /// Detaches the current socket, if any, drops its replies, and wakes its reader and writer.
+    /// Detaches the current socket, if any, drops its replies, and wakes its reader and writer. The next
+    /// socket starts at the first unacknowledged message.
     pub fn release_socket(&mut self) {
         self.is_attached = false;
         self.cursor = 0;
@@ -542,7 +557,8 @@ impl Outbox {
         self.close(CloseRequest::Abort)
     }
 
-    /// Subtracts resolved requests from the pending counts, and wakes the reader if it may continue.
+    /// Subtracts resolved requests from the number and size of the pending requests, and wakes the reader if
+    /// it may continue.
     pub fn resolve_requests(&mut self, requests: usize, bytes: usize) {
         self.requests = self.requests.saturating_sub(requests);
         self.request_bytes = self.request_bytes.saturating_sub(bytes);
@@ -550,14 +566,16 @@ impl Outbox {
         self.wake_reader();
     }
 
-    /// Resets the pending counts after all of the session's requests have been dropped.
+    /// Sets the number and size of the pending requests to 0. Call it after all of the session's requests
+    /// have been dropped.
     pub fn reset_requests(&mut self) {
         self.resolve_requests(self.requests, self.request_bytes);
     }
 
-    /// Frees all messages up to and including `id` and notifies their observers, without requesting an ack
-    /// floor update. An `id` above the last assigned one frees all messages. Ends the doubling of the limits
-    /// once all restored messages are acknowledged. Does nothing for an unreliable session.
+    /// Frees all messages up to and including `id`, and the entries of expired messages right after them.
+    /// Notifies their observers, but requests no ack floor update. An `id` above the last assigned one frees
+    /// all messages. Ends the doubling of the limits once all restored messages are acknowledged. Does
+    /// nothing for an unreliable session.
     pub fn acknowledge(&mut self, id: SequenceId) {
         if !self.subprotocol.is_reliable() {
             return;
@@ -586,8 +604,9 @@ impl Outbox {
         }
     }
 
-    /// Handles a sequence ack that arrived before this gateway had applied the acknowledged messages, if it
-    /// has applied them now (R14). Call it when the log attaches the session to this gateway.
+    /// Handles the *early ack*, if any: a sequence ack of an id that this outbox had not assigned when the
+    /// ack arrived. Does nothing unless `may_have_sent` is now true for that id (R14). Call it when the log
+    /// attaches the session to this gateway.
     pub fn apply_early_ack(&mut self) {
         if let Some(id) = self.early_ack
             && self.may_have_sent(id)
@@ -626,8 +645,9 @@ impl Outbox {
         self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
     }
 
-    /// Returns true if a client that resumes the session may have received `id` from this log, as far as this
-    /// gateway has applied it (R12).
+    /// Returns true if the client may have received `id` from this log (R12): this outbox has assigned ids up
+    /// to it, and the resume check, if any, accepts it. If the check rejects it, the check rejects all later
+    /// acks of the socket too.
     pub fn may_have_sent(&mut self, id: SequenceId) -> bool {
         id <= self.ids.last() && !self.rejects_sequence_ack(id)
     }
@@ -664,7 +684,8 @@ impl Outbox {
         is_expected
     }
 
-    /// Adds requests that the socket passes to the shard to the pending counts.
+    /// Counts requests as pending when the socket passes them to the shard. `bytes` is their total size on
+    /// the wire.
     pub fn add_requests(&mut self, requests: usize, bytes: usize) {
         self.requests += requests;
         self.request_bytes += bytes;
@@ -688,6 +709,8 @@ impl Outbox {
         is_current
     }
 
+    /// Inserts a reply at `index` in `replies`, and returns the writer to wake, if any. Drops the reply if no
+    /// socket is attached, or if the socket is closing or belongs to a raw client.
     fn insert_reply(&mut self, index: usize, after_deliveries: u64, content: ReplyContent) -> Option<Waker> {
         if !self.is_attached || self.closing.is_some() || self.subprotocol.encoding() == Encoding::Raw {
             return None;
@@ -704,6 +727,7 @@ impl Outbox {
         self.update_charge();
     }
 
+    /// Removes the first entry. If its message had expired, counts it in `departures.expired`.
     fn drop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             if let Some(message) = entry.message {
@@ -728,6 +752,8 @@ impl Outbox {
             && self.reply_bytes < self.request_limits.reply_bytes_max
     }
 
+    /// Wakes a reader that has stopped at a limit, if the pending requests and replies are below their limits
+    /// again.
     fn wake_reader(&mut self) {
         if self.is_within_request_limits()
             && let Some(reader) = self.reader_waker.take()

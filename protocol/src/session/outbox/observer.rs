@@ -32,8 +32,8 @@ impl super::Outbox {
         self.observers.get_or_insert_default().0.push((self.delivery_count, observer));
     }
 
-    /// Notifies the observers of the positions for which `is_sent` is true. The client of an unreliable
-    /// session sends no sequence acks, so there the notified observers are dropped.
+    /// Calls `on_transmitted` on each observer for whose position `is_sent` returns true. The client of an
+    /// unreliable session sends no sequence acks, so there the notified observers are dropped.
     #[cold]
     pub(super) fn notify_transmitted(&mut self, is_sent: impl Fn(u64) -> bool) {
         let is_reliable = self.subprotocol.is_reliable();
@@ -46,7 +46,7 @@ impl super::Outbox {
         });
     }
 
-    /// Notifies and drops the observers of deliveries that have left the outbox.
+    /// Reports an ack to the observers of deliveries that have left the outbox, and drops those observers.
     #[cold]
     pub(super) fn notify_acknowledged(&mut self) {
         let base = self.base_position();

@@ -3,12 +3,13 @@
 
 use crate::log::{Offset, Time};
 
-/// The payload of a ping that is queued behind acks. The client returns the payload in its pong, which proves
-/// that those acks have arrived. The retry guard then stops watching for retries of their requests. A client
-/// that forges a pong only weakens that protection for its own session.
+/// The payload of a ping that is queued behind replies, such as acks. The client returns the payload in its
+/// pong, which proves that those replies have arrived. The retry guard then stops watching for retries of the
+/// acknowledged requests. A client that forges a pong only weakens that protection for its own session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ping {
-    /// The ping follows the acks of this socket's requests whose records are at or before this log offset.
+    /// The ping follows the acks of this socket's requests whose records are at or before this log offset. It
+    /// is 0 if the ping only confirms `streamClosed` messages.
     pub through: Offset,
     /// The time at which the ping was queued.
     pub sent_at: Time,
@@ -20,8 +21,8 @@ impl Ping {
         (u128::from(self.through.0) << 64 | u128::from(self.sent_at.0)).to_be_bytes()
     }
 
-    /// Decodes a pong's payload. Returns `None` if it has another length, as it does if the pong answers one
-    /// of the gateway's keepalive pings.
+    /// Decodes a pong's payload. Returns `None` if it is not 16 bytes long, for example because the pong
+    /// answers one of the gateway's keepalive pings.
     pub fn from_bytes(payload: &[u8]) -> Option<Self> {
         let number = u128::from_be_bytes(payload.try_into().ok()?);
         Some(Self { through: Offset((number >> 64) as u64), sent_at: Time(number as u64) })

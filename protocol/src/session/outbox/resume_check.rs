@@ -9,7 +9,7 @@
 //! If this gateway sent new messages up to the acknowledged id before the ack arrived, the ack would look
 //! valid. So where a rollback is possible, the gateway sends one message to prompt an ack, and any others
 //! that the client may already have seen. It withholds further new messages until the ack arrives. The wait
-//! ends early after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or closing.
+//! ends without an ack after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or closing.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
@@ -24,7 +24,8 @@ const SLOW_FIRST_ACK_WAIT_MS: u64 = 7_500;
 /// it.
 #[derive(Debug)]
 pub(super) struct ResumeCheck {
-    /// The highest id that an honest client can have seen.
+    /// The highest id that the client can have seen, unless the log was rolled back: the last id assigned
+    /// before the check started, or the highest one sent since.
     valid_id_max: SequenceId,
     state: State,
     /// The longest time that new messages wait for the first ack, in milliseconds.
@@ -43,7 +44,7 @@ pub(super) struct ResumeCheck {
 enum State {
     /// No message has been sent on this socket, so the client has nothing to acknowledge yet.
     Unsent,
-    /// New messages are withheld until this time.
+    /// Messages with an id above `valid_id_max` are withheld until this time.
     Waiting(Time),
     /// Nothing is withheld, but the first ack is still checked.
     Passive,
@@ -84,7 +85,8 @@ impl ResumeCheck {
         true
     }
 
-    /// Returns the time at which withheld messages are sent even without an ack.
+    /// Returns the time at which withheld messages are sent even without an ack, or `None` if the state is
+    /// not `Waiting`.
     pub(super) fn deadline(&self) -> Option<Time> {
         match self.state {
             State::Waiting(until) => Some(until),

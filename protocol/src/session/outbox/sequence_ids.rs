@@ -11,7 +11,7 @@ use crate::wire::SequenceId;
 pub const JUMP_SIZE: u64 = 301;
 /// The number of deliveries after which the id jumps.
 pub const JUMP_DELIVERIES: u32 = 128;
-/// The payload bytes after which the id jumps.
+/// The payload bytes after which the id jumps, if that comes before `JUMP_DELIVERIES` deliveries.
 pub const JUMP_PAYLOAD_BYTES: u64 = 4 * 1024 * 1024;
 
 /// A session's sequence id generator: the last assigned id, and the amount delivered since the last jump.

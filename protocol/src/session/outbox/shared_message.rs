@@ -116,6 +116,8 @@ impl SharedMessage {
     }
 }
 
+/// Returns the approximate memory of a `SharedMessage` that holds `message`, excluding its encodings, in
+/// bytes.
 fn memory_bytes(message: &Message) -> usize {
     let Message { sender, payload, metadata, .. } = message;
     let name_bytes = match sender {

@@ -23,7 +23,8 @@ pub enum TransmitStatus {
     /// Write the bytes. No further call is needed until the `waker` passed to `transmit` is woken. After a
     /// partial write, continue as for `Frames`.
     LastFrames,
-    /// Nothing to write. The waker is woken when that changes.
+    /// Nothing to write. The waker is woken when that changes, except when the time in
+    /// `Outbox::withheld_until` is reached.
     Idle,
     /// Send this close frame and stop.
     Close(Close),
@@ -47,16 +48,16 @@ pub(super) enum Item {
 }
 
 impl Outbox {
-    /// Appends queued replies and unsent messages to `out` as frames, until it holds about `budget_bytes`.
-    /// Each item is pushed to `sent` with the byte position at which it ends in `out`. `attach_id` identifies
-    /// the writer's socket.
+    /// Appends queued replies and unsent messages to `out` as frames, until none is left or `out` holds at
+    /// least `budget_bytes`. Each item is pushed to `sent` with the byte position at which it ends in `out`.
+    /// `attach_id` identifies the writer's socket.
     ///
     /// The previous transmission counts as written, so its items that need no sequence ack are freed.
     /// Reliable sessions skip expired messages.
     ///
     /// After a resume, new messages may be *withheld* until the client's first sequence ack. If that ack
     /// names an id that the log has not assigned, the log has lost records (R12). Sending new messages first
-    /// could use that id again, and hide the loss.
+    /// could make that id look valid, and hide the loss.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
@@ -106,7 +107,8 @@ impl Outbox {
                     self.ack_floor_tracker.on_expired(expired.content_bytes());
                 }
                 None => {
-                    // A raw client could not tell a stream's terminal message from an empty part.
+                    // Skip a stream's terminal message for a raw client, which could not tell it from an
+                    // empty part.
                     if let Some(message) = &entry.message
                         && (is_reliable
                             || self.subprotocol.encoding() != Encoding::Raw
@@ -144,14 +146,15 @@ impl Outbox {
         if out.is_empty() { TransmitStatus::Idle } else { TransmitStatus::LastFrames }
     }
 
-    /// Returns the time until which messages are withheld. The writer must call [`Outbox::transmit`] then,
-    /// even if it is not woken.
+    /// Returns the time until which messages wait for the client's first sequence ack, if any do. The writer
+    /// must call [`Outbox::transmit`] then, even if it is not woken.
     pub fn withheld_until(&self) -> Option<Time> {
         self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
     }
 
     /// Returns true if the next message has to wait for the client's first sequence ack after a resume. The
-    /// wait ends early if the outbox is half full, or must be flushed before a close.
+    /// wait ends early if the outbox is half full, or must be flushed before a close. If the message need not
+    /// wait, the resume check counts it as sent.
     fn should_withhold_next(&mut self, now: Time) -> bool {
         let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
             return false;
@@ -164,7 +167,7 @@ impl Outbox {
     }
 
     /// Returns true if the write in progress should be abandoned, because the socket must close now or is no
-    /// longer attached. Otherwise `waker` is woken when that may have changed.
+    /// longer attached. If it returns false, `waker` is woken when the answer may have changed.
     pub fn should_abort_write(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
         let should_abort = !self.is_current(attach_id)
             || matches!(self.closing, Some(CloseRequest::Now(_) | CloseRequest::Abort));
@@ -240,7 +243,8 @@ impl Outbox {
         self.wake_reader();
     }
 
-    /// Removes the leading entries whose messages were dropped as expired, which advances the ack floor.
+    /// Removes the leading entries whose messages were dropped as expired, and requests an ack floor update
+    /// if there were any.
     fn drop_expired_front(&mut self) {
         let messages = self.entries.len();
         while self.entries.front().is_some_and(|entry| entry.message.is_none()) {

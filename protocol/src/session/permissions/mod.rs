@@ -29,8 +29,8 @@ pub enum PermissionError {
     TooManyPermissionEntries,
 }
 
-/// A session's rules for the two group permissions (joining or leaving, and sending), and its access to
-/// subscriptions.
+/// A session's roles and entries for the two group permissions (joining or leaving, and sending), and its
+/// access to subscriptions.
 #[derive(Debug, Default)]
 pub struct Permissions {
     join_leave: Rules,
@@ -49,11 +49,11 @@ struct Rules {
     group_rules: Option<Box<GroupRules>>,
 }
 
-/// Rules that apply to specific groups.
+/// The wildcard patterns and entries of one permission.
 #[derive(Debug, Default)]
 struct GroupRules {
     patterns: Vec<GroupPattern>,
-    /// `true` allows, `false` denies.
+    /// The entries: `true` allows the group, `false` denies it.
     literals: BTreeMap<GroupName, bool>,
     /// The total length of the names in `literals`, in bytes.
     name_bytes: usize,
@@ -68,8 +68,9 @@ pub fn permission_entry_bytes(group: &GroupName) -> usize {
 }
 
 impl Permissions {
-    /// Builds permissions from roles. Unknown roles, invalid patterns and rules beyond the limits are
-    /// ignored. Roles are sorted first, so their order in the token does not affect which ones are ignored.
+    /// Builds permissions from roles. Unknown roles, invalid patterns, and patterns or entries beyond the
+    /// limits on their number are ignored. Roles are sorted first, so their order in the token does not
+    /// affect which ones are ignored.
     pub fn from_roles(roles: &[String]) -> Self {
         let subscriptions = SubscriptionAccess::from_roles(roles).map(Box::new);
         let mut permissions = Self { subscriptions, ..Self::default() };
@@ -93,7 +94,7 @@ impl Permissions {
         grants(&join_leave) || grants(&send) || subscriptions.is_some()
     }
 
-    /// Returns the rules of one permission, for a checkpoint.
+    /// Returns the roles and entries of one permission, for a checkpoint.
     pub fn to_checkpoint(&self, permission: Permission) -> PermissionRulesCheckpoint {
         let rules = self.rules(permission);
         let literals = |allow: bool| {
@@ -118,7 +119,7 @@ impl Permissions {
         self.subscriptions.as_ref().is_some_and(|access| access.allows(name))
     }
 
-    /// Restores the rules from a checkpoint. Invalid patterns are ignored.
+    /// Restores the permissions from a checkpoint. Invalid patterns are ignored.
     pub fn restore(
         join_leave: PermissionRulesCheckpoint,
         send: PermissionRulesCheckpoint,
@@ -186,8 +187,8 @@ impl Permissions {
         Ok(())
     }
 
-    /// Allows a group: removes any denial, and adds an entry unless a role for all groups or a pattern
-    /// already allows the group.
+    /// Allows a group: removes its entry, if any, and adds one that allows it unless a role for all groups or
+    /// a pattern already allows the group.
     pub fn grant(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, true);
     }
@@ -198,7 +199,7 @@ impl Permissions {
         self.rules_mut(permission).set(group, false);
     }
 
-    /// Returns the approximate memory of the rules, in bytes.
+    /// Returns the approximate heap memory of the permissions, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let subscription_bytes = self.subscriptions.as_deref().map_or(0, SubscriptionAccess::memory_bytes);
         self.join_leave.memory_bytes() + self.send.memory_bytes() + subscription_bytes
@@ -254,7 +255,9 @@ impl Rules {
         self.group_rules.as_ref()?.literals.get(group).copied()
     }
 
-    /// Adds a role, given the text after its `joinLeaveGroup` or `sendToGroup` prefix.
+    /// Adds a role, given the text after its `joinLeaveGroup` or `sendToGroup` prefix: nothing for all
+    /// groups, `.NAME` for one group, or `s.PATTERN` for a pattern. Ignores a role that is invalid or exceeds
+    /// a limit.
     fn add_role(&mut self, target: &str) {
         if target.is_empty() {
             self.allows_all = true;
@@ -290,8 +293,8 @@ impl Rules {
         self.allows_all || any_matches(self.patterns(), group.as_str())
     }
 
-    /// Allows or denies a group. An entry is kept only if `allow` differs from what `roles_allow`
-    /// returns for the group.
+    /// Allows or denies a group. Afterwards, the group has an entry only if `allow` differs from what
+    /// `roles_allow` returns for it.
     fn set(&mut self, group: &GroupName, allow: bool) {
         if let Some(rules) = &mut self.group_rules
             && rules.literals.remove(group).is_some()

@@ -35,7 +35,8 @@ enum Token {
 }
 
 impl GroupPattern {
-    /// Parses a pattern. Returns `None` if it is empty, has an invalid escape, or exceeds a limit.
+    /// Parses a pattern. Returns `None` if it is empty, has an invalid escape, or has too many characters or
+    /// asterisks.
     pub fn parse(text: &str) -> Option<Self> {
         if text.is_empty() || text.chars().count() > PATTERN_CHARS_MAX {
             return None;
@@ -63,8 +64,8 @@ impl GroupPattern {
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
     }
 
-    /// Returns true if the pattern matches `name`. Most patterns have only `*` before a dot, or `*` or `**`
-    /// at their end. Such a pattern can match in only one way, so it is matched without building a
+    /// Returns true if the pattern matches `name`. In most patterns, each wildcard is a `*` before a dot, or
+    /// a final `*` or `**`. Such a pattern can match in only one way, so it is matched without building a
     /// `NameIndex`.
     pub fn matches_name(&self, name: &str) -> bool {
         let mut chars = name.chars();
@@ -120,8 +121,9 @@ impl GroupPattern {
     ///
     /// An asterisk can consume different numbers of characters. Instead of backtracking, this tracks all
     /// these *alternatives* at once. Bit `n` of `alternatives` is set if the tokens so far can match the
-    /// start of the name while their asterisks consume `n` characters in total. The pattern matches if bit
-    /// `spare_chars` is set at the end. That is the name's length minus `fixed_chars`.
+    /// start of the name while their asterisks consume `n` characters in total. The asterisks must consume
+    /// exactly `spare_chars` characters: the name's length minus `fixed_chars`. So the pattern matches if
+    /// that bit is set at the end.
     fn matches(&self, name: &NameIndex) -> bool {
         let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else { return false };
         let mut alternatives = vec![0_u64; spare_chars / 64 + 1];
@@ -148,9 +150,9 @@ impl GroupPattern {
 }
 
 /// Updates the `alternatives` of `GroupPattern::matches` for an asterisk. Bit `n` of `masks` is set if the
-/// asterisk accepts the next character of alternative `n`. If both bits are set, alternative `n + 1` is
-/// possible too, and so on. One addition computes this, because its carry propagates through a run of one
-/// bits.
+/// asterisk accepts the next character of alternative `n`. If bit `n` is set in both `alternatives` and
+/// `masks`, alternative `n + 1` is possible too, and so on. One addition computes this, because its carry
+/// propagates through a run of one bits.
 fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
     let mut carry = 0;
     for (word, mask) in alternatives.iter_mut().zip(masks) {
@@ -193,7 +195,8 @@ impl NameIndex {
         Self { char_count, words_per_row, words, ascii_rows, other_rows }
     }
 
-    /// Returns one bit per character of the name, starting at position `from`, set where `token` matches.
+    /// Returns one bit per character of the name, starting at position `from`, set where `token` matches. The
+    /// bits come in 64-bit words, lowest bit first.
     fn match_masks(&self, token: Token, from: usize) -> impl Iterator<Item = u64> {
         let (row, inverted) = match token {
             Token::Literal(ch) => (self.row_of(ch), 0),

@@ -1,8 +1,9 @@
 //! Delays requests that exceed a rate limit, before they enter the session's [`RequestQueue`].
 //!
-//! A request over the limit waits, and so do all later ones. Refusing a single request would break the order:
-//! the official clients resend it a second later or never, and later requests would overtake it. For the same
-//! reason, a client with too many waiting requests has all of them refused, and its session ends.
+//! A request over the limit waits, and so do all later ones of its session. Refusing a single request would
+//! break the order: the official clients resend it a second later or never, and later requests would overtake
+//! it. For the same reason, a client with too many waiting requests has all of them refused, and its session
+//! ends.
 //!
 //! A request is *charged* by taking tokens for it from the token buckets of its session and user. A
 //! *duplicate* repeats an ack id that was already executed. The *ack window* is the session's list of such
@@ -53,8 +54,8 @@ pub struct Throttle {
     outage: Option<Outage>,
 }
 
-/// The time for which the client was offline before its last resume. It is counted from the last request,
-/// since a dead socket is often noticed late or never.
+/// The period for which the client was offline before its last resume. It starts at the last request, because
+/// a dead socket is often noticed late or never.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     /// The time of the session's last executed request before the resume.
@@ -62,14 +63,15 @@ struct Outage {
     resumed_at: Time,
 }
 
-/// The requests that remain after [`Throttle::release`].
+/// The state of the delayed requests after [`Throttle::release`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backlog {
     /// No requests remain.
     Empty,
     /// Requests remain, and the first may proceed at this time.
     Until(Time),
-    /// Too many requests or bytes remain, or a request would have to wait too long.
+    /// Too many requests or bytes remain, or a request would have to wait longer than `RATE_WAIT_MS_MAX`. The
+    /// session must end.
     TooLong,
 }
 
@@ -127,7 +129,8 @@ impl Throttle {
     /// Moves the requests that the rate limits now allow to `requests`, in order. `users` holds the buckets
     /// of the hub's users. A session saves the tokens that it does not use while its client is offline, but
     /// for at most `retention_ms`. `is_retry` is asked about the leading requests in order, and returns true
-    /// for one that the retry guard will suppress. Such a request counts as a duplicate.
+    /// for one that the retry guard will suppress. Such a request counts as a duplicate, so it may pass
+    /// without being charged.
     pub fn release(
         &mut self,
         now: Time,
@@ -172,8 +175,9 @@ impl Throttle {
         Backlog::Empty
     }
 
-    /// Takes the tokens for `joins` extra joins. The caller uses this after a rewind, to charge for the
-    /// delivered messages as if they were further joins. The other arguments are as for `release`.
+    /// Takes the tokens for `joins` extra joins, unless they would not be available within half of
+    /// `RATE_WAIT_MS_MAX`. The caller uses this after a rewind, to charge for the delivered messages as if
+    /// they were further joins. The other arguments are as for `release`.
     pub fn charge_joins(
         &mut self,
         now: Time,

@@ -31,12 +31,12 @@ const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
 /// Rate limits per second. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RatesPerSecond {
-    /// Requests that don't count towards `joins`. A transaction counts as its number of messages or of
-    /// settlements, whichever is larger.
+    /// The limit on all requests that don't count towards `joins`. A transaction counts as its number of
+    /// messages or of settlements, whichever is larger.
     pub messages: u64,
-    /// Bytes of all requests on the wire.
+    /// The limit on the bytes of all requests on the wire.
     pub bytes: u64,
-    /// Joins and leaves, and `subscribe` and `unsubscribe` requests.
+    /// The limit on joins and leaves, and `subscribe` and `unsubscribe` requests.
     pub joins: u64,
 }
 
@@ -62,7 +62,7 @@ impl RateLimits {
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
     full_at_ns: u64,
-    /// The rate at the last use. The bucket is reset when the rate changes.
+    /// The rate at the last use, in tokens per second. The bucket is reset when the rate changes.
     per_second: u64,
     /// The saved allowance, as the time in which the bucket would gain those tokens. It grows while the
     /// bucket is full, and shrinks when a resumed client spends it.
@@ -72,6 +72,7 @@ struct Bucket {
 /// The limits on bursts and saved allowance that apply to one request.
 #[derive(Debug, Clone, Copy, Default)]
 struct BurstPolicy {
+    /// The capacity of a bucket: the tokens that it gains in this many seconds.
     burst_seconds: u64,
     /// The limit on a bucket's savings: the tokens that it gains in this many milliseconds.
     saved_ms_max: u64,
@@ -82,7 +83,9 @@ struct BurstPolicy {
 
 impl Bucket {
     /// Takes `amount` tokens and returns the time at which they are available. An amount above the capacity
-    /// waits for a full bucket and takes the excess from future refills.
+    /// waits for a full bucket and takes the excess from future refills. If `policy` has an outage and the
+    /// savings cover the whole amount, it is taken from the savings instead. A `per_second` of 0 means no
+    /// limit.
     fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
         let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
@@ -180,7 +183,8 @@ struct UserBuckets {
 
 impl UserBuckets {
     /// Stores a user's buckets. Then removes up to `SWEPT_PER_REQUEST` users whose buckets have been full
-    /// since `full_by` or earlier. Above the memory limit, it removes as many users as necessary.
+    /// since `full_by` or earlier. Above `USERS_BYTES_MAX`, it also removes the users whose buckets will be
+    /// full soonest, until the rest fit.
     fn store(&mut self, full_by: Time, user: &UserId, buckets: Buckets) {
         // Replace the key too, so that both collections share one allocation of the user id.
         match self.buckets.remove_entry(user) {
@@ -242,9 +246,9 @@ impl SessionRates<'_> {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
             ready_at = ready_at.max(within_deadline(user_buckets.take(now, cost, user_limits, policy))?);
-            // Keep a user's full buckets for one retention period. A new bucket starts with savings for the
-            // whole outage. So if the buckets were dropped sooner, each resuming session of the user could
-            // claim those savings again.
+            // Keep a user's full buckets for one retention period. A bucket that is created for a resumed
+            // session starts with savings for the whole outage. So if the buckets were dropped sooner, each
+            // resuming session of the user could claim those savings again.
             users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
         }
         *session_buckets = updated;

@@ -16,7 +16,7 @@ use crate::wire::AckId;
 pub enum AckIdStatus {
     /// The id was never executed, or has been evicted from the window.
     New,
-    /// The same request was executed.
+    /// The same request was executed with this id.
     Duplicate,
     /// A different request was executed with this id.
     Mismatch,
@@ -136,7 +136,8 @@ impl AckWindow {
         entries.get(position.ok()?)
     }
 
-    /// Remembers an executed request. An id that is already known keeps its insertion number and fingerprint.
+    /// Remembers an executed request, and evicts the oldest one if the window is full. An id that is already
+    /// known keeps its insertion number and fingerprint.
     pub fn insert(&mut self, ack_id: AckId, fingerprint: Fingerprint) {
         if self.capacity == 0 || self.contains(ack_id) {
             return;

@@ -45,14 +45,16 @@ const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
 /// are served (R15). During a *pause*, the session starts no batch until a timer of its shard fires.
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
-/// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that
-/// pipeline them would put seconds of work ahead of every other request in the shard.
+/// Joins and leaves count as costly while more requests than this are queued. Without that, many sessions
+/// that send them without waiting for acks would put seconds of work ahead of every other request in the
+/// shard.
 const BULK_QUEUE_LEN: usize = 16;
 /// The steps that a join or leave costs while the queue is longer than `BULK_QUEUE_LEN`, including its record
 /// and its ack. A session pauses after 250 of them.
 const MEMBERSHIP_STEPS: u32 = 800;
 /// Replaces `MEMBERSHIP_STEPS` until the session's first pause, so that this pause comes after only 32 joins
-/// or leaves. Otherwise many new sessions could each make 250 joins at once, and hold up the shard.
+/// or leaves. Without that early pause, many new sessions could each make 250 joins at once, and hold up the
+/// shard.
 const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
@@ -83,9 +85,9 @@ pub enum Slot {
     Response(Option<Downstream>),
     /// Like `Response`, for a stream request that gets a `StreamNack` or `StreamClosed`.
     Stream {
-        /// That message.
+        /// The `StreamNack` or `StreamClosed` message.
         response: Box<Downstream>,
-        /// The ack that follows it, if the request has an ack id.
+        /// The ack that follows `response`, if the request has an ack id.
         ack: Option<Box<Downstream>>,
     },
     /// The request's record is being appended.
@@ -107,12 +109,13 @@ pub enum Slot {
 pub enum AppendOutcome {
     /// The outcome is not known yet.
     Pending,
-    /// The record was read back from the log.
+    /// The record was read back from the log, and took effect.
     Applied,
-    /// The record was read back from the log, but the fold ignored it for this reason. Has the position of
-    /// the original, if the record repeats a message that has one.
+    /// The record was read back from the log, but the fold ignored it for this reason. If the record repeats
+    /// an earlier message, the second field is the position of that message, if it has one.
     Rejected(Rejection, Option<Position>),
-    /// The record was read back from the log, but the fold ignored it because of its rewind.
+    /// The record, a join, was read back from the log, but the fold ignored it because its rewind is not
+    /// possible.
     RewindRefused(RewindError),
     /// The record is certainly not in the log.
     Failed,
@@ -154,7 +157,7 @@ pub struct RequestQueue {
     batch_number: u64,
     /// The arrival of the first request of the current or last batch.
     batch_arrival: Arrival,
-    /// Memory reserved for the batch's joins.
+    /// Memory reserved for the batch's joins. It is released when the whole batch is resolved.
     pub(super) reservation: Option<Reservation>,
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
     /// proves that the batch is not in the log.
@@ -169,7 +172,7 @@ pub struct RequestQueue {
 }
 
 impl RequestQueue {
-    /// Adds a request to the end of its queue.
+    /// Queues an invocation in `invocations`, and any other request for a later batch.
     pub fn push(&mut self, arrival: Arrival, request: Request) {
         match request.message {
             Upstream::Invoke { .. } => {
@@ -213,7 +216,7 @@ impl RequestQueue {
         self.batch_number
     }
 
-    /// Moves queued requests into the next batch. The batch ends:
+    /// Moves queued requests into the next batch, and returns the work that it requires. The batch ends:
     ///
     /// * when the session must pause;
     /// * before and after a user event, which forms a batch of its own;
@@ -282,7 +285,8 @@ impl RequestQueue {
         BatchWork { records, call }
     }
 
-    /// Returns true if the next batch must wait for [`RequestQueue::end_pause`].
+    /// Returns true if the session has spent so many steps on costly requests that its next batch must wait
+    /// for [`RequestQueue::end_pause`].
     pub fn is_paused(&self) -> bool {
         self.steps >= STEPS_BEFORE_PAUSE
     }
@@ -303,7 +307,8 @@ impl RequestQueue {
         matches!(self.batch.front(), Some((Slot::Call(_), _)))
     }
 
-    /// Abandons the pending event handler call, if any. Returns the request's size on the wire, in bytes.
+    /// Removes the user event that waits for its handler, and returns its size on the wire, in bytes. Returns
+    /// `None` if there is no such event.
     pub fn drop_call(&mut self) -> Option<usize> {
         if !self.is_awaiting_handler() {
             return None;
@@ -311,8 +316,9 @@ impl RequestQueue {
         self.batch.pop_front().map(|(_, bytes)| bytes)
     }
 
-    /// Replaces the pending call's slot with the result of `resolve`. Does nothing unless `batch_number` is
-    /// the current batch and is still waiting for its handler.
+    /// Replaces the slot of the user event that waits for its handler with the result of `resolve`, which
+    /// gets the event's ack id and fingerprint, if any. Does nothing unless `batch_number` is the current
+    /// batch and is still waiting for its handler.
     pub fn complete_call(&mut self, batch_number: u64, resolve: impl FnOnce(Option<AckKey>) -> Slot) {
         if self.batch_number != batch_number {
             return;
@@ -436,8 +442,8 @@ pub(super) fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
     Downstream::Ack { ack_id, error: Some(AckError { name, message }), position }
 }
 
-/// Returns the error for a reused ack id. `AckIdStatus::New` means that the earlier request with this id
-/// failed, so the client may retry.
+/// Returns the error for a reused ack id, given the id's `status` in the ack window. `AckIdStatus::New` means
+/// that the earlier request with this id was not executed, so the client may retry.
 pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
     match status {
         AckIdStatus::Duplicate => AckError {

@@ -7,7 +7,7 @@
 //! forgotten.
 //!
 //! A transaction that settles a delivery is exempt from this order, because the refused publishes may be
-//! waiting for it to shrink a full backlog.
+//! waiting for it to shrink a subscription's full backlog.
 //!
 //! This state is kept in memory only, because it arises when the log can't be written.
 
@@ -19,8 +19,8 @@ use crate::log::{Audience, Body, Time};
 use crate::session::AttachId;
 use crate::wire::{AckError, AckId, ErrorName};
 
-/// The time for which later publishes are refused while the retry that is next in order does not arrive, in
-/// milliseconds. The Python client pauses up to 3.2 s between retries.
+/// The time to wait for the retry that is next in order, in milliseconds. Other publishes are refused
+/// meanwhile. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
 /// Replaces [`RETRY_WAIT_MS`] for a client that has asked for *strict order*, with `oncewire_order=strict` in
 /// its URL. Such a client has promised to retry, so the timeout only keeps it from being blocked for good if
@@ -45,8 +45,8 @@ pub struct RetryOrder {
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
-    /// The number of early retries still allowed: [`EARLY_RETRIES_MAX`] per expected publish, minus those
-    /// seen since the last failed append. Negative once the allowance is exceeded.
+    /// The number of early retries still allowed: `EARLY_RETRIES_MAX` per expected publish, minus the early
+    /// retries seen since the last failed append. Negative once the allowance is exceeded.
     early_retries_left: i64,
     /// True if the timeout must restart when the current batch is resolved. It is set when the retry that is
     /// next in order is admitted. Once `early_retries_left` is negative, only a retry with its original ack
@@ -95,8 +95,8 @@ impl Attempt {
         Some(Self { ack_id, content_hash, batch_number })
     }
 
-    /// Returns this attempt, identified by its ack id alone. Use it for a client that always retries under
-    /// the same ack id.
+    /// Returns this attempt with its content hash replaced by its ack id, so that only an equal ack id counts
+    /// as a retry. Use it for a client that always retries under the same ack id.
     pub fn ignoring_content(self) -> Self {
         Self { content_hash: self.ack_id, ..self }
     }
@@ -110,8 +110,8 @@ impl Attempt {
 }
 
 impl RetryOrder {
-    /// Creates an empty order. `is_attached` is true if the session has a socket. `strict_socket` is the
-    /// socket of the refused publishes, if its client has asked for strict order.
+    /// Creates an order that expects no retries yet. `is_attached` is true if the session has a socket.
+    /// `strict_socket` is the socket of the refused publishes, if its client has asked for strict order.
     pub fn new(now: Time, is_attached: bool, strict_socket: Option<AttachId>) -> Self {
         let paused_at = (!is_attached).then_some(now);
         Self {
@@ -152,8 +152,8 @@ impl RetryOrder {
     }
 
     /// Returns true if this publish may be appended: no retry is expected, or it is the retry that is next in
-    /// order. A refused publish keeps its place in the order, or is added at the end if it is new and there
-    /// is room.
+    /// order, which is then no longer expected. A refused publish keeps its place in the order, or is added
+    /// at the end if it is new and fewer than `RETRIES_MAX` retries are expected.
     pub fn admit(&mut self, attempt: Attempt) -> bool {
         let Some(first) = self.expected_retries.front() else { return true };
         if attempt.is_retry_of(first) {
@@ -210,6 +210,7 @@ impl RetryOrder {
         size_of::<Self>() + self.expected_retries.capacity() * size_of::<Attempt>()
     }
 
+    /// Restarts the timeout at its full length. A paused timeout stays paused.
     fn extend_deadline(&mut self, now: Time) {
         let wait_ms = if self.strict_socket.is_some() { STRICT_RETRY_WAIT_MS } else { RETRY_WAIT_MS };
         self.deadline = self.paused_at.unwrap_or(now).plus_ms(wait_ms);

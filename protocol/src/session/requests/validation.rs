@@ -43,7 +43,8 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// Returns the request's ack. `original` is the position of the message that the request repeats.
+    /// Returns the request's ack. `original` is the position of the earlier message that the request repeats,
+    /// if any.
     pub(in crate::session) fn to_ack(self, ack_id: AckId, original: Option<Position>) -> Downstream {
         let position = original.map(|at| Box::new(PositionFields { position: at.to_text(), rewind: None }));
         Downstream::Ack { ack_id, error: Some(self.to_ack_error()), position }
@@ -88,7 +89,8 @@ impl Rejection {
 /// involves no history.
 type CheckedRewind = Result<Option<Box<RewindPlan>>, RewindError>;
 
-/// See [`HubChecks::check_backlog`].
+/// A function that checks a record against the backlog limits of subscriptions, and returns the error to
+/// refuse it with. Its second argument is true if the request has an ack id.
 pub type BacklogCheck<'a> = dyn FnMut(&Body, bool) -> Result<(), AckError> + 'a;
 
 /// The hub-wide inputs to the validation of a session's requests.
@@ -104,7 +106,8 @@ pub struct HubChecks<'a> {
     pub guard_period_ms: u64,
     /// The session's open streams.
     pub open_streams: &'a OpenStreamsById,
-    /// Checks the rewind of a join, and returns it as the join's record needs it.
+    /// Builds the rewind plan to store in a join's record. Returns `None` if the join involves no history,
+    /// and an error if the join must be refused because of its rewind.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> CheckedRewind,
     /// Given a rejected record that repeats an earlier message, returns that message's position, if it has
     /// one. The position is sent in the ack.
@@ -144,7 +147,7 @@ pub struct PendingGroups<'a> {
     changes: BTreeMap<GroupName, bool>,
     /// The number of groups, with the changes.
     len: usize,
-    /// The total length of the group names, in bytes.
+    /// The total length of the group names, with the changes, in bytes.
     name_bytes: usize,
     /// Memory reserved for the joins so far.
     pub reservation: Option<Reservation>,
@@ -156,7 +159,8 @@ impl<'a> PendingGroups<'a> {
         Self { applied, changes: BTreeMap::new(), len, name_bytes, reservation: None }
     }
 
-    /// Adds a group and reserves its memory, or fails at a limit. Joining a group again always succeeds.
+    /// Adds a group and reserves its memory. Fails if the groups would be too many, their names too long in
+    /// total, or if memory is short. Joining a group again always succeeds.
     pub fn join(&mut self, group: &GroupName, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
         let JoinLimits { groups_max, budget, principal } = join_limits;
         if self.contains(group) {
@@ -216,8 +220,9 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Returns the record body for a request, if it gets a record. Otherwise returns `Err` with the response
-    /// to send, if there is one.
+    /// Checks a request's permissions and arguments, and returns the body of its record. If the request is
+    /// refused or needs no record, returns `Err` with the response to send, if there is one. A join's body
+    /// has no rewind plan yet.
     pub fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.identity.connection_id.clone();
         let worker = WorkerValidator { identity: self.identity, permissions: self.permissions };
@@ -281,7 +286,8 @@ impl RequestValidator<'_> {
     }
 
     /// Checks that a transaction is not empty, does not have too many messages, and acknowledges only a
-    /// sequence id that the session has assigned. The error is the text for a `BadRequest` ack.
+    /// sequence id that the session has assigned. `messages` and `settlements` are the numbers of each in the
+    /// transaction. The error is the text for a `BadRequest` ack.
     fn check_transaction(
         &self,
         messages: usize,

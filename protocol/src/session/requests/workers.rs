@@ -15,7 +15,9 @@ pub struct WorkerValidator<'a> {
 }
 
 impl WorkerValidator<'_> {
-    /// Returns the record of a `subscribe` request.
+    /// Validates a `subscribe` request, and returns its record. `credit` is the number of leases that the
+    /// client asks for. The record limits the leased messages to half of the `outbox` limits, by number and
+    /// by bytes.
     pub fn subscribe(&self, name: &str, credit: u32, outbox: OutboxLimits) -> Result<Body, AckError> {
         let subscription = parse_name(name)?;
         if !self.identity.subprotocol.is_reliable() {
@@ -35,7 +37,7 @@ impl WorkerValidator<'_> {
         }))
     }
 
-    /// Returns the record of an `unsubscribe` request.
+    /// Validates an `unsubscribe` request, and returns its record.
     pub fn unsubscribe(&self, name: &str) -> Result<Body, AckError> {
         let subscription = parse_name(name)?;
         self.require_access(&subscription)?;
@@ -43,7 +45,8 @@ impl WorkerValidator<'_> {
         Ok(Body::Worker(WorkerChange::Unsubscribe { subscription, connection_id }))
     }
 
-    /// Returns the settlements of a `settle` request or a transaction, as the record needs them.
+    /// Parses and validates the settlements of a `settle` request or a transaction, for its record. Fails if
+    /// one is invalid, or names a subscription to which the session has no access.
     pub fn settlements(&self, requests: &[Settle]) -> Result<Vec<Settlement>, AckError> {
         let settlements = requests.iter().map(parse_settlement).collect::<Result<Vec<_>, _>>()?;
         Settlement::validate_all(&settlements).map_err(|error| bad_request(error.to_string()))?;

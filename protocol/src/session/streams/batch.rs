@@ -19,7 +19,8 @@ use crate::wire::{
     StreamOptions, Upstream,
 };
 
-/// The maximum total payload of consecutive parts that share a record, in bytes.
+/// The maximum total payload of consecutive parts that share a record, in bytes. A larger part gets a record
+/// of its own.
 const RECORD_PAYLOAD_BYTES_MAX: usize = 256 << 10;
 
 /// The result of validating a stream request.
@@ -38,9 +39,10 @@ pub struct StreamBatch<'a> {
     permissions: &'a Permissions,
     /// The streams that are open before the batch.
     open: &'a OpenStreamsById,
-    /// The streams that have records in the batch, each with its next number after them.
+    /// The streams that have records in the batch, each with the next number that it will have once those
+    /// records are applied.
     pending: BTreeMap<StreamId, (Arc<Stream>, u64)>,
-    /// The error for every start and part, while the hub accepts no messages.
+    /// The error for every start and part, while a subscription's backlog stops all publishes.
     refusal: Option<StreamError>,
     /// The socket that the batch's requests came from.
     socket: AttachId,
@@ -60,8 +62,10 @@ impl<'a> StreamBatch<'a> {
         Self { identity, permissions, open, pending: BTreeMap::new(), refusal, socket, now }
     }
 
-    /// Validates a request, given as its stream id, action, ack id and arrival time. `later` yields the
-    /// requests that are queued after it. `check` tests a record against the hub-wide state.
+    /// Validates a request, given as its stream id, action, ack id and arrival time, and returns its record
+    /// or response. The record counts as applied when the batch's later requests are validated. `later`
+    /// yields the requests that are queued after it. `check` tests the record of a new stream against the
+    /// hub-wide state.
     pub fn validate<'b>(
         &mut self,
         streams: &mut SessionStreams,
@@ -147,9 +151,10 @@ impl<'a> StreamBatch<'a> {
         }
     }
 
-    /// Completes `slot`, the answer to a request to start stream `id` whose ack id was already used. The
-    /// client may have missed the responses to the first start. So it also gets a `StreamClosed` if the
-    /// stream is not open, or a `StreamAck` if it is open and the start is a duplicate.
+    /// Returns the slot for a request to start stream `id` whose ack id was already used. `slot` has the
+    /// request's ack. If the original is in the same batch, `slot` is returned unchanged. The client may have
+    /// missed the responses to the first start. So besides the ack, it gets a `StreamClosed` if the stream is
+    /// not open, or a `StreamAck` if it is open and the start is a duplicate.
     pub fn answer_reused_ack_id(&self, streams: &mut SessionStreams, id: &StreamId, slot: Slot) -> Slot {
         let Slot::Response(Some(ack)) = slot else { return slot };
         let is_duplicate =
@@ -163,7 +168,8 @@ impl<'a> StreamBatch<'a> {
         Slot::Stream { response: Box::new(stream_closed(id, error.as_ref())), ack: Some(Box::new(ack)) }
     }
 
-    /// Returns the record that opens a new stream, or the reason to refuse it.
+    /// Returns the record that opens a new stream, and counts the stream as open for the rest of the batch.
+    /// Fails with the reason if the start is refused.
     fn start(
         &mut self,
         streams: &mut SessionStreams,
@@ -202,13 +208,13 @@ impl<'a> StreamBatch<'a> {
         self.refusal.clone().map_or(Ok(()), Err)
     }
 
-    /// Returns the open stream with this id, and its next number.
+    /// Returns the open stream with this id, and its next number, counting the batch's records as applied.
     fn find(&self, id: &StreamId) -> Option<(Arc<Stream>, u64)> {
         let applied = || self.open.get(id).map(|open| (Arc::clone(&open.stream), open.next_number));
         self.pending.get(id).cloned().or_else(applied)
     }
 
-    /// Adds a record to the batch.
+    /// Notes the stream's next number after this record in `pending`, and returns the record's body.
     fn push(&mut self, streamed: Streamed) -> Body {
         let next_number = streamed.number + streamed.message_count() as u64;
         self.pending.insert(streamed.stream.id.clone(), (Arc::clone(&streamed.stream), next_number));
@@ -221,8 +227,8 @@ impl<'a> StreamBatch<'a> {
 }
 
 /// Returns `first`, the payload of part `number`, and the payloads of the stream's next parts that directly
-/// follow in `later`. Those requests stay in the queue. When they are validated, they count as duplicates and
-/// get no record.
+/// follow in `later`, up to `RECORD_PAYLOAD_BYTES_MAX` in total. The requests of those parts stay in the
+/// queue. When they are validated, they count as duplicates and get no record.
 fn collect_parts<'a>(
     id: &StreamId,
     number: u64,

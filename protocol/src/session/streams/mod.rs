@@ -1,6 +1,7 @@
 //! A session's side of its streams: the ends that it remembers, and the responses that its client is owed.
 //!
-//! The open streams themselves are hub-wide state. `batch` validates the client's requests against them.
+//! The open streams themselves are hub-wide state. The `batch` module validates the client's requests against
+//! them.
 //!
 //! A client must learn of each end, or it would wait forever or publish the stream again. So an end is
 //! *reported*, with a `StreamClosed` message, on every new socket until it is *confirmed*: a pong has
@@ -16,14 +17,14 @@ use crate::wire::{Downstream, StreamError, StreamId};
 
 pub(super) use batch::{StreamBatch, StreamStep};
 
-/// The number of ended streams that a session remembers. The fold depends on it, so it never changes within a
-/// record version.
+/// The maximum number of ended streams that a session remembers. The fold depends on it, so changing it
+/// requires a new record version.
 pub const ENDED_STREAMS_MAX: usize = 64;
 
 /// The stream state of one session. Only the list of ended streams is part of the fold.
 #[derive(Debug, Default)]
 pub struct SessionStreams {
-    /// The streams that ended last, oldest first.
+    /// The most recently ended streams, oldest first.
     ended: VecDeque<Ended>,
     /// The streams that are open, or whose start is in the session's batch.
     progress: BTreeMap<StreamId, StreamProgress>,
@@ -47,7 +48,7 @@ pub struct StreamProgress {
     /// True while an end that this gateway decided on is being appended.
     pub is_ending: bool,
     /// Set once a record of the stream could not be stored, or was ignored because its producer was fenced.
-    /// The stream then accepts no more requests. Otherwise the client could end it normally, and receivers
+    /// The stream then accepts no more requests. If it did, the client could end it normally, and receivers
     /// would take a truncated stream for complete.
     pub failure: Option<StreamError>,
     /// The socket to which `failure` was reported.
@@ -83,8 +84,9 @@ enum Report {
 }
 
 impl Ended {
-    /// Returns true if a start with this stream's id repeats the stream, rather than opening a new one. A
-    /// client repeats a stream only on a new socket, and only while it does not know of the end.
+    /// Returns true if a start request with this stream's id repeats the stream, rather than opening a new
+    /// one. `start` is the request's arrival. A client repeats a stream only on a new socket, and only while
+    /// it does not know of the end.
     fn is_repeated_by(&self, start: Arrival) -> bool {
         self.socket != Some(start.socket)
             && match self.report {
@@ -131,12 +133,13 @@ impl SessionStreams {
         self.ended.push_back(Ended { stream, report: Report::Unknown, socket: None });
     }
 
-    /// Returns this gateway's view of a stream that is open or being started.
+    /// Returns this gateway's view of a stream that is open or being started. Creates the view if there is
+    /// none.
     pub fn progress(&mut self, id: &StreamId) -> &mut StreamProgress {
         self.progress.entry(id.clone()).or_default()
     }
 
-    /// Removes and returns this gateway's view of a stream.
+    /// Removes and returns this gateway's view of a stream, or returns the default if there is none.
     pub fn remove_progress(&mut self, id: &StreamId) -> StreamProgress {
         self.progress.remove(id).unwrap_or_default()
     }
@@ -146,9 +149,9 @@ impl SessionStreams {
         self.progress.values_mut().for_each(|progress| progress.active_at = None);
     }
 
-    /// Notes that this gateway held the session when the latest stream ended. The end must then be reported,
-    /// unless the client was already told of the stream's failure. `progress` is this gateway's view of the
-    /// stream before its end.
+    /// Notes that this gateway held the session at the stream end that was last passed to `apply_end`. The
+    /// end must then be reported. If the client was already told of the stream's failure, that counts as the
+    /// report. `progress` is this gateway's view of the stream before its end.
     pub fn on_ended_here(&mut self, progress: &StreamProgress, now: Time) {
         if let Some(ended) = self.ended.back_mut() {
             ended.socket = progress.socket;
@@ -172,8 +175,9 @@ impl SessionStreams {
         self.ended.iter().any(|ended| !matches!(ended.report, Report::Confirmed { .. }))
     }
 
-    /// Passes `send` the reports of the unconfirmed ends that `socket` has not been sent. Returns the time of
-    /// the oldest report that waits for a pong, if any.
+    /// Calls `send` with a `StreamClosed` message for each unconfirmed end that has not been reported to
+    /// `socket`, and marks it as reported. Returns the time of the oldest report that waits for a pong, if
+    /// any.
     pub fn report_ends(
         &mut self,
         socket: AttachId,
@@ -204,7 +208,7 @@ impl SessionStreams {
         }
     }
 
-    /// Passes `send` the responses that are due once a batch is resolved: one `StreamAck` for each open
+    /// Calls `send` with each response that is due once a batch is resolved: one `StreamAck` for each open
     /// stream that is owed one, and the error ack of a refused request to start a stream that was already
     /// open.
     pub fn finish_batch(&mut self, open: &OpenStreamsById, mut send: impl FnMut(Downstream)) {
@@ -222,7 +226,8 @@ pub fn stream_ack(open: &OpenStream) -> Downstream {
     Downstream::StreamAck { stream_id: open.stream.id.clone(), next_number: open.next_number }
 }
 
-/// Returns the message that tells a publisher that its stream has ended or was refused.
+/// Returns the message that tells a publisher that its stream has ended or was refused. `error` is `None` for
+/// a normal end.
 pub fn stream_closed(id: &StreamId, error: Option<&StreamError>) -> Downstream {
     Downstream::StreamClosed { stream_id: id.clone(), error: error.map(StreamError::to_ack_error) }
 }

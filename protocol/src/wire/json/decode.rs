@@ -130,7 +130,8 @@ enum RequestKind {
     CancelInvocation,
     StreamData,
     StreamEnd,
-    /// Sets a group's state, or changes a subscription to it. Decoded only so that it can be refused.
+    /// Azure's requests to set a group's state, and to start or stop watching that state. Decoded only so
+    /// that it can be refused.
     GroupState,
 }
 
@@ -171,7 +172,8 @@ fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeE
     Ok(Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds })
 }
 
-/// Reads the properties that `sendToGroup` and the items of a transaction have in common.
+/// Reads the payload, metadata, `noEcho` and `ttlSeconds` of a `sendToGroup` request, or of a message in a
+/// transaction.
 fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<TransactionMessage, DecodeError> {
     let (payload, metadata) = content(frame, object)?;
     let ttl_seconds = ttl_seconds(object)?;
@@ -203,6 +205,7 @@ pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), 
     Ok((payload, metadata, ttl_seconds(&object)?))
 }
 
+/// Reads `ttlSeconds`. Returns 0, which means that the message never expires, if the property is absent.
 fn ttl_seconds(object: &Object<'_>) -> Result<u16, DecodeError> {
     let seconds = object.integer(Property::TtlSeconds)?.unwrap_or(0);
     if seconds > u64::from(TTL_SECONDS_MAX) {
@@ -260,7 +263,7 @@ fn delivery(object: &Object<'_>) -> Result<Option<Delivery>, DecodeError> {
     }))
 }
 
-/// Builds a request for the stream that `stream` names.
+/// Builds a request for the stream whose id is in the `streamId` property of `stream`.
 fn stream_request(
     stream: &Object<'_>,
     action: StreamAction,
@@ -269,7 +272,8 @@ fn stream_request(
     Ok(Upstream::Stream { stream_id: stream_id(stream)?, action, ack_id })
 }
 
-/// Reads a `sendToGroup` request that has the property `stream`.
+/// Reads the start of a stream from `object`, a `sendToGroup` request, and `stream`, its property of that
+/// name. Returns `UnsupportedStart` if the request has `data` other than `null` or an empty string.
 fn stream_start(
     object: &Object<'_>,
     stream: &Object<'_>,

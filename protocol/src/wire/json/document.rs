@@ -4,8 +4,8 @@ use serde_json::value::RawValue;
 
 use crate::wire::limits::JSON_DEPTH_MAX;
 
-/// Returns true if a client may publish `text` as JSON. `null` is refused, because the official JavaScript
-/// client drops such messages on arrival.
+/// Returns true if a client may publish `text` as JSON. It must pass `is_document` and must not be `null`,
+/// because the official JavaScript client drops a message with that payload on arrival.
 pub(in crate::wire) fn is_payload(text: &[u8]) -> bool {
     is_document(text) && text.trim_ascii() != b"null"
 }

@@ -43,7 +43,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
 }
 
 /// Encodes a message as an element of a REST page of history, or of the response to a pull. `time` is the
-/// text of its publication time.
+/// time of its publication, already formatted.
 pub fn encode_rest_message(message: &Message, time: &str) -> Bytes {
     let mut object = ObjectWriter { out: vec![b'{'] };
     object.string("time", time);
@@ -243,7 +243,8 @@ impl ObjectWriter {
         object
     }
 
-    /// Closes the object and frees unused capacity, because a message may stay in outboxes for a long time.
+    /// Closes the object and returns its text. Frees unused capacity, because a message may stay in outboxes
+    /// for a long time.
     fn finish(&mut self) -> Bytes {
         let mut out = std::mem::take(&mut self.out);
         out.push(b'}');
@@ -336,7 +337,8 @@ impl ObjectWriter {
         }
     }
 
-    /// Writes `position`, and for a join also `rewound` and `complete`.
+    /// Writes `position`, and also `rewound` and `complete` if `fields` has the outcome of a rewind. Writes
+    /// nothing for `None`.
     fn position(&mut self, fields: Option<&PositionFields>) -> &mut Self {
         let Some(PositionFields { position, rewind }) = fields else { return self };
         self.string("position", position);

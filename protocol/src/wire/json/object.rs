@@ -175,8 +175,8 @@ impl<'a> Object<'a> {
         serde_json::from_str(text).map(Some).map_err(|_| property.invalid())
     }
 
-    /// Visits the elements of an array of objects one at a time, so that its length costs no memory. A
-    /// missing property counts as an empty array.
+    /// Calls `visit` for each element of an array of objects, one at a time, so that a long array needs no
+    /// more memory than a short one. A missing or `null` property counts as an empty array.
     pub(super) fn for_each_object(
         &self,
         property: Property,
@@ -320,7 +320,7 @@ impl<'de, F: FnMut(&Object<'de>) -> Result<(), DecodeError>> Visitor<'de> for El
     }
 }
 
-/// A property name, or `None` if the protocol does not define it.
+/// The property that a JSON key names, or `None` if the protocol does not define it.
 struct Name(Option<Property>);
 
 impl<'de> Deserialize<'de> for Name {

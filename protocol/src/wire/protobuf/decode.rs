@@ -132,13 +132,14 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 struct TransactionItems {
     /// At most one more than `TRANSACTION_MESSAGES_MAX`, which is enough to refuse the request.
     messages: Vec<TransactionMessage>,
-    /// Likewise at most one more than `TRANSACTION_SETTLEMENTS_MAX`.
+    /// At most one more than `TRANSACTION_SETTLEMENTS_MAX`, for the same reason.
     settlements: Vec<Settle>,
 }
 
 impl TransactionItems {
-    /// Decodes `fields` into `transaction`, one field at a time. Each element of a repeated field is at once
-    /// removed from `transaction`, validated, and recorded in `self`.
+    /// Decodes `fields`, the encoded transaction within `frame`, into `transaction`, one field at a time.
+    /// Each element of a repeated field is at once removed from `transaction`, validated, and added to
+    /// `self`, unless that list is already above its limit.
     fn merge(
         &mut self,
         frame: &Bytes,
@@ -365,7 +366,8 @@ fn payload(frame: &Bytes, data: Option<schema::MessageData>) -> Result<Option<Pa
         Some(Data::Json(text)) if json::is_payload(&text) => (PayloadKind::Json, text),
         _ => return Err(DecodeError::Property("data")),
     };
-    // The decoded bytes are a slice of the frame, and would keep all of it alive.
+    // The decoded bytes are a slice of the frame, and would keep all of it alive. So copy them, unless they
+    // are large and fill at least half of it.
     let bytes =
         if should_share_frame(bytes.len(), frame.len()) { bytes } else { Bytes::copy_from_slice(&bytes) };
     Ok(Some(Payload { kind, bytes }))

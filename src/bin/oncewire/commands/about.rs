@@ -19,7 +19,7 @@ Start here, with each command in its own terminal:
 
 For production, see `oncewire serve --help`. For all commands, see `oncewire --help`.";
 
-/// The last section of `--help`.
+/// The end of `--help`: examples and exit codes.
 pub const EXAMPLES: &str = "\
 Examples:
   oncewire dev

@@ -117,8 +117,8 @@ impl AdminClient {
     }
 }
 
-/// Returns the address for reaching the admin listener from this machine. Defaults to the admin address of
-/// `oncewire dev`.
+/// Returns the address at which this machine can reach an admin listener bound to `listen`. If `listen` is
+/// `None`, returns the default admin address of `oncewire dev`.
 fn admin_address(listen: Option<SocketAddr>) -> SocketAddr {
     match listen {
         None => (Ipv4Addr::LOCALHOST, DEVELOPMENT_ADMIN_PORT).into(),

@@ -51,7 +51,8 @@ async fn fetch_status(config: &Config) -> anyhow::Result<(GatewayStatuses, Clust
     Ok(tokio::try_join!(collect_heartbeats(&*log), cluster.report())?)
 }
 
-/// Collects heartbeats for `COLLECT_DURATION`, and returns each gateway's latest status.
+/// Reads the heartbeats that are appended to `log` during the next `COLLECT_DURATION`, and returns the latest
+/// status of each gateway that sent one.
 async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError> {
     let mut tail =
         log.tail(log.fetch_end().await?).take_until(Box::pin(tokio::time::sleep(COLLECT_DURATION)));

@@ -83,7 +83,8 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
             .map_err(|error| Failure::Usage(format!("{key}: can't read {}: {error}", path.display())))?;
     }
     let warnings = serve::warnings(&config);
-    // Build a gateway without serving, so that the same files are read as at a real start.
+    // Check the trace settings and build a gateway without serving, so that the same files, such as
+    // certificates, are read as at a real start.
     traces::check(&config).map_err(usage_failure)?;
     let storage = Storage::new(Arc::new(MemoryStore::default()));
     Gateway::new(Config { store: Store::Memory, ..config }, storage).map_err(usage_failure)?;
@@ -93,7 +94,7 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
     print("the configuration is valid")
 }
 
-/// Prints each setting with its value and the flag, variable or file that it comes from.
+/// Prints each setting with its value and its source: a flag, a variable, the file or the default.
 fn show(args: &ConfigArgs) -> Result<(), Failure> {
     let text = args.file().map(Config::read_file).transpose().map_err(usage_failure)?.unwrap_or_default();
     let config = Config::from_toml(&text, args.serve.overrides()).map_err(usage_failure)?;
@@ -117,8 +118,9 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Maps each overridden key to the flag or environment variable that sets it. This relies on each clap
-/// argument having the name of its configuration key as its id.
+/// Parses this process's command line again, and maps each configuration key that a flag or environment
+/// variable sets to a description of that source, such as `flag --listen`. This relies on each clap argument
+/// having the name of its configuration key as its id.
 fn override_sources() -> BTreeMap<String, String> {
     let mut root = Cli::definition();
     let root_matches = root.get_matches_mut();

@@ -16,7 +16,7 @@ use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
 /// Limits for the health request. The timeout is below the 30 s that Docker allows a health check by default.
-/// The body limit fits a response that names 100 damaged hubs.
+/// The body limit fits the largest response, which names 100 damaged hubs.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const DEFAULT_PORT: u16 = 7081;

@@ -1,5 +1,6 @@
 //! The command line. Each subcommand, except `audit`, `completions` and `man`, has a module with its
-//! arguments and a `run` function. `audit` is in the module `log`.
+//! arguments and a `run` function. `audit` is in the module `log`, and `client`, `send` and `listen` are
+//! under `client`.
 //!
 //! To add a subcommand, add its module, a variant of [`Command`], and an arm in [`run`]. The doc comments of
 //! the argument types are the `--help` texts.
@@ -167,13 +168,14 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
         error.exit();
     }
     // Render without colours, because `mask_value` looks for the value in quotes, and escape codes would come
-    // between the two.
+    // between the quotes and the value.
     let message = mask_value(&error.render().to_string(), rejected);
     let _ = std::io::stderr().write_all(message.as_bytes());
     std::process::exit(error.exit_code())
 }
 
-/// Hides the value of an argument's environment variable from `--help` if it looks like credentials.
+/// Hides the value of an argument's environment variable from `--help` if the value appears to contain
+/// credentials.
 fn hide_credentials(argument: Arg) -> Arg {
     let value = argument.get_env().and_then(std::env::var_os);
     if value.is_some_and(|value| has_credentials(&value.to_string_lossy())) {

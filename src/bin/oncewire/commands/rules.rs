@@ -1,5 +1,5 @@
 //! `oncewire rules apply`: asks a running gateway to write the rules from its configuration to its hubs'
-//! logs. A change of rules that deletes data, such as message ids or history, waits for this command.
+//! logs. An operator uses it to confirm a change of rules that deletes data, such as message ids or history.
 
 use std::path::PathBuf;
 
@@ -72,9 +72,10 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
     }
 }
 
-/// Sends the request to the gateway, and returns the outcome for each hub. It uses the Unix socket in the
-/// data directory if no admin API is configured, and `--data-dir` is given or that socket exists. Otherwise
-/// it uses the admin API.
+/// Sends the request to the gateway, and returns an outcome for each hub whose rules differed or could not be
+/// checked. Uses the admin API if one is configured. If none is, uses the control socket in the data
+/// directory, provided that `--data-dir` is given or the socket exists. As a last resort, tries the admin API
+/// anyway, by default at the address of `oncewire dev`.
 fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     let config = args.admin.load_config()?;
     let has_admin_api =

@@ -189,7 +189,8 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
         tracing::warn!("{warning}");
     }
     let reload_source = Some((args.config.as_deref(), args.overrides()));
-    // By default, print the key only to a terminal. Other output, such as a container log, is usually stored.
+    // By default, print the key only to a terminal. Output that goes elsewhere, such as to a container log,
+    // is usually stored, which would leak the key.
     let shows_key = args.print_connection_string || std::io::stdout().is_terminal();
     let prepare = |gateway: Gateway| gateway.with_supervisor(args.demo_kill);
     lifecycle::run(config, reload_source, prepare, |addresses, config| {

@@ -24,8 +24,8 @@ use crate::progress::PolledBar;
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 
 /// Binds the listeners, opens the gateway, and serves until SIGTERM, SIGINT or a fatal error. Reports
-/// readiness and shutdown to systemd. A second SIGTERM or SIGINT exits without waiting for clients to leave.
-/// SIGHUP reloads the configuration, secrets and certificates.
+/// readiness and shutdown to systemd. After a second SIGTERM or SIGINT, returns an error without waiting for
+/// clients to leave. SIGHUP reloads the configuration, secrets and certificates.
 ///
 /// `reload_source` is the path of the configuration file, if any, and the settings from flags and environment
 /// variables that override it. `None` disables reloading the configuration and secrets.

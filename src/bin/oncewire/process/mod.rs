@@ -25,8 +25,8 @@ pub fn shorten_purge_delay() {
 
 /// Restricts a statically linked glibc to its built-in `/etc/hosts` and DNS lookups.
 ///
-/// Otherwise it loads the plugins listed in `/etc/nsswitch.conf`. Those are built for the host's glibc, and
-/// can crash a program linked against another version.
+/// By default, glibc loads the plugins listed in `/etc/nsswitch.conf`. Those are built for the host's glibc,
+/// and can crash a program linked against another version.
 pub fn disable_nss_plugins() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "there is no safe way to configure glibc's resolver")]

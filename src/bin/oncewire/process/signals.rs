@@ -17,8 +17,8 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Installs the handlers, after which these signals no longer kill the process. Also keeps SIGXFSZ from
-    /// killing it (see `FILE_SIZE_SIGNAL`).
+    /// Installs the handlers, after which SIGTERM and SIGINT no longer kill the process. Also keeps SIGXFSZ
+    /// from killing the process (see `FILE_SIZE_SIGNAL`).
     ///
     /// # Errors
     /// Fails if a handler cannot be installed.
@@ -37,7 +37,7 @@ impl StopSignals {
     }
 }
 
-/// A listener for SIGHUP, which triggers a reload. Without it, SIGHUP would kill the process.
+/// A listener for SIGHUP, which triggers a reload. Without this listener, SIGHUP would kill the process.
 pub struct ReloadSignal(unix::Signal);
 
 impl ReloadSignal {

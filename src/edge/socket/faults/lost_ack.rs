@@ -95,8 +95,8 @@ impl RequestScanner {
     }
 }
 
-/// Scans the gateway's output for acks. It relies on the socket's writer task to offer whole frames, and to
-/// offer a frame again in full if none of it was written.
+/// Scans the gateway's output for acks. It relies on the socket's writer task to pass whole frames to
+/// `poll_write`, and to pass a frame again in full if none of it was written.
 pub(super) struct AckScanner {
     boundary: BoundaryTracker,
     encoding: Encoding,
@@ -112,7 +112,7 @@ impl AckScanner {
     /// the way is not dropped: its id moves to `unacked.error_acks`.
     ///
     /// # Errors
-    /// Returns the ack's id if `bytes` starts with that ack.
+    /// If `bytes` starts with the ack to drop, returns its id. The caller must then break the connection.
     pub(super) fn bytes_before_lost_ack(
         &self,
         bytes: &[u8],

@@ -90,18 +90,19 @@ impl FaultInjector {
         self.upgrades.token()
     }
 
-    /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway.
+    /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway,
+    /// or its hub does not accept faults.
     pub fn inject(&self, connection_id: &str, fault: Fault) -> bool {
         let target = self.sockets.lock().get(connection_id).map(|registered| Arc::clone(&registered.target));
         target.is_some_and(|target| target.inject(fault))
     }
 
-    /// Returns true if the session has a socket on this gateway.
+    /// Returns true if the session has a socket on this gateway, and its hub accepts faults.
     pub fn has_socket(&self, connection_id: &str) -> bool {
         self.sockets.lock().contains_key(connection_id)
     }
 
-    /// Returns true if this injector is for `hub`.
+    /// Returns true if the sockets of `hub` accept faults.
     pub(in crate::edge) fn applies_to(&self, hub: &HubName) -> bool {
         self.hubs.is_none_or(|hubs| hubs.contains(&hub.as_str()))
     }

@@ -74,7 +74,7 @@ impl FaultSocket {
 /// A socket that faults can be injected into. Both halves and the fault injector share it.
 pub(super) struct FaultTarget {
     socket: FaultSocket,
-    /// Locked during each non-blocking read or write, so that no byte passes after a fault is injected.
+    /// Locked during each non-blocking read or write, so that no byte passes once a cut or stall is injected.
     state: Mutex<State>,
 }
 
@@ -183,12 +183,13 @@ impl FaultTarget {
         Poll::Ready(Ok(()))
     }
 
+    /// Logs a fault and its effect. `unacknowledged` is the number of messages in the session's outbox.
     fn log_fault(&self, fault: &str, effect: &str, unacknowledged: Option<usize>) {
         let connection_id = &self.socket.connection_id;
         tracing::info!(fault, %connection_id, effect, unacknowledged, "fault injected");
     }
 
-    /// Ends and logs the current stall, if any.
+    /// Ends and logs the current stall, if any. `effect` and `unacknowledged` are as in `log_fault`.
     fn finish_stall(&self, state: &mut State, effect: &str, unacknowledged: Option<usize>) {
         if let Some(Stall { duration, .. }) = state.stall.take() {
             let connection_id = &self.socket.connection_id;
@@ -249,6 +250,7 @@ pub struct FaultWriteHalf {
     target: Arc<FaultTarget>,
     ack_scanner: AckScanner,
     stall_timer: StallTimer,
+    /// Keeps the socket registered with the fault injector. `None` only while this half is being dropped.
     registration: Option<Registration>,
 }
 

@@ -22,7 +22,8 @@ pub enum Failure {
     Other(String),
 }
 
-/// A shared record of a backend's first failure. redb's own errors do not identify the failed operation.
+/// Holds a backend's first failure, and is shared by its clones. It is needed because redb's own errors do
+/// not say which operation failed.
 #[derive(Debug, Clone, Default)]
 pub struct FailureCell(Arc<Mutex<Option<Failure>>>);
 
@@ -41,6 +42,7 @@ impl FailureCell {
         outcome
     }
 
+    /// Like `record`, for the outcome of a sync. Any error is stored as `Failure::Sync`, even a full disk.
     fn record_sync(&self, outcome: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &outcome {
             self.0.lock().get_or_insert_with(|| Failure::Sync(error.to_string()));
@@ -120,7 +122,8 @@ pub struct OverlayBackend {
 struct Overlay {
     /// The length that redb sees, in bytes.
     len: u64,
-    /// The length of the file's visible prefix. Truncating the overlay hides the rest of the file.
+    /// The number of bytes at the start of the file that reads may use. It shrinks when redb truncates the
+    /// overlay, so that the truncated bytes read as zeros if the overlay grows again.
     file_len: u64,
     /// The pages that redb has written, by page number.
     pages: HashMap<u64, Box<[u8; OVERLAY_PAGE_BYTES]>>,
@@ -145,7 +148,8 @@ impl OverlayBackend {
     }
 }
 
-/// Splits a byte range at page boundaries. Yields the page number, the offset in the page and the length.
+/// Splits a byte range at page boundaries. Yields, for each piece, its page number, its offset in that page
+/// and its length.
 fn page_parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let page_bytes = OVERLAY_PAGE_BYTES as u64;
     let mut consumed = 0;

@@ -35,7 +35,8 @@ pub fn sync_duration_histogram() -> &'static Histogram {
 
 /// A file system.
 pub trait Disk: Debug + Send + Sync + 'static {
-    /// Creates a file that only its owner can access, or truncates an existing file.
+    /// Creates a file that only this Unix user can access, or truncates an existing file. Opens it for
+    /// reading and writing.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
@@ -45,8 +46,8 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. The change is durable once the directory is synced.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Opens an existing directory. Call this before an operation that must not run out of file descriptors
-    /// halfway.
+    /// Opens an existing directory. An operation that must not run out of file descriptors halfway calls this
+    /// first, and syncs the directory through the returned handle.
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>>;
     /// Makes changes to a directory's entries durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
@@ -149,8 +150,8 @@ struct CachedDirectoryDisk {
     directory: Arc<dyn DiskDirectory>,
 }
 
-/// Returns a disk that keeps `path` open until it is dropped. Do not remove the directory meanwhile: the
-/// descriptor would not refer to its replacement.
+/// Wraps `disk` in a disk that keeps the directory `path` open until the wrapper is dropped. Do not remove
+/// the directory meanwhile: the descriptor would not refer to its replacement.
 pub fn with_cached_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
     let directory = disk.open_directory(path)?;
     Ok(Arc::new(CachedDirectoryDisk { disk, path: path.to_owned(), directory }))
@@ -205,7 +206,8 @@ impl DiskFile for SystemFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let old_len = self.len()?;
         // redb grows a file by doubling its size. On a small volume, preallocating the added half would take
-        // the space that is reserved for other writes, so leave the file sparse.
+        // the space that is reserved for other writes. So leave the file sparse if the growth is large
+        // compared with the free space.
         let free_bytes = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
         // On macOS, `fallocate` would allocate all of `len` again at each growth, not only the added part.
         if cfg!(target_os = "macos") || len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR

@@ -134,7 +134,8 @@ fn builder(cache_bytes: usize, check_integrity: bool) -> Builder {
     builder
 }
 
-/// Reports an empty file as damaged. redb would silently initialize it as a new database.
+/// Reports a file that is shorter than one redb page as damaged. redb would see it as empty, and silently
+/// initialize it as a new database.
 fn check_not_empty(path: &Path, file: &dyn DiskFile) -> Result<()> {
     match database_len(file).with_path(path)? {
         0 => Err(damaged(path, "the file is empty or truncated")),
@@ -159,7 +160,9 @@ fn check_layout(path: &Path, database: &Database) -> Result<()> {
     }
 }
 
-/// Converts a redb error on a writable file. The file's recorded I/O `failure`, if any, takes precedence.
+/// Converts a redb error on a writable file. If `failure` holds an I/O failure of the file, that is reported
+/// instead of `error`. The result is always marked as definite, so the caller must find out whether a failed
+/// commit took effect.
 pub fn write_error(path: &Path, failure: &FailureCell, error: impl Into<redb::Error>) -> StoreError {
     let location = path.display();
     definite(match failure.get() {

@@ -28,7 +28,8 @@ pub enum Command {
     Trim(Offset, Reply),
     /// Starts a new epoch.
     StartEpoch(Reply),
-    /// Removes the segments that the last trim could not remove.
+    /// Trims again at the log's current trim offset. This removes the segments that an earlier trim had to
+    /// keep, because they were still active or a backup was running.
     RetryTrim,
 }
 
@@ -61,7 +62,8 @@ impl CommandQueue {
         })
     }
 
-    /// Queues a retry of the last trim. If the queue is full, the work is left to a later trim.
+    /// Queues a `Command::RetryTrim`. If the queue is full or no thread can be spawned, the work is left to a
+    /// later trim.
     pub fn retry_trim(self: &Arc<Self>) {
         let _ = self.submit(|state| {
             if !state.is_closed && state.commands.len() < COMMANDS_MAX {

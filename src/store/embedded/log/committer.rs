@@ -31,10 +31,11 @@ pub const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Limit on queued records. An empty queue accepts an append with any number of records.
 pub const QUEUE_RECORDS_MAX: usize = 256 * 1024;
 
-/// Maximum size of a record, in bytes. It keeps the lengths in a record batch within their 32-bit fields.
+/// Maximum size of a record in memory, in bytes. It keeps the lengths in a record batch within their 32-bit
+/// fields.
 const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// Maximum size of a commit, in bytes. A larger record is committed alone.
+/// Maximum total size of the encoded records in one commit, in bytes. A larger record is committed alone.
 pub const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
 /// While free disk space is low, the active segment is sealed early, but only if it has at least this many
@@ -73,13 +74,14 @@ pub struct QueueState {
     /// Records before this offset are no longer needed.
     trim_offset: Offset,
     active: ActiveSize,
+    /// True if the committer must seal the active segment before it takes more appends.
     is_roll_requested: bool,
     is_closing: bool,
     /// The first fatal error. Once it is set, all appends fail.
     failure: Option<StoreErrorCause>,
 }
 
-/// The first offset and the size of the active segment, used to decide when to seal it.
+/// The first offset and the approximate size of the active segment, used to decide when to seal it.
 #[derive(Debug, Clone, Copy)]
 struct ActiveSize {
     base: Offset,
@@ -99,6 +101,7 @@ struct Append {
 }
 
 impl QueueState {
+    /// Creates an empty queue for a log whose next record gets the offset `end`.
     pub fn new(segments: &SegmentList, end: Offset, limits: SegmentLimits, space: Arc<SpaceTracker>) -> Self {
         let (base, bytes) = segments.active_size();
         Self {
@@ -149,7 +152,8 @@ impl AppendQueue {
         self.with_state(|state| action(&mut state.tail_buffer))
     }
 
-    /// Marks the records before `before` as no longer needed, which may seal the active segment.
+    /// Marks the records before `before` as no longer needed, but deletes nothing. Asks the committer to seal
+    /// the active segment if `should_roll` now holds.
     pub fn mark_trimmed(self: &Arc<Self>, before: Offset) {
         let should_roll = self.with_state(|state| {
             state.trim_offset = state.trim_offset.max(before.min(state.tail_buffer.end()));
@@ -185,8 +189,8 @@ impl AppendQueue {
         self.stop(|state| state.is_closing = true)
     }
 
-    /// Stops accepting appends after a fatal error. Queued appends were never attempted, so their error says
-    /// that nothing was stored.
+    /// Stops accepting appends after a fatal error, and fails the queued ones. Those were never attempted, so
+    /// their error says that nothing was stored.
     pub fn fail(&self, cause: StoreErrorCause) {
         self.with_state(|state| state.fail(cause));
     }
@@ -211,8 +215,9 @@ impl QueueState {
     ///
     /// While disk space is low, a segment of at least `LOW_SPACE_SEGMENT_BYTES_MIN` is sealed as soon as any
     /// of it is trimmed, or when its size reaches a quarter of the *reserve*, the free space that publishes
-    /// may not use. Segments are kept small then because each can be deleted only as a whole. With log
-    /// retention, a segment that filled the disk would stay until its newest record had expired.
+    /// may not use. Segments are kept small while space is low, because each can be deleted only as a whole.
+    /// With log retention, a single segment that filled the disk would otherwise stay until its newest record
+    /// had expired.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;
@@ -245,7 +250,7 @@ pub struct Committer {
     space: Arc<SpaceTracker>,
     /// Called after rolling over to a new segment, when older ones may have become removable.
     on_roll: Box<dyn Fn() + Send>,
-    /// The offset at which to start a new segment, if one is due.
+    /// The offset at which `run_job` must start a new segment. `take_job` sets it if a roll was requested.
     roll_offset: Option<Offset>,
     /// The appends that were taken from the queue and are not yet completely committed.
     appends: VecDeque<Append>,
@@ -258,7 +263,8 @@ impl Committer {
         Self { files, space, on_roll, roll_offset: None, appends: VecDeque::new(), next_encoded: None }
     }
 
-    /// Seals the active segment and starts a new one at `end`.
+    /// Seals the active segment and starts a new one at `end`. A fatal error fails the log. After any other
+    /// error, the old segment stays active.
     fn roll(&self, queue: &AppendQueue, end: Offset) {
         match self.files.segments.roll(end) {
             Ok(()) => {
@@ -267,15 +273,16 @@ impl Committer {
                 (self.on_roll)();
             }
             Err(error) if error.is_fatal() => queue.fail(error.cause),
-            // The current segment keeps growing, and the next commit tries again.
+            // The current segment keeps growing, and the next commit requests the roll again.
             Err(error) if error.is_full() => self.space.record_write_failure(&error),
             Err(error) => tracing::warn!(%error, "a new segment of the log could not be created"),
         }
     }
 
-    /// Reserves disk space for the queued appends, and refuses those that do not fit. An *essential* record
-    /// frees space or keeps the hub running, such as the end of a session. An append with only such records
-    /// has a higher priority, so it may fit when others don't.
+    /// Reserves disk space for `self.appends`, and fails and removes those that do not fit. Returns the
+    /// claims, which must be kept until the appends are committed. If space is short, each append gets the
+    /// lowest `Priority` of its records. An append of only *essential* records, which free space or keep the
+    /// hub running, always fits.
     fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {
@@ -299,8 +306,8 @@ impl Committer {
         claims
     }
 
-    /// Commits the next pending records, up to `COMMIT_BYTES_MAX`. Then advances the high-water mark and
-    /// completes the commit, or fails its appends.
+    /// Commits the next pending records, up to `COMMIT_BYTES_MAX`. On success, advances the high-water mark
+    /// and calls `complete_commit`. On failure, fails the appends that were in the commit.
     fn commit(&mut self, queue: &AppendQueue) {
         let mut encoded_records = Vec::new();
         let mut bytes = 0;
@@ -332,8 +339,9 @@ impl Committer {
         }
     }
 
-    /// Passes the committed records to the tails, requests a roll if one is due, and then resolves the
-    /// appends that are now complete.
+    /// Passes the committed records to the tails, requests a roll if one is due, and then replies to the
+    /// appends whose records are now all committed. `records_per_append` has the number of records that the
+    /// commit took from each of the first appends, and `bytes` is the commit's size.
     fn complete_commit(&mut self, queue: &AppendQueue, records_per_append: VecDeque<usize>, bytes: u64) {
         let base = self.files.segments.active_base();
         let records = self.appends.iter().zip(&records_per_append).flat_map(|(append, count)| {

@@ -15,7 +15,7 @@ use crate::store::embedded::segments::{SegmentList, segment};
 use crate::store::error::Result;
 
 /// A fake kernel boot id, stored while a log is being discarded. It makes the log appear to have unsynced
-/// writes from before a reboot, so the next start discards the log if this attempt is interrupted.
+/// writes from before a reboot, so if the discarding is interrupted, the next start discards the log again.
 const DISCARDED_KERNEL_BOOT_ID: &str = "abandoned";
 
 /// The open files of a hub's log. Clones refer to the same files.
@@ -30,12 +30,12 @@ pub struct LogFiles {
 }
 
 impl LogFiles {
-    /// Opens or creates a hub's files. Also returns the log's end offset. A log with unsynced writes from a
-    /// kernel boot other than `kernel_boot_id` is discarded.
+    /// Opens or creates a hub's files. Also returns the log's end offset. `kernel_boot_id` is the current
+    /// one. A log with unsynced writes from any other kernel boot is discarded, and the hub starts empty.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark. A restored
-    /// backup may be behind the mark.
+    /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark. As an
+    /// exception, a restored backup need not match the high-water mark.
     pub fn open(
         directory: &DataDirectory,
         hub: &HubName,

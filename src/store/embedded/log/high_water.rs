@@ -1,5 +1,5 @@
 //! The high-water mark of a hub's log, which detects that the log has lost its newest records or was
-//! replaced.
+//! replaced. In this module, *mark* always means the high-water mark.
 //!
 //! redb, the database that stores the log, treats a damaged last commit as unfinished and rolls it back, and
 //! a deleted or replaced segment leaves no trace in the other segments. So the end of the log is also kept in
@@ -34,7 +34,7 @@ use crate::telemetry::LogThrottle;
 
 const MARK_BYTES: usize = 40;
 
-/// A position that a log is known to have reached.
+/// The end offset that a log is known to have reached, with the values that identify that log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HighWaterMark {
     /// The log's epoch. `None` while a new epoch is being stored.
@@ -49,7 +49,8 @@ pub struct HighWaterMark {
 pub struct LogState<F> {
     pub epoch: LogEpoch,
     pub end: Offset,
-    /// Returns the checksum of the record batch that contains an offset, if that is in the newest segment.
+    /// A function that returns the checksum of the record batch that contains a given offset. It returns
+    /// `None` if the offset is before the newest segment.
     pub checksum_at: F,
 }
 
@@ -74,7 +75,8 @@ impl HighWaterMark {
     }
 
     /// Fails with [`StoreErrorCause::HistoryLost`] if the log has another epoch, ends before this mark, or
-    /// has a different record batch at the mark's position.
+    /// has a different record batch just before the mark's end offset. The record batch is compared only if
+    /// it is in the newest segment.
     pub fn check(
         &self,
         directory: &DataDirectory,
@@ -144,8 +146,9 @@ struct State {
 }
 
 impl HighWaterWriter {
-    /// Creates a writer. `checked_mark` is the stored mark, if there is one, and must have passed
-    /// `HighWaterMark::check`. The writer continues from it, or else starts at the log's `end`.
+    /// Creates a writer, and writes the mark with the log's `epoch`. `checked_mark` is the stored mark, and
+    /// must have passed `HighWaterMark::check`. The writer continues from it, or starts at the log's `end` if
+    /// it is `None`.
     pub fn open(
         directory: &DataDirectory,
         hub: &HubName,
@@ -163,13 +166,15 @@ impl HighWaterWriter {
         high_water
     }
 
-    /// Records a commit that ends at `end` with a record batch that has this checksum.
+    /// Writes the mark after a commit, without syncing it. `end` is the log's new end offset, and
+    /// `last_batch_checksum` the checksum of the commit's last record batch. A failure is only logged.
     pub fn advance(&self, end: Offset, last_batch_checksum: Option<u64>) {
         self.update(|mark| (mark.end, mark.last_batch_checksum) = (end, last_batch_checksum));
     }
 
-    /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared first, so that a
-    /// crash at any point leaves a mark that matches the log.
+    /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared and synced first, and
+    /// set to the new epoch afterwards. A mark without an epoch matches any epoch, so a crash at any point
+    /// leaves a mark that matches the log.
     pub fn change_epoch(&self, change: impl FnOnce() -> Result<LogEpoch>) -> Result<()> {
         let mut state = self.state.lock();
         state.mark.epoch = None;
@@ -201,6 +206,7 @@ impl HighWaterWriter {
         }
     }
 
+    /// Writes the mark without syncing it, and returns its file. Opens or creates the file if necessary.
     fn write<'a>(&self, state: &'a mut State) -> Result<&'a dyn DiskFile> {
         let bytes = state.mark.encode();
         let file = match state.file.take() {

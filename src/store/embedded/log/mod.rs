@@ -69,16 +69,19 @@ pub struct EmbeddedLog {
     sync_enabled: bool,
     /// True if the log is flagged as a backup and has not started a new epoch yet.
     is_backup: Arc<AtomicBool>,
-    /// The time since which the hub had been empty and unused, as stored when the log was last closed.
+    /// The time since which the hub had been without sessions and unused, as stored when the log was closed.
+    /// `None` if no time was stored, or if the log had grown since.
     empty_since: Option<Time>,
-    /// Locked for the whole duration of a close.
+    /// True once `close` has been called. It stays locked for the whole call, so that a concurrent `close`
+    /// waits.
     is_closed: Mutex<bool>,
     /// Keeps the data directory locked until the threads have exited.
     _directory: Arc<DataDirectory>,
 }
 
 impl EmbeddedLog {
-    /// Opens the log in a hub's directory.
+    /// Opens or creates a hub's log, and starts its two worker threads. A new hub is refused if disk space is
+    /// too short for publishes.
     pub fn open(directory: Arc<DataDirectory>, hub: &HubName, options: LogOptions) -> Result<Self> {
         let LogOptions { sync_enabled, limits, thread_idle_timeout, boot_id, space } = options;
         let priority = if directory.has_hub(hub)? { Priority::Essential } else { Priority::Publish };
@@ -141,15 +144,16 @@ impl EmbeddedLog {
         self.commands.retry_trim();
     }
 
-    /// Frees the disk space of records that are already trimmed, if that has become worthwhile. Only sealed
-    /// segments can be deleted, so this checks again whether to seal the active one. While disk space is low,
-    /// it is sealed even if few of its records are trimmed.
+    /// Checks again whether the active segment should be sealed, and if so asks the committer to seal it.
+    /// Only sealed segments can be deleted, so this is the first step in freeing the space of records that
+    /// are already trimmed. While disk space is low, the segment is sealed even if few of its records are
+    /// trimmed.
     pub fn release_trimmed(&self) {
         self.queue.mark_trimmed(Offset(0));
     }
 
-    /// Sends a command to the checkpoint worker and waits for the result. A command that gets no reply while
-    /// the log is closing was not executed.
+    /// Sends a command to the checkpoint worker and waits for the result. If the worker drops the command
+    /// without a reply, the error is `Closed` while the log is closing, and fatal at any other time.
     fn run_command(
         &self,
         build_command: impl FnOnce(checkpoint_worker::Reply) -> Command,

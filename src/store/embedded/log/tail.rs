@@ -21,7 +21,7 @@ pub struct EmbeddedTail {
     /// is part of the queue's state.
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
-    /// Identifies this tail to the buffer, which tracks its position.
+    /// Identifies this tail to the buffer, which tracks the offset that the tail reads next.
     id: TailId,
     /// The disk read in flight, on Tokio's blocking pool.
     disk_read: Option<JoinHandle<Result<RecordPage>>>,

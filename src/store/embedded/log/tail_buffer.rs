@@ -60,7 +60,8 @@ impl TailBuffer {
         self.end
     }
 
-    /// Appends records that have been committed. Returns the wakers of the waiting tails.
+    /// Appends records that have been committed. Returns the wakers of the waiting tails, which the caller
+    /// must wake.
     pub fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> Vec<Waker> {
         for record in records {
             self.buffer_bytes += record.memory_bytes();
@@ -98,8 +99,8 @@ impl TailBuffer {
         self.shrink();
     }
 
-    /// Returns a tail's next records, or the range to read from disk. Registers `waker` if the tail has
-    /// caught up.
+    /// Returns a tail's next records and moves the tail past them, or returns the range to read from disk.
+    /// Registers `waker` if the tail has caught up.
     pub fn poll_next(&mut self, id: TailId, waker: &Waker) -> TailPoll {
         let first_buffered = self.first_buffered();
         let Some(tail) = self.tails.get_mut(&id) else { return TailPoll::Pending };
@@ -126,7 +127,8 @@ impl TailBuffer {
         Offset(self.end.0 - self.records.len() as u64)
     }
 
-    /// Drops the records that all tails have read, and the oldest ones while over a limit.
+    /// Drops the records that all tails have read, which is every record if there is no tail. Also drops the
+    /// oldest records while the buffer exceeds `BUFFER_RECORDS_MAX` or `BUFFER_BYTES_MAX`.
     fn shrink(&mut self) {
         let slowest_offset = self.tails.values().map(|tail| tail.next_offset).min().unwrap_or(self.end);
         while !self.records.is_empty()

@@ -1,5 +1,6 @@
 //! A worker thread that exists only while there is work. It exits after an idle period, and new work spawns a
-//! new thread, so an idle hub needs no worker threads.
+//! new thread, so an idle hub needs no worker threads. These workers are unrelated to the workers of a
+//! subscription.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -27,7 +28,7 @@ pub trait Worker: Send + Sized + 'static {
     /// The thread's name.
     const NAME: &'static str;
 
-    /// Takes the next job. Called with the queue locked.
+    /// Takes the next job, if any, and keeps it in `self` for `run_job`. Called with the queue locked.
     fn take_job(&mut self, queue_state: &mut Self::QueueState) -> NextStep;
 
     /// Runs the job that `take_job` selected. Called with the queue unlocked.

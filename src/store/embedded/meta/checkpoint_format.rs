@@ -31,6 +31,7 @@ const HEADER_BYTES: usize = 17;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointError {
     UnknownVersion(u8),
+    /// The entry is truncated or has a wrong checksum.
     Damaged,
 }
 

@@ -40,9 +40,9 @@ struct RewriteThreshold {
     content_percent: u64,
 }
 
-/// The rewrite threshold while checkpoints are being written. It is high, because a file that is four times
-/// its content is normal then. redb can allocate twice the space that an entry needs, and it grows the file
-/// by doubling. New entries also reuse the space of replaced ones.
+/// The rewrite threshold while checkpoints are being written. It is high, because a file of four times the
+/// size of its content is normal for a busy hub: redb can allocate twice the space that an entry needs, and
+/// it grows the file by doubling. The unused space is not lost, because new entries reuse it.
 const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
 /// The rewrite threshold while the hub is idle. Even a freshly rewritten file has unused space, because redb
@@ -65,7 +65,8 @@ const HAS_SEGMENTS_KEY: &str = "segments";
 /// The time since which the hub has been *empty* (without sessions) and unused, in ms, and the log's end at
 /// that time; both u64 LE.
 const EMPTY_SINCE_KEY: &str = "empty";
-/// The commit counter, u64 LE. It shows whether a commit that reported an error took effect.
+/// The commit counter, u64 LE. Every commit increments it, so reading it back shows whether a commit that
+/// reported an error took effect.
 const COMMIT_COUNT_KEY: &str = "changes";
 
 /// An open `meta.redb`.
@@ -215,12 +216,15 @@ impl Meta {
         self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space).map(drop)
     }
 
-    /// Shrinks the file if it exceeds the idle threshold. Returns false if a reader prevented the check.
+    /// Shrinks the file if it exceeds the idle threshold and there is space for a copy. Returns false only if
+    /// a reader of the file prevented the check, so that it must be repeated later.
     pub fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool> {
         self.rewrite_if_exceeds(IDLE_REWRITE_THRESHOLD, space)
     }
 
-    /// Runs `fill` in a transaction and commits it. `fill` returns the change in content size, in bytes.
+    /// Runs `fill` in a redb transaction and commits it. `fill` returns the change in `Stats::content_bytes`.
+    /// Reopens the file first if necessary. If redb reports an error, closes the file, and still returns `Ok`
+    /// if the commit took effect.
     fn commit(&self, fill: impl Fn(&WriteTransaction) -> Result<i64, redb::Error>) -> Result<()> {
         self.reopen_after_failure()?;
         let commit_count = self.stats.lock().commit_count + 1;
@@ -254,6 +258,9 @@ impl Meta {
     }
 
     /// Determines whether a commit that reported an error took effect anyway, and returns `Ok` if it did.
+    /// Returns `error` if it did not, and a fatal error if that can't be determined. `sync_result` is the
+    /// result of syncing `file` after the error, and `commit_count` is the counter value that the commit
+    /// tried to store.
     fn resolve_failed_commit(
         &self,
         error: StoreError,
@@ -373,9 +380,9 @@ impl<'a> MetaContents<'a> {
         Ok((stored_end == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
     }
 
-    /// Writes a consistent snapshot to `directory`, flagged as a backup. `has_segments` must be true if the
-    /// backup will include a segment. The kernel boot id and the time since which the hub has been empty are
-    /// omitted. Fails if a checkpoint entry is damaged.
+    /// Writes a consistent copy of this file as `meta.redb` in `directory`, flagged as a backup.
+    /// `has_segments` must be true if the backup will include a segment. The kernel boot id and the time
+    /// since which the hub has been empty are omitted. Fails if a checkpoint entry is damaged.
     pub fn back_up(&self, disk: &dyn Disk, directory: &Path, has_segments: bool) -> Result<()> {
         let read_transaction = self.database.begin_read().map_err(|error| redb_error(self.path, error))?;
         let mut decode_result = Ok(());
@@ -429,7 +436,7 @@ impl<'a> MetaContents<'a> {
     }
 
     /// Visits the checkpoint entries whose keys start with `prefix`, in key order, until `visit` returns
-    /// false.
+    /// false. `visit` receives each key and the entry in its stored encoding, unverified.
     pub fn scan_checkpoints(
         &self,
         prefix: &str,

@@ -64,7 +64,8 @@ impl Drop for PinGuard<'_> {
 }
 
 impl SegmentList {
-    /// Opens the existing segments, or creates the first one. Also returns the log's end offset.
+    /// Opens the log whose segments start at the offsets `bases`, or creates the first segment if there is
+    /// none. Only the last segment's file is opened now. Also returns the log's end offset.
     pub fn open(
         disk: Arc<dyn Disk>,
         directory: PathBuf,
@@ -115,7 +116,8 @@ impl SegmentList {
         self.bases.lock().last().copied().unwrap_or_default()
     }
 
-    /// Returns the base offset of the last segment and its file size in bytes.
+    /// Returns the base offset of the last segment and its file size in bytes. The size is 0 if it can't be
+    /// read.
     pub fn active_size(&self) -> (Offset, u64) {
         let base = self.active_base();
         let file = self.disk.open_read_only(&segment::path(&self.directory, base));
@@ -129,8 +131,9 @@ impl SegmentList {
     }
 
     /// Appends record batches in one commit. The first must start at the log's end. A failed commit seals the
-    /// segment, and is retried in a new one unless the segment was empty. An error is either definite
-    /// (nothing was stored) or fatal.
+    /// segment, and counts as a success if its records turn out to be stored. If they are not, it is retried
+    /// in a new segment, unless the failed segment was empty. An error is either definite (nothing was
+    /// stored) or fatal.
     pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
         let Some((first, _)) = batches.first() else { return Ok(()) };
         loop {
@@ -184,9 +187,10 @@ impl SegmentList {
         Ok(())
     }
 
-    /// Seals the active segment after a failed commit. Returns two flags. The first is true if the commit was
-    /// stored despite the error, and the second if the segment was empty before the commit. The file is
-    /// synced first, so that a power loss cannot change either answer.
+    /// Seals the active segment after a failed commit whose records start at the offset `first`. Returns two
+    /// flags. The first is true if the commit was stored despite the error, and the second if the segment was
+    /// empty before the commit. The file is synced first, so that a power loss cannot change either answer.
+    /// Any error from this function is fatal.
     fn seal_after_failure(&self, first: Offset, error: &StoreError) -> Result<(bool, bool)> {
         if error.is_fatal() {
             return Err(in_doubt(error.clone()));
@@ -248,7 +252,8 @@ impl SegmentList {
         self.with_segment(base, |segment| segment.encoded_batches(from, end, READ_BYTES_MAX))
     }
 
-    /// Returns the base offset of the segment that contains `offset`. Fails if that has been trimmed.
+    /// Returns the base offset of the segment that contains `offset`. Fails if that segment has been removed
+    /// by a trim.
     fn base_for(&self, offset: Offset) -> Result<Offset> {
         let bases = self.bases.lock();
         let trimmed_error =

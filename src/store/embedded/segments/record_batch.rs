@@ -41,7 +41,8 @@ pub enum BatchError {
     Record(String),
 }
 
-/// Packs encoded records into batches, starting at offset `first`. `records` must not be empty.
+/// Packs encoded records, of which the first has the offset `first`, into batches. Returns each batch with
+/// the offset of its first record. `records` must not be empty.
 ///
 /// redb stores a large value in a page of 4 KiB times a power of two, and writes the whole page. Several
 /// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
@@ -97,7 +98,7 @@ fn write_header(first: Offset, mut batch: Vec<u8>) -> Vec<u8> {
     batch
 }
 
-/// Verifies a stored batch and splits it into encoded records.
+/// Verifies a stored batch whose first record has the offset `first`, and splits it into encoded records.
 pub fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
     match encoded.first() {
         None => return Err(BatchError::Truncated),
@@ -120,8 +121,8 @@ pub fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
     Ok(records)
 }
 
-/// Decodes a batch's records from offset `from`. Each has its own allocation, so retaining one record does
-/// not retain the whole batch.
+/// Verifies the batch that starts at offset `first`, and decodes its records, skipping those before `from`.
+/// Each record has its own allocation, so retaining one record does not retain the whole batch.
 pub fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage, BatchError> {
     let records = split(first, encoded)?;
     let with_offsets = records.into_iter().zip(first.0..).skip_while(|(_, offset)| *offset < from.0);
@@ -135,7 +136,8 @@ pub fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, BatchError>
     Record::decode(bytes).map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
 }
 
-/// Returns the checksum of a stored record batch.
+/// Returns the checksum in a stored record batch's header, without verifying it. Returns `None` if the header
+/// is truncated.
 pub fn checksum(encoded: &[u8]) -> Option<u64> {
     encoded.get(1..HEADER_BYTES)?.try_into().ok().map(u64::from_le_bytes)
 }

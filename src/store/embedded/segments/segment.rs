@@ -76,7 +76,8 @@ impl ActiveSegment {
         Ok(Self { base, path, file })
     }
 
-    /// Appends record batches in one commit. After an error the segment must be dropped.
+    /// Appends record batches in one commit. After an error, nothing more may be committed to this value: the
+    /// caller must seal or drop it.
     pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.file.database.begin_write()?;
@@ -134,7 +135,8 @@ impl SealedSegment {
 pub type EncodedBatches = Vec<(Offset, Vec<u8>)>;
 
 /// Creates a complete segment from the record batches that `next_batches` returns, in order. `next_batches`
-/// is called until it returns an empty list or an error, which is passed on.
+/// is called until it returns an empty list or an error, which is passed on. After such an error, an
+/// incomplete segment file remains, and the caller must remove it.
 pub fn create_from_batches(
     disk: &dyn Disk,
     directory: &Path,

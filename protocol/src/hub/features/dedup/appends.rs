@@ -45,7 +45,8 @@ impl AppendDedup {
         Self { proposers: proposers.collect() }
     }
 
-    /// Records a key. Returns false if it is a duplicate.
+    /// Remembers a key's counter, and forgets the counters that the key reports as resolved. Returns false,
+    /// and does neither, if the key is a duplicate.
     pub fn insert(&mut self, key: &AppendKey) -> bool {
         let applied = self.proposers.entry((key.boot, key.shard)).or_default();
         let is_late = key.counter < applied.resolved_below;

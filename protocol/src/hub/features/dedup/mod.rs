@@ -16,11 +16,12 @@ use crate::log::{
 use appends::AppendDedup;
 use window::{Lookup, RequestWindow};
 
-/// The application requests that a checkpoint remembers for deduplication. They are stored in runs of
-/// consecutive requests, called *pages*.
+/// The application requests and message ids that a checkpoint remembers for deduplication. They are stored in
+/// runs of consecutive entries, called *pages*.
 pub type StoredPages = BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>;
 
-/// The appends and requests that have taken effect recently. This is hub-wide state.
+/// The appends that the fold has seen recently, and the application requests that have taken effect recently.
+/// This is hub-wide state.
 #[derive(Debug, Default)]
 pub struct Dedup {
     appends: AppendDedup,
@@ -45,8 +46,8 @@ impl Dedup {
     }
 
     /// Checks whether a record is a duplicate as of the fold's `time`, and returns the reason to ignore it,
-    /// if any. Its *append key* identifies the append, and is remembered here. Its *idempotency key*, if it
-    /// has one, identifies the application's request.
+    /// if any. The record's *append key* identifies the append, and this call remembers it. Its *idempotency
+    /// key*, if it has one, identifies the application's request.
     pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);

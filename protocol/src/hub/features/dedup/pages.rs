@@ -56,13 +56,14 @@ impl RequestPages {
         self.pages.get(usize::try_from(index).ok()?)
     }
 
-    /// Returns the request with this number.
+    /// Returns the request with this number, or `None` if no page contains it. A forgotten request is still
+    /// returned as long as its page is kept.
     pub fn get(&self, number: u64) -> Option<&RememberedRequest> {
         let index = usize::try_from(number % REQUESTS_PER_PAGE).ok()?;
         self.page(number / REQUESTS_PER_PAGE)?.get(index)
     }
 
-    /// Iterates over the requests and their numbers, oldest first.
+    /// Iterates over the remembered requests and their numbers, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &RememberedRequest)> {
         (self.numbers.first..self.numbers.next).filter_map(|number| Some((number, self.get(number)?)))
     }

@@ -35,11 +35,11 @@ impl PendingRequests {
         self.duplicates.get_mut(&key.digest).map(|duplicates| duplicates.push(command)).is_some()
     }
 
-    /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is its
-    /// status among the requests that have been applied.
+    /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is the
+    /// result of `RequestWindow::look_up`, which compares the request with those that have been applied.
     ///
     /// A *strict* request, one that is repeatable or has `is_strict` set, must not reuse the id of a
-    /// different request. It is refused if such a request has been applied or is pending.
+    /// different request. It is refused if a different request with its id has been applied or is pending.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();
         let is_id_pending = || entries_with_id(&self.duplicates, key.digest.id).next().is_some();

@@ -4,9 +4,9 @@
 //! are kept separately, so that neither evicts the other.
 //!
 //! The *window* is the set of remembered requests. It evicts the oldest ones to stay within its limits, and
-//! remembers the latest first-sent time of the repeatable requests that it has evicted. A request that is not
-//! in the window and was first sent after that time can't have been evicted, so it is new. This test uses
-//! only the application's timestamps, not the gateway's clock.
+//! remembers the latest first-sent time of the repeatable requests that it has evicted. A repeatable request
+//! that is not in the window and was first sent after that latest time can't have been evicted, so it is new.
+//! This test uses only the application's timestamps, not the gateway's clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::log::{
 pub struct RequestWindow {
     plain: RequestSet,
     repeatable: RequestSet,
-    /// The latest `first_sent_at` of any evicted repeatable request.
+    /// The latest `first_sent_at` of any evicted repeatable request, in Unix seconds.
     evicted_first_sent: Option<u64>,
     /// The sum of the hub's downtimes, in milliseconds. Requests don't age during a downtime.
     downtime_ms: u64,
@@ -56,7 +56,8 @@ pub enum Lookup {
 }
 
 impl RequestWindow {
-    /// Returns the state in checkpoint form, without the pages of requests, which are stored separately.
+    /// Returns the state in checkpoint form, without the pages of requests, which are stored separately. The
+    /// `message_ids` range is left empty, because the window holds no message ids.
     pub fn to_checkpoint(&self) -> RequestsCheckpoint {
         RequestsCheckpoint {
             plain: self.plain.pages.numbers(),
@@ -81,14 +82,16 @@ impl RequestWindow {
         [&self.plain.pages, &self.repeatable.pages]
     }
 
-    /// Returns the offset of the record that executed this request, if the request is remembered. The offset
-    /// is 0 if the hub's feature level was below 3 at that time, because those levels store no offsets.
+    /// Returns the offset of the record that executed or refused this request, if the request is remembered.
+    /// The offset is 0 if the hub's feature level was below 3 at that time, because those levels store no
+    /// offsets.
     pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
         let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         Some(set.pages.get(*set.by_digest.get(&key.digest)?)?.offset)
     }
 
-    /// Restores the window from a checkpoint. Returns `None` if a page is missing or too short.
+    /// Restores the window from a checkpoint. `page` looks up a stored page of requests. Returns `None` if a
+    /// page is missing or too short.
     pub fn restore(
         stored: &RequestsCheckpoint,
         page: impl Fn(RequestPage) -> Option<Arc<Vec<RememberedRequest>>>,
@@ -128,6 +131,8 @@ impl RequestWindow {
     }
 
     /// Inserts a new request, and evicts those of its kind that are outside the age and size limits in `key`.
+    /// The request's record is at `offset`, and is applied at the fold's `time`. `refusal` is `None` if the
+    /// request was executed.
     pub fn insert(&mut self, key: &IdempotencyKey, offset: Offset, time: Time, refusal: Option<Refusal>) {
         let time = self.without_downtime(time);
         let request =
@@ -142,7 +147,9 @@ impl RequestWindow {
 }
 
 impl RequestSet {
-    /// Inserts a request and evicts old ones. Returns the latest `first_sent_at` of the evicted requests.
+    /// Inserts a request, and evicts the oldest ones that are outside the age and size limits in `key`.
+    /// Returns the latest `first_sent_at` of the evicted requests, or `None` if no repeatable one was
+    /// evicted.
     fn insert(&mut self, key: &IdempotencyKey, request: RememberedRequest) -> Option<u64> {
         let number = self.pages.push(request);
         self.by_digest.insert(key.digest, number);

@@ -3,7 +3,7 @@
 //! To *prune* is to remove a buffer's oldest message. A buffer that already has its rule's `messages_max`
 //! messages is pruned as soon as another is added. Other pruning, by age, by size or after a change of rules,
 //! may take long. So the shard does it in batches between two records (R15). The next record and the next
-//! checkpoint wait for it, and so see the same buffers on every gateway.
+//! checkpoint wait until that pruning is done, and so see the same buffers on every gateway.
 //!
 //! A buffer whose messages have all been pruned stays as an *empty buffer*, which holds only the mark of its
 //! last message. A rewind needs that mark to tell whether it has missed messages.
@@ -29,12 +29,14 @@ pub const HISTORY_MESSAGE_BYTES: usize = 300;
 /// The allowance for names, such as a message's group and user, within [`HISTORY_MESSAGE_BYTES`]. Clients
 /// choose these names, so the bytes beyond the allowance are counted in addition.
 const NAME_BYTES: usize = 128;
-/// The maximum total size of the empty buffers, in bytes. It allows 100,000 with names of ordinary length.
+/// The maximum total size of the empty buffers, in bytes. That is enough for 100,000 buffers whose group
+/// names are of ordinary length.
 const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
-/// The cost of adding or pruning a message, in the scheduler's steps.
+/// The cost of adding or pruning a message, in *steps*, the unit in which a shard counts its work.
 const MESSAGE_STEPS: usize = 20;
 
-/// The items of each stored history page, by its id.
+/// The items of each stored history page, by the page's id. `None` stands for an item that was removed before
+/// the page was stored.
 pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
 
 /// A message's number in [`Pages`], and the message. `Pages` numbers the messages and empty buffers of all
@@ -66,17 +68,18 @@ pub struct History {
     last_message: Mark,
     /// The offset of the last message that was pruned to stay within `history_bytes_max`.
     evicted_through: Offset,
-    /// Set after a change of rules, until all buffers follow the new rules. Buffers are visited in the order
-    /// of their groups' names, and this is where the visit continues.
+    /// `Some` from a change of rules until all buffers follow the new rules. `prune` adapts the buffers in
+    /// the order of their groups' names, and continues from this bound.
     adapt_from: Option<Bound<GroupName>>,
     /// The offset of the last record from which a message was kept. Checkpoints store neither this field nor
     /// those below.
     last_kept: Option<Offset>,
-    /// All messages have expired by this time.
+    /// A time by which all kept messages will have expired. A change of rules resets it, and it is computed
+    /// again as the buffers are adapted.
     last_expiry: Time,
     /// The number of messages that were pruned to stay within `history_bytes_max`.
     pub(super) evicted_count: u64,
-    /// The work done since the last call of `take_steps`, in the scheduler's steps.
+    /// The work done since the last call of `take_steps`, in steps.
     steps_used: usize,
 }
 
@@ -84,8 +87,9 @@ pub struct History {
 struct Buffer {
     /// The messages, oldest first.
     entries: VecDeque<Entry>,
-    /// The buffer's time in `History::expiry_queue`. No message expires before it. Pruning by count does not
-    /// update it, which saves work on each publish. The cost is one visit that finds nothing expired.
+    /// The buffer's time in `History::expiry_queue`. No message expires before it. When a new message pushes
+    /// the oldest out of a full buffer, this time is not updated, which saves work on each publish. The cost
+    /// is one check that finds nothing expired.
     due_at: Time,
 }
 
@@ -125,7 +129,8 @@ impl<'a> HistoryView<'a> {
         self.pruned.offset
     }
 
-    /// Returns the offset right before the oldest record from which no message of this group has been pruned.
+    /// Returns an offset from which a rewind misses no message: the offset right before the oldest message's
+    /// record, or the result of `pruned` if that is later or the view has no message.
     pub fn first(&self) -> Offset {
         let oldest = self.messages().next().map_or(0, |oldest| oldest.message_ref.offset.0);
         self.pruned().max(Offset(oldest.saturating_sub(1)))
@@ -175,7 +180,8 @@ impl History {
         self.pages.iter().cloned().collect()
     }
 
-    /// Returns a hash of the buffers. Unlike their division into pages, it is equal on all gateways.
+    /// Returns a hash of the buffers' contents. It is equal on all gateways at the same offset, because it
+    /// does not depend on the division into pages, which may differ.
     pub fn digest(&self) -> u64 {
         let mut hasher = Xxh3::new();
         self.empty.iter().for_each(|(group, (_, mark))| (group, mark).hash(&mut hasher));
@@ -210,7 +216,7 @@ impl History {
         self.expiry_queue.first().map(|(time, _)| *time)
     }
 
-    /// Returns true if a message may expire later than `now`.
+    /// Returns true if the history may have a message that has not expired by `now`.
     pub fn outlasts(&self, now: Time) -> bool {
         self.message_count > 0 && self.last_expiry > now
     }
@@ -267,8 +273,8 @@ impl History {
     }
 
     /// Appends a message to its group's buffer, and prunes the buffer to `rule.messages_max`. If the group
-    /// has a buffer, even an empty one, sets `message.previous` to the mark of its last message. The common
-    /// case, a full buffer, takes only one lookup.
+    /// has a buffer, even an empty one, sets `message.previous` to the mark of that buffer's last message.
+    /// The common case, a full buffer, takes only one lookup.
     fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
         let Some(Buffer { entries, .. }) = self.buffers.get_mut(group) else {
             message.previous = self.remove_empty(group).unwrap_or(message.previous);
@@ -301,7 +307,8 @@ impl History {
         self.message_bytes += bytes;
     }
 
-    /// Applies a `HistoryDeleted` record.
+    /// Prunes all messages of a group, as for a `HistoryDeleted` record. The next checkpoint also erases them
+    /// from its stored pages.
     pub fn delete(&mut self, group: &GroupName) {
         while self.prune_oldest(group, true) {}
     }
@@ -331,8 +338,11 @@ impl History {
             || self.empty_bytes > EMPTY_BYTES_MAX
     }
 
-    /// Does one piece of the pruning that is due. The kinds of pruning have a fixed order, so the result does
-    /// not depend on where a batch ends.
+    /// Does one piece of the pruning that is due. Call it only while `needs_pruning` returns true.
+    ///
+    /// It does the first of these that is needed: adapts one buffer to new rules, prunes one buffer's expired
+    /// messages, prunes the hub's oldest message to meet `history_bytes_max`, or forgets one empty buffer.
+    /// This order is fixed, so the result does not depend on where a batch ends.
     pub fn prune(&mut self, rules: &HubRules, time: Time) {
         self.steps_used += MESSAGE_STEPS;
         if let Some(from) = self.adapt_from.take() {

@@ -1,4 +1,4 @@
-//! Checks the rewind of a join before the join's record is appended.
+//! Checks and plans the rewind of a join before the join's record is appended.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +24,10 @@ impl RewindCheck<'_> {
     /// deliver. `asked` is the rewind that the join requests. Returns `None` if it requests none and none of
     /// `groups` has a history rule. `is_new` returns true for a group that the session is not in yet. `free`
     /// returns the free space in the session's outbox.
+    ///
+    /// Fails if the join requests a rewind and none of `groups` has a history rule, or if the rewind asks for
+    /// too many messages, exceeds half of the outbox's free space, or starts at a position that has another
+    /// epoch or after which messages may have been pruned.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
@@ -67,8 +71,8 @@ impl RewindCheck<'_> {
         Ok(Some(Box::new(plan)))
     }
 
-    /// Returns the error for a position from which `groups` can't be rewound. The error names the oldest
-    /// position from which they can.
+    /// Returns the error for a position from which `groups` can't be rewound. The error names a position from
+    /// which they can, chosen so that the rewind gets as many messages as possible.
     pub(super) fn compacted(self, groups: &[GroupName]) -> RewindError {
         let time = self.now.max(self.state.time());
         let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));
@@ -77,8 +81,8 @@ impl RewindCheck<'_> {
     }
 }
 
-/// Returns the history of each group that has a history rule, paired with the result of `is_new` for that
-/// group. A group that is named twice appears once.
+/// Returns the history at `time` of each of `groups` that has a history rule, paired with the result of
+/// `is_new` for that group. A group that is named twice appears once.
 pub(super) fn views<'a>(
     state: &'a HubState,
     groups: &[GroupName],

@@ -1,4 +1,5 @@
-//! History and rewind: groups keep their last messages, and a session that joins can get them first.
+//! History and rewind: groups keep their last messages, and a session that joins can get those before any new
+//! message.
 //!
 //! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
@@ -21,10 +22,11 @@ use crate::log::{Body, Time};
 use crate::session::{MemoryBudget, ShareCharge, Throttle};
 use crate::wire::RewindOutcome;
 
-/// The time from a message's expiry until the leader of an idle hub appends an empty `Report` record, in
-/// milliseconds. The fold's time advances only with records, so an idle hub would otherwise never prune.
+/// The time from a message's expiry until the leader of an idle hub appends a `Report` record, even an empty
+/// one, in milliseconds. The fold's time advances only with records, so an idle hub would otherwise never
+/// prune.
 const PRUNE_DELAY_MS: u64 = 5_000;
-/// The minimum interval between two such records, in milliseconds.
+/// The minimum interval between two `Report` records that are appended for pruning, in milliseconds.
 const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// The number of rewound messages that count as one more join against the rate limits.
 const MESSAGES_PER_JOIN: u32 = 100;
@@ -37,7 +39,7 @@ pub struct HistoryUpkeep {
     /// The number of messages pruned because of the hub's `history_bytes_max`, as of the last update of the
     /// statistics.
     reported_evictions: u64,
-    /// The deadline of the timer, if it is set.
+    /// The deadline of the timer that checks for overdue pruning, if the timer is set.
     timer: Option<Time>,
 }
 
@@ -63,7 +65,8 @@ impl HistoryUpkeep {
         }
     }
 
-    /// Appends an empty report if this gateway leads the hub and a message is overdue for pruning.
+    /// Proposes a `Report` record, even an empty one, if this gateway leads the hub, a message may be overdue
+    /// for pruning, and no report is in flight. Then sets the timer again.
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.timer = None;
         if ctx.role.leads(ctx.state) && prune_time(ctx).is_some_and(|time| time <= ctx.now) {
@@ -72,7 +75,8 @@ impl HistoryUpkeep {
         self.set_timer(ctx);
     }
 
-    /// Sets the timer, or moves it to an earlier time.
+    /// Sets the timer for when a message may be overdue for pruning, but at least `PRUNE_INTERVAL_MS` from
+    /// now. Keeps an earlier deadline. Does nothing if there is no message or the shard is not live.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
         if let Some(deadline) = deadline.filter(|_| ctx.role.is_live()) {
@@ -81,14 +85,15 @@ impl HistoryUpkeep {
     }
 }
 
-/// Returns the time at which the oldest message may be overdue for pruning.
+/// Returns the earliest time at which a message may be overdue for pruning, which is `PRUNE_DELAY_MS` after
+/// its expiry. Returns `None` if the history has no message.
 fn prune_time(ctx: &LiveContext) -> Option<Time> {
     Some(ctx.state.history().first_expiry()?.plus_ms(PRUNE_DELAY_MS))
 }
 
-/// Adds a rewind to the statistics, if this gateway holds the session. A large rewind that the client caused
-/// is also charged to its rate limit on joins. The size is known only after the join, so the charge delays
-/// later joins.
+/// Adds a rewind to the statistics. If the client caused the rewind, also charges one join to its rate limit
+/// for every `MESSAGES_PER_JOIN` rewound messages. Their number is known only after the join, so the charge
+/// delays later joins. Does nothing unless the shard is live and this gateway holds the session.
 pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if !ctx.role.is_live() || !session.ownership.is_held_by(ctx.boot) {
@@ -107,7 +112,8 @@ pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome
     }
 }
 
-/// Lets the socket's writer send the messages that a join has rewound. Call it once the join's ack is queued.
+/// Lets the socket's writer send the messages that a join has rewound. They are held back so that the join's
+/// ack goes first, so call this once that ack is queued. Does nothing for other records.
 #[inline]
 pub fn release_rewound(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     if let Body::Joined { rewind: Some(_), .. } = validated.record.body

@@ -89,9 +89,9 @@ impl Pages {
         self.iter().map(|page| (page.id, page.removed.clone())).collect()
     }
 
-    /// Appends a stored page, whose items come with their sizes in bytes. Returns the items that are not in
-    /// the bitmap `removed`, each with its number and size. Returns `None` if such an item is missing from
-    /// the stored page.
+    /// Appends a stored page, whose items come with their sizes in bytes. Returns the items that the bitmap
+    /// `removed` does not list as removed, each with its number and size. Returns `None` if one of those
+    /// remaining items is `None` in `items`.
     pub fn restore(
         &mut self,
         id: u64,
@@ -136,8 +136,8 @@ impl Pages {
     }
 
     /// Removes the item with this number, and returns its size in bytes. Normally the item stays in the
-    /// stored page until that is compacted. With `must_erase`, the next checkpoint rewrites the page without
-    /// it.
+    /// stored page until the page is compacted. With `must_erase`, the next checkpoint rewrites the page
+    /// without the item.
     pub fn remove(&mut self, number: u64, must_erase: bool) -> usize {
         let Some((&key, page)) = self.pages.range_mut(..=number).next_back() else { return 0 };
         let page = Arc::make_mut(page);
@@ -152,7 +152,7 @@ impl Pages {
         bytes
     }
 
-    /// Returns the oldest message of any group.
+    /// Returns the oldest message of all groups, and remembers its number to shorten the next search.
     pub fn oldest_message(&mut self) -> Option<&Arc<HistoryMessage>> {
         let from = self.oldest_message_number;
         let first_key = self.pages.range(..=from).next_back().map_or(0, |(key, _)| *key);
@@ -167,9 +167,9 @@ impl Pages {
         Some(message)
     }
 
-    /// Rebuilds the page under `key` without the slots of removed items. Merges each neighbour into it if the
-    /// result fits into half a page, so that the number of pages stays proportional to the size of the
-    /// history.
+    /// Rebuilds the page under `key` without the slots of removed items, or drops it if no item is left.
+    /// Merges each neighbour into the rebuilt page if the result fits into half a page, so that the number of
+    /// pages stays proportional to the size of the history.
     fn compact(&mut self, key: u64) {
         let mut bytes = self.pages.get(&key).map_or(0, |page| page.bytes);
         let is_empty = bytes == 0;

@@ -11,7 +11,8 @@ pub fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
     Box::new(PositionFields { position, rewind: receipt.rewind })
 }
 
-/// Adds the request's receipt, if it has one, to an ack that reports success or a duplicate.
+/// Adds the receipt of the acknowledged request, if it has one, to an ack that reports success or a
+/// duplicate. Leaves other responses unchanged, and also an ack that already has a position.
 #[inline]
 pub fn add_to_ack(
     response: &mut Downstream,

@@ -13,7 +13,8 @@ use crate::wire::{GroupName, RewindOutcome};
 /// counts its work.
 const SELECTION_STEPS: usize = 15;
 
-/// Returns the error for a join that the fold has ignored because of its rewind, or `None` for other records.
+/// Returns the error for a join that the fold has ignored because it rewinds from a position that the log has
+/// not reached, or `None` for other records.
 #[inline]
 pub fn refusal(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<RewindError> {
     if validated.verdict != Verdict::Ignored(IgnoreReason::UnknownPosition) {
@@ -23,7 +24,7 @@ pub fn refusal(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<RewindE
 }
 
 /// Delivers the record's rewind, if it has one, to a session. Call it right before the session joins the
-/// record's groups, or right after the record has opened it.
+/// record's groups, or right after the record has opened the session.
 #[inline]
 pub fn apply(ctx: &mut ApplyContext, key: SessionKey) {
     if let Some((plan, groups)) = ctx.record.body.rewind() {
@@ -46,7 +47,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
         _ => is_opened && plan.is_wanted(),
     };
-    if has_other_receipt {
+    if needs_receipt_without_ack {
         session
             .receipts
             .get_or_insert_default()

@@ -16,15 +16,17 @@ pub struct Selected<'a> {
     pub is_complete: bool,
     /// True if messages were left out to stay within the `RewindPlan`'s limits on their number and size.
     pub is_clipped: bool,
-    /// The number of messages that were looked at.
+    /// The number of times that a message was looked at, as a measure of the work done.
     pub visited: usize,
 }
 
 /// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest.
+/// At most `REWIND_MESSAGES_MAX` come from one group.
+///
 /// `views` has the history of each group at `time`, paired with true if the session is not in that group yet.
-/// Only the groups marked true contribute messages. But the result is marked incomplete if any group, marked
-/// or not, may have pruned a message that `plan` asks for. `RewindStart::Last` asks only for messages that
-/// the group's rule would keep, so for it, only pruning by the hub's byte limit counts.
+/// Only the groups paired with true contribute messages. But the result is incomplete if any group in `views`
+/// may have pruned a message that `plan` asks for. `RewindStart::Last` asks only for messages that the
+/// group's rule would keep, so with that start, only pruning by the hub's byte limit counts.
 pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;

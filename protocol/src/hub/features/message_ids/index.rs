@@ -11,7 +11,8 @@ use std::collections::VecDeque;
 pub struct QueueIndex {
     /// Selects the hash function. Clients must not know it, or they could fill one bucket on purpose.
     seed: u64,
-    /// The number of each bucket's newest entry. Entries are numbered in order, and the numbers wrap around.
+    /// For each bucket, the number of its newest entry. An empty bucket has a number that is not in the
+    /// queue. Entries are numbered in order, and the numbers wrap around.
     buckets: Vec<u32>,
     /// The entries, oldest first.
     entries: VecDeque<Entry>,
@@ -22,7 +23,8 @@ pub struct QueueIndex {
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     hash: u32,
-    /// The number of the next older entry in the same bucket.
+    /// The number of the next older entry in the same bucket. If there is none, a number at which
+    /// `candidates` ends the list.
     older: u32,
 }
 
@@ -86,7 +88,7 @@ impl QueueIndex {
         self.entries.push_back(Entry { hash, older });
     }
 
-    /// Multiply-shift hashing, which needs an odd factor.
+    /// Hashes a key with the multiply-shift method, which needs an odd factor.
     fn hash(&self, key: u64) -> u32 {
         (key.wrapping_mul(self.seed | 1) >> 32) as u32
     }

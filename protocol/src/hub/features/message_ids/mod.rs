@@ -30,6 +30,7 @@ pub struct PublishStateUpkeep {
     charge: ShareCharge,
     /// The number of ids evicted before their expiry, as of the last update of the statistics.
     reported_evictions: u64,
+    /// True while the timer for the next sweep is set.
     has_timer: bool,
 }
 
@@ -59,7 +60,8 @@ impl PublishStateUpkeep {
         }
     }
 
-    /// Appends an empty report if this gateway leads the hub and an id is overdue for removal.
+    /// Proposes a sweep if this gateway leads the hub, an id is overdue for removal, and no report is in
+    /// flight. Then sets the timer again.
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.has_timer = false;
         if ctx.role.leads(ctx.state) && sweep_time(ctx).is_some_and(|time| time <= ctx.now) {
@@ -80,7 +82,8 @@ impl PublishStateUpkeep {
     }
 }
 
-/// Returns the time at which the oldest id is overdue for removal.
+/// Returns the time at which the oldest id is overdue for removal, which is `SWEEP_DELAY_MS` after its
+/// expiry. Returns `None` if there is no id.
 fn sweep_time(ctx: &LiveContext) -> Option<Time> {
     Some(ctx.state.message_ids().first_expiry(ctx.state.rules().message_ids()?)?.plus_ms(SWEEP_DELAY_MS))
 }

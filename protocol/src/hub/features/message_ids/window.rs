@@ -76,7 +76,8 @@ impl MessageIds {
         }
     }
 
-    /// Remembers the id of the message that the record at `offset` publishes.
+    /// Remembers the id of the message that the record at `offset` publishes at the fold's `time`. Also
+    /// removes a few expired ids, and evicts the oldest ids above `rules.messages_max`.
     pub fn insert(&mut self, digest: RequestDigest, rules: &MessageIdRules, offset: Offset, time: Time) {
         let published_at = Time(time.0.saturating_sub(self.downtime_ms));
         self.pages.push(RememberedRequest {
@@ -94,7 +95,8 @@ impl MessageIds {
         }
     }
 
-    /// Removes a batch of expired ids. Called for each `Report` record.
+    /// Removes up to `EXPIRED_PER_REPORT_MAX` ids that have expired by `time`. Called for each `Report`
+    /// record.
     pub fn sweep(&mut self, rules: &MessageIdRules, time: Time) {
         self.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
     }

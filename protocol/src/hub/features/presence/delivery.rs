@@ -1,12 +1,12 @@
-//! Delivers the messages of a `NotificationsSent` record. It may hold many messages for large groups, so it
-//! is applied in batches (R15).
+//! Delivers the messages of a `NotificationsSent` record. The record may hold many messages for large groups,
+//! so it is applied in batches (R15).
 
 use crate::hub::ApplyContext;
 use crate::hub::apply::messages::MessageSource;
 use crate::log::Body;
 
-/// Delivers the record's messages from number `next_part` on, until `steps`, the work left in this batch,
-/// runs out. Returns true when all are delivered.
+/// Delivers the record's messages from index `next_part` on, until `steps`, the work left in this batch, runs
+/// out. Updates both values. Returns true once no message is left.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
     let Body::NotificationsSent(sent) = &ctx.record.body else { return true };
     let source = MessageSource::Presence(&sent.messages);
@@ -14,8 +14,9 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         if *steps == 0 {
             return false;
         }
-        // Another shard may have suspended or resumed the group since this record was proposed. Skipping the
-        // message loses nothing, because every watcher gets a new list when the group is resumed.
+        // Another shard may have suspended or resumed the group since this record was proposed. The message
+        // is then outdated. Skipping it loses nothing, because every watcher gets a new list when the group
+        // is resumed.
         let is_current = message.is_suspended == ctx.suspended_groups().contains(&message.group);
         if is_current && message.recipients.is_empty() {
             ctx.fan_out(source, *next_part, &message.companion, None);

@@ -31,7 +31,7 @@ pub struct Part {
 struct Members {
     /// Each member's connection id and user id, as JSON properties without braces.
     json: BTreeMap<ConnectionId, Box<str>>,
-    /// The total length of the values in `json`.
+    /// The total length of the values in `json`, in bytes.
     json_bytes: usize,
 }
 
@@ -81,7 +81,8 @@ impl DirectoryGuard<'_> {
         &mut self.parts[self.own_index]
     }
 
-    /// Returns the offset up to which all parts include the log, or `None` if one is not filled yet.
+    /// Returns the offset up to which all parts reflect the log's records, or `None` if a part is not filled
+    /// yet.
     pub fn applied(&self) -> Option<Offset> {
         self.parts.iter().map(|part| part.applied).min().flatten()
     }

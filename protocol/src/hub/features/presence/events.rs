@@ -12,19 +12,21 @@ use crate::hub::{LiveContext, Output, Purpose};
 use crate::log::{Body, NotificationKey, NotificationsSent};
 use crate::wire::ConnectionId;
 
-/// The limit on a shard's notifications for event handlers. Above it, the oldest are dropped.
+/// The limit on the number of a shard's notifications whose events are not done. Above it, the oldest that
+/// are not in flight are dropped.
 pub const PENDING_PRESENCE_EVENTS_MAX: usize = 100_000;
 /// The maximum number of events that a shard has passed to its driver, and that are not done.
 pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
 /// The maximum number of notifications that one record removes.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
-/// While the memory for notifications is full, each record drops one in this many waiting notifications.
+/// While the memory for notifications is full, each record drops the oldest waiting notifications. Their
+/// count is the number of waiting ones divided by this value, up to `NOTIFICATIONS_PER_RECORD_MAX`.
 const DROP_DIVISOR: usize = 8;
 
 /// One shard's state for sending presence events.
 #[derive(Debug, Default)]
 pub struct EventSender {
-    /// The queue numbers its notifications in order, and `send` continues at this number. Each earlier
+    /// The number, in the queue's order, of the notification at which `send` continues. Each earlier
     /// notification is done, is in flight, or waits behind an event of its session that is in flight.
     next_number: u64,
     /// The notification of each session that has an event in flight.
@@ -51,7 +53,7 @@ impl EventSender {
         if self.is_appending {
             return;
         }
-        let mut removed_for_handlers = self.take_dropped(ctx, queue);
+        let mut removed_for_handlers = self.select_dropped(ctx, queue);
         let room = NOTIFICATIONS_PER_RECORD_MAX - removed_for_handlers.len();
         removed_for_handlers.extend(std::iter::from_fn(|| self.done.pop_first()).take(room));
         if !removed_for_handlers.is_empty() {
@@ -85,9 +87,9 @@ impl EventSender {
         ctx.outputs.push_back(Output::PresenceEvent(Box::new(entry.notification.clone())));
     }
 
-    /// Returns the oldest waiting notifications if there are too many or their memory is full, and counts
-    /// them as dropped.
-    fn take_dropped(&self, ctx: &mut LiveContext, queue: &Queue) -> Vec<NotificationKey> {
+    /// Returns the keys of the oldest waiting notifications if there are too many or their memory is full,
+    /// and counts them as dropped in the statistics. They stay in the queue until a record removes them.
+    fn select_dropped(&self, ctx: &mut LiveContext, queue: &Queue) -> Vec<NotificationKey> {
         let pending = queue.len().saturating_sub(self.done.len());
         let mut count = pending.saturating_sub(PENDING_PRESENCE_EVENTS_MAX);
         if pending > self.in_flight.len() && !ctx.budget.has_capacity_for_notification() {

@@ -6,10 +6,10 @@
 //! flight, and retries it until it is stored, so a session's messages stay in order. The notifications that
 //! arrive meanwhile share the next record.
 //!
-//! Messages of different shards may overtake each other. Each therefore carries an offset, `at`. For a join
-//! or a leave, it is the offset of the change. A list of members includes all changes up to its `at`. That
-//! offset is never before the one at which the list's recipient became a watcher. So the watcher learns of
-//! every change: from the list, or from the change's own message.
+//! Messages of different shards may overtake each other. Each message about members therefore carries an
+//! offset, `at`. For a join or a leave, it is the offset of the change. A list of members includes all
+//! changes up to its `at`. That offset is never before the one at which the list's recipient became a
+//! watcher. So the watcher learns of every change: from the list, or from the change's own message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
 /// An upper bound for the size of a message that lists a group's members, not counting the list, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 96;
 /// An upper bound for the bytes that a notification adds to a record, apart from names and JSON.
-const RECORD_OVERHEAD_BYTES: usize = 48;
+const NOTIFICATION_OVERHEAD_BYTES: usize = 48;
 /// The interval at which a shard checks if the other shards have caught up with it, in milliseconds.
 const CATCH_UP_POLL_MS: u64 = 2;
 
@@ -38,9 +38,11 @@ pub struct MessageSender {
     filled_at: Option<Offset>,
     /// The offset of the last record that this shard has applied completely.
     applied: Offset,
-    /// Suspended groups that may have become small enough.
+    /// Suspended groups that may have become small enough to be resumed.
     resume_candidates: BTreeSet<GroupName>,
+    /// True while a `NotificationsSent` record that this sender has proposed is in flight.
     is_appending: bool,
+    /// True while the timer is set that checks if the other shards have caught up.
     has_timer: bool,
 }
 
@@ -49,7 +51,8 @@ impl MessageSender {
         Self { directory, ..Self::default() }
     }
 
-    /// Enters a join or leave of a watched group into the directory. Returns the group's new number of
+    /// Enters a join or leave of a watched group into the directory. `is_suspended` is true if the group is
+    /// suspended, in which case a leave makes it a candidate for resuming. Returns the group's new number of
     /// members, or `None` if this shard has not filled its part of the directory.
     pub fn on_membership(
         &mut self,
@@ -71,8 +74,8 @@ impl MessageSender {
         Some(directory.count(group))
     }
 
-    /// Notes that a suspended group may have become small enough. Its size is checked before the next record
-    /// is built.
+    /// Notes that a suspended group may have become small enough to be resumed. Its size is checked before
+    /// the next record is built.
     pub fn consider_resuming(&mut self, group: &GroupName) {
         if self.filled_at.is_some() {
             self.resume_candidates.insert(group.clone());
@@ -85,6 +88,7 @@ impl MessageSender {
     }
 
     /// Notes in the directory how far this shard has applied the log, and fills its part first if necessary.
+    /// Filling the part also makes every suspended group a candidate for resuming.
     pub fn on_applied(&mut self, ctx: &LiveContext, applied: Offset) {
         self.applied = applied;
         if self.filled_at.is_none() {
@@ -113,7 +117,8 @@ impl MessageSender {
         }
     }
 
-    /// Proposes the next record, unless one is in flight or there is nothing to do.
+    /// Proposes the next record, unless one is in flight or there is nothing to do. If the record must wait
+    /// for another shard, sets a timer to try again.
     pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue) {
         let has_work = |sender: &Self| queue.len() > 0 || !sender.resume_candidates.is_empty();
         if self.is_appending || !has_work(self) {
@@ -145,7 +150,7 @@ impl MessageSender {
                 return Some(builder.suspension(group, companion, false));
             }
         }
-        builder.batch(queue)
+        builder.record_for_oldest(queue)
     }
 }
 
@@ -153,7 +158,7 @@ impl MessageSender {
 struct RecordBuilder<'a> {
     ctx: &'a LiveContext<'a>,
     directory: DirectoryGuard<'a>,
-    /// The offset up to which the directory includes the log.
+    /// The offset up to which the directory reflects the log's records.
     at: Offset,
     /// The maximum size of a message, and of a record with several notifications, in bytes.
     bytes_max: usize,
@@ -174,7 +179,7 @@ impl RecordBuilder<'_> {
             || self.directory.list_bytes(group) + MESSAGE_OVERHEAD_BYTES > self.bytes_max
     }
 
-    /// Returns the record that suspends or resumes a group.
+    /// Returns the record that suspends a group if `is_suspended` is true, or else resumes it.
     fn suspension(&self, group: GroupName, companion: GroupName, is_suspended: bool) -> NotificationsSent {
         let json = status_json(if is_suspended { "suspended" } else { "resumed" }).into();
         let message = PresenceMessage { group, companion, recipients: Vec::new(), is_suspended, json };
@@ -186,8 +191,9 @@ impl RecordBuilder<'_> {
     }
 
     /// Returns a record for the oldest notifications. If the oldest one's group has become too large, returns
-    /// the record that suspends that group instead.
-    fn batch(&self, queue: &Queue) -> Option<NotificationsSent> {
+    /// the record that suspends that group instead. Returns `None` if the queue is empty, or if the oldest
+    /// notification's offset is after `at`.
+    fn record_for_oldest(&self, queue: &Queue) -> Option<NotificationsSent> {
         let (mut sent, mut bytes) = (NotificationsSent::default(), 0);
         // The index in `sent.messages` of each group's list. All watchers that need the list share it.
         let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
@@ -210,7 +216,7 @@ impl RecordBuilder<'_> {
             let list = lists.get(group).copied().filter(|_| kind == PresenceKind::Present);
             let message =
                 companion.filter(|_| list.is_none()).and_then(|companion| self.message(entry, companion));
-            bytes += RECORD_OVERHEAD_BYTES + 2 * key.connection_id.as_str().len();
+            bytes += NOTIFICATION_OVERHEAD_BYTES + 2 * key.connection_id.as_str().len();
             bytes += message
                 .as_ref()
                 .map_or(0, |message| message.json.len() + 2 * message.companion.as_str().len());

@@ -47,11 +47,11 @@ pub struct Presence {
     handler_queue: Queue,
     message_sender: MessageSender,
     event_sender: EventSender,
-    /// Set once the shard has had a notification or a presence rule. Until then, `after_batch` does nothing.
+    /// True once the shard has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
-    /// The memory of `watcher_queue` and of the suspended groups.
+    /// Charges `watcher_queue` and the suspended groups to the memory share for hub-wide state.
     hub_state_charge: ShareCharge,
-    /// The memory of `handler_queue`.
+    /// Charges `handler_queue` to the memory share for notifications.
     notification_charge: ShareCharge,
 }
 
@@ -112,7 +112,8 @@ impl Presence {
         }
     }
 
-    /// Makes the notifications for one session that has joined or left one group.
+    /// Makes the notifications for one session that has joined or left one group. If the group is watched,
+    /// also enters the change into the directory.
     fn notify(&mut self, ctx: &ApplyContext, subject: &EventSubject, group: &GroupName, kind: PresenceKind) {
         let (rules, is_join) = (ctx.rules(), kind == PresenceKind::Joined);
         if rules.has_presence_event(group.as_str(), is_join) {
@@ -148,7 +149,8 @@ impl Presence {
         self.is_used = true;
     }
 
-    /// Makes a notification for each watcher in `companion`, so that it gets a new list of members.
+    /// Makes a notification for each of this shard's watchers in `companion`, so that the watcher gets a new
+    /// list of members. Does nothing if `companion` is not a companion group.
     fn refresh_watchers(&mut self, ctx: &ApplyContext, companion: &GroupName) {
         let Some(watched) = watched_by(ctx, companion) else { return };
         let watchers = ctx.sessions.keys_in(&Audience::Group(companion.clone()));
@@ -157,8 +159,8 @@ impl Presence {
         }
     }
 
-    /// Applies a change of rules. It may have turned ordinary groups into companion groups, so every watcher
-    /// gets a new list of members.
+    /// Applies a change of rules. The change may have turned ordinary groups into companion groups, so every
+    /// watcher gets a new list of members.
     pub fn apply_configured(&mut self, ctx: &ApplyContext) {
         self.message_sender.on_configured();
         if !ctx.rules().current().presence.is_empty() {
@@ -180,8 +182,8 @@ impl Presence {
         }
     }
 
-    /// Updates the memory charge and sends notifications. `applied` is the offset of the last record that has
-    /// been applied completely.
+    /// Updates the memory charges and, on the leader, sends notifications. `applied` is the offset of the
+    /// last record that has been applied completely. Nothing is sent if it is `None`.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
         if self.is_used || !ctx.state.rules().current().presence.is_empty() {
@@ -206,7 +208,9 @@ impl Presence {
         self.message_sender.on_timer(ctx, &self.watcher_queue);
     }
 
-    /// Continues after the events of these notifications are done: they need no further attempt.
+    /// Notes that the events of these notifications are *done*, which means that they need no further
+    /// attempt. Then starts further events, and proposes the removal of the done notifications. Does nothing
+    /// unless this gateway is the leader.
     pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {
         if ctx.role.leads(ctx.state) {
             keys.into_iter().for_each(|key| self.event_sender.on_done(ctx, &self.handler_queue, key));
@@ -248,7 +252,7 @@ impl Presence {
     }
 }
 
-/// Returns a notification of the record that is being applied. The queue assigns its index.
+/// Builds a notification that is caused by the record being applied. The queue assigns its index.
 fn notification(
     ctx: &ApplyContext,
     subject: EventSubject,

@@ -8,13 +8,13 @@ use crate::wire::ConnectionId;
 
 /// The approximate memory per notification, in bytes, without its group name and its session's identity and
 /// connection state.
-const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(Place, u64)>());
+const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(SortKey, u64)>());
 
-/// The chunk of a notification's session, and the notification's key. The *key* is the session's connection
-/// id, the offset of the record that caused the notification, and an *index* that numbers the notifications
-/// with the same id and offset. Sorting by `Place` keeps the notifications of a chunk adjacent, and also
-/// those of a session.
-type Place = (u16, NotificationKey);
+/// The chunk of a notification's session, and the `NotificationKey`. The latter consists of the session's
+/// connection id, the offset of the record that caused the notification, and an *index* that numbers the
+/// notifications with the same id and offset. Sorting by `SortKey` keeps the notifications of a chunk
+/// adjacent, and also those of a session.
+type SortKey = (u16, NotificationKey);
 
 /// Notifications, numbered in the order of their arrival. A session's notifications are always in the order
 /// of the log. After a restore, those of different sessions may be in another order.
@@ -22,7 +22,7 @@ type Place = (u16, NotificationKey);
 pub struct Queue {
     by_number: BTreeMap<u64, Entry>,
     /// The number under which each notification is stored in `by_number`.
-    numbers: BTreeMap<Place, u64>,
+    numbers: BTreeMap<SortKey, u64>,
     next_number: u64,
     bytes: usize,
 }
@@ -31,9 +31,9 @@ pub struct Queue {
 #[derive(Debug)]
 pub struct Entry {
     pub notification: PresenceNotification,
-    /// The group's number of members after the change, if this gateway was the leader and had the group in
-    /// its `Directory`, the list of members across all shards, at that time. This number is not part of the
-    /// fold.
+    /// The group's number of members after the change, if this shard could count them at that time. Only the
+    /// leader can, from its `Directory`, the list of members across all shards. This number is not part of
+    /// the fold.
     pub members: Option<usize>,
 }
 
@@ -49,7 +49,7 @@ impl Queue {
 
     /// Adds a new notification, and gives it the next free index for its session and offset.
     pub fn push(&mut self, mut notification: PresenceNotification, members: Option<usize>) {
-        let first = place(NotificationKey { index: 0, ..notification.key() });
+        let first = sort_key(NotificationKey { index: 0, ..notification.key() });
         let last = (first.0, NotificationKey { index: u32::MAX, ..notification.key() });
         let previous = self.numbers.range(first..=last).next_back();
         notification.index = previous.map_or(0, |((_, key), _)| key.index.saturating_add(1));
@@ -59,7 +59,7 @@ impl Queue {
     /// Adds a notification that already has its index.
     pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
         self.bytes += memory_bytes(&notification);
-        let replaced = self.numbers.insert(place(notification.key()), self.next_number);
+        let replaced = self.numbers.insert(sort_key(notification.key()), self.next_number);
         self.remove_entry(replaced);
         self.by_number.insert(self.next_number, Entry { notification, members });
         self.next_number += 1;
@@ -67,7 +67,7 @@ impl Queue {
 
     /// Removes a notification, if it is in the queue.
     pub fn remove(&mut self, key: &NotificationKey) {
-        let number = self.numbers.remove(&place(key.clone()));
+        let number = self.numbers.remove(&sort_key(key.clone()));
         self.remove_entry(number);
     }
 
@@ -82,9 +82,9 @@ impl Queue {
         self.by_number.range(first..).map(|(number, entry)| (*number, entry))
     }
 
-    /// Returns the session's next notification after `key`, with its number.
+    /// Returns the notification that follows `key` among those of the same session, with its number.
     pub fn next_of_session(&self, key: &NotificationKey) -> Option<(u64, &Entry)> {
-        let mut later = self.numbers.range((Bound::Excluded(place(key.clone())), Bound::Unbounded));
+        let mut later = self.numbers.range((Bound::Excluded(sort_key(key.clone())), Bound::Unbounded));
         let (_, number) = later.next().filter(|((_, next), _)| next.connection_id == key.connection_id)?;
         Some((*number, self.by_number.get(number)?))
     }
@@ -103,7 +103,7 @@ impl Queue {
     }
 }
 
-fn place(key: NotificationKey) -> Place {
+fn sort_key(key: NotificationKey) -> SortKey {
     (chunk_of(&key.connection_id), key)
 }
 

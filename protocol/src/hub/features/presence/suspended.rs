@@ -31,8 +31,8 @@ impl SuspendedGroups {
         self.groups.len() * GROUP_BYTES + self.name_bytes
     }
 
-    /// Suspends or resumes the group that a record names, if any. Fails if the group is in that state
-    /// already, as happens when several shards notice the same change.
+    /// Applies a record's suspension or resumption of a group, if it has one. Fails if the group is in that
+    /// state already, as happens when several shards notice the same change.
     pub fn apply(&mut self, sent: &NotificationsSent) -> Result<(), IgnoreReason> {
         match sent.suspension() {
             Some((group, true)) if self.groups.insert(group.clone()) => {

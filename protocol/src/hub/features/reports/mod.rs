@@ -10,12 +10,14 @@ use crate::hub::{LiveContext, Purpose, Timer};
 use crate::log::{Body, Confirmation};
 use pending::in_flight;
 
-/// The time for which facts are collected, in milliseconds. A crash forgets them.
+/// The time for which facts are collected, in milliseconds. A crash loses the facts that have not been
+/// written yet.
 pub const REPORT_DELAY_MS: u64 = 500;
 /// The maximum number of confirmations in one report.
 const CONFIRMATIONS_MAX: usize = 4096;
 
-/// Counts a duplicate request that was answered without a record.
+/// Counts, for the next report, a duplicate request that was answered without a record. Does nothing if the
+/// hub's feature level is too low for reports.
 pub fn count_duplicate(ctx: &mut LiveContext) {
     if ctx.state.rules().has_exactly_once_features() {
         ctx.reports.next.suppressed += 1;
@@ -40,7 +42,7 @@ pub fn flush(ctx: &mut LiveContext) {
 }
 
 /// Proposes the next report, even if it is empty, unless another is in flight: reports would otherwise pile
-/// up during a store outage. Returns true if it was proposed.
+/// up during a store outage. Returns false if another report is in flight.
 pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
     let is_free = in_flight(ctx.proposals).next().is_none();
     if is_free {
@@ -58,6 +60,8 @@ pub fn on_timer(ctx: &mut LiveContext) {
     }
 }
 
+/// Proposes the next report, and starts collecting a new one. Discards the report instead if the shard is not
+/// live.
 fn propose(ctx: &mut LiveContext) {
     let report = std::mem::take(&mut ctx.reports.next);
     if ctx.role.is_live() {

@@ -1,8 +1,9 @@
 //! Log retention: keeps the newest part of a hub's log, so that the application can read old messages.
 //!
 //! A hub with log retention or a subscription has a *log start*, the first offset that may be read. The log
-//! is never trimmed past it (R13). The leader raises it with `LogStart` records as the records expire or
-//! outgrow their size limit, but not past the oldest message that a subscription needs.
+//! is never trimmed past it (R13). The leader raises the log start by appending `LogStart` records as the
+//! retained records expire or outgrow their size limit, but not past the oldest message that a subscription
+//! needs.
 //!
 //! * [`retained_log`]: the hub-wide state.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
@@ -25,6 +26,8 @@ const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
 /// `LogStart` records, the leader checks the log start only this many milliseconds after a record is applied,
 /// or once the log has grown by `CHECK_BYTES`.
 const CHECK_DELAY_MS: u64 = 5_000;
+/// The growth of the log, in bytes, after which the leader checks the log start without waiting for
+/// `CHECK_DELAY_MS`.
 const CHECK_BYTES: u64 = 1 << 20;
 
 /// Charges the retained log's in-memory bookkeeping to the memory budget, and raises the log start when that
@@ -36,7 +39,7 @@ pub struct RetentionUpkeep {
     is_appending: bool,
     /// The value of `HubState::applied_bytes` when the log start was last checked.
     checked_bytes: u64,
-    /// The deadline of the timer, if it is set.
+    /// The deadline of the timer for the next check of the log start, if the timer is set.
     deadline: Option<Time>,
 }
 
@@ -45,12 +48,13 @@ impl RetentionUpkeep {
         Self { charge: ShareCharge::hub_state(budget), is_appending: false, checked_bytes: 0, deadline: None }
     }
 
-    /// Updates the memory charge and the log start after records have been applied.
+    /// Updates the memory charge after records have been applied. In the leader's shard 0, also checks
+    /// whether the log start can rise, or schedules that check.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext) {
         let log = ctx.state.readable_log();
         self.charge.set(log.map_or(0, RetainedLog::memory_bytes));
-        if log.is_none() || !is_responsible(ctx) {
+        if log.is_none() || !may_move_start(ctx) {
             return;
         }
         if ctx.state.subscriptions().is_some() && ctx.state.applied_bytes() < self.checked_bytes + CHECK_BYTES
@@ -61,6 +65,8 @@ impl RetentionUpkeep {
         }
     }
 
+    /// Notes that a record of this shard has been read back. If it is a `LogStart` record, the next one may
+    /// be proposed.
     pub fn on_resolved(&mut self, validated: &ValidatedRecord) {
         self.is_appending &= !matches!(validated.record.body, Body::LogStart(_));
     }
@@ -70,10 +76,10 @@ impl RetentionUpkeep {
         self.raise_start_if_due(ctx);
     }
 
-    /// Proposes a new log start, or sets the timer for the next expiry. Does nothing while a `LogStart` record
-    /// is in flight.
+    /// Proposes a higher log start if one is due, or else sets the timer for the expiry of the oldest span.
+    /// Does nothing while a `LogStart` record is in flight, or outside the leader's shard 0.
     fn raise_start_if_due(&mut self, ctx: &mut LiveContext) {
-        let Some(log) = ctx.state.readable_log().filter(|_| is_responsible(ctx) && !self.is_appending) else {
+        let Some(log) = ctx.state.readable_log().filter(|_| may_move_start(ctx) && !self.is_appending) else {
             return;
         };
         self.checked_bytes = ctx.state.applied_bytes();
@@ -96,6 +102,6 @@ impl RetentionUpkeep {
 }
 
 /// Returns true in the leader's shard 0.
-fn is_responsible(ctx: &LiveContext) -> bool {
+fn may_move_start(ctx: &LiveContext) -> bool {
     ctx.sessions.shard_id().index == 0 && ctx.role.leads(ctx.state)
 }

@@ -15,7 +15,7 @@
 //! 1. [`Shard::plan_page`](crate::hub::Shard::plan_page) takes messages from the buffer, and chooses the next
 //!    scan. A scan covers only records that the shard has validated, and has its own copy of their skip list.
 //!    So it stays correct however the hub changes meanwhile.
-//! 2. [`PageReader::read`] gets the records of that scan.
+//! 2. [`PageReader::read`] is called with each record of that scan.
 
 use std::fmt;
 
@@ -51,23 +51,25 @@ pub struct Cursor {
     position: Position,
     progress: Progress,
     /// The hub's time when the previous page was read. The next page may be read at a gateway whose clock is
-    /// behind. It must not list a message that the backward search has already skipped as expired.
+    /// behind. That gateway uses this time instead, so that it does not list a message that the backward
+    /// search has already skipped as expired.
     now: Time,
 }
 
+/// The point that a listing has reached, and its bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Progress {
-    /// The next message to look at, which need not exist. While `left_to_find` is not 0, the listing searches
-    /// backwards from here for its first message.
+    /// The place to look at next. There need not be a message at it. While `left_to_find` is not 0, the
+    /// listing searches backwards from here for its first message.
     next: MessageRef,
-    /// Messages before this time are skipped, until the listing has its first message. `None` after that, and
-    /// for a listing that starts at a position. If the messages at `next` are gone, the listing skips ahead
-    /// while this is set, and fails otherwise.
+    /// Messages published before this time are skipped, until the listing has its first message. `None` after
+    /// that, and for a listing that starts at a position. If the messages at `next` are gone, the listing
+    /// skips ahead while this is `Some`, and fails with `PageError::Compacted` if it is `None`.
     since: Option<Time>,
     /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
     left_to_find: u32,
     /// The last offset that the listing may include. It is `u64::MAX`, except that a listing which begins
-    /// with `PageStart::Last` sets it to the newest offset at that time.
+    /// with `PageStart::Last` sets it to the newest offset when its first page is read.
     until: Offset,
 }
 
@@ -146,8 +148,9 @@ pub struct PageReader {
     scan: Scan,
     scanned_bytes: u64,
     messages: Vec<(Message, Time)>,
+    /// The size of the payloads and metadata in `messages`, in bytes.
     message_bytes: usize,
-    /// True once a message did not fit. It is the one at `progress.next`.
+    /// True once a message did not fit into the page. That message is at `progress.next`.
     is_full: bool,
 }
 
@@ -157,9 +160,10 @@ struct Scan {
     /// The scan covers the messages `from..to`.
     from: MessageRef,
     to: MessageRef,
-    /// The offsets of the records in that part which the fold has ignored.
+    /// The offsets of the records within the scan which the fold has ignored.
     skipped: Vec<OffsetRange>,
-    /// In a backward search, the group's messages so far.
+    /// In a backward search, the places of the group's unexpired messages that this scan has found, oldest
+    /// first.
     found: Vec<MessageRef>,
 }
 
@@ -207,8 +211,9 @@ impl PageReader {
         (&self.group, self.now)
     }
 
-    /// Continues the page as far as `buffer`, the group's history buffer, allows. Returns the offset at which
-    /// the next scan starts, or `None` if the page is complete.
+    /// Adds the next messages to the page if `buffer`, the group's history buffer, has them, or else prepares
+    /// a scan of the log. Returns the offset at which the next scan starts, or `None` if the page is
+    /// complete.
     pub(in crate::hub) fn plan(
         &mut self,
         state: &HubState,
@@ -234,8 +239,8 @@ impl PageReader {
         let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
         let firsts = log_start.map(before).into_iter().chain(buffer_first);
         let first = firsts.min().unwrap_or_default();
-        // If the retention period grows during the page, expired records become readable again. The page may
-        // already have passed over them, so it must not report them as kept.
+        // If the period of log retention grows while the page is being read, expired records become readable
+        // again. The page may already have passed over them, so it must not report them as kept.
         self.first = self.first.max(first);
         let compacted = PageError::Compacted(Position::new(self.epoch, first));
         let applied = state.applied().unwrap_or_default();
@@ -302,14 +307,14 @@ impl PageReader {
     }
 
     /// Prepares a scan of the messages `from..to`, and returns its first offset. Returns `None` if the page
-    /// has scanned enough.
+    /// has already read `PAGE_SCAN_BYTES_MAX`.
     fn start_scan(&mut self, log: &RetainedLog, from: MessageRef, to: MessageRef) -> Option<Offset> {
         let skipped = log.skipped_between(from.offset, to.offset);
         self.scan = Scan { from, to, skipped, found: Vec::new() };
         (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(from.offset)
     }
 
-    /// Takes the next record of the current scan. Returns true if the scan needs another record, in which
+    /// Processes the next record of the current scan. Returns true if the scan needs another record, in which
     /// case the log has one.
     pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
         self.scanned_bytes += record.encoded_bytes() as u64;
@@ -352,8 +357,8 @@ impl PageReader {
         self.trimmed_before = first.max(MessageRef::after(self.scan.from.offset).offset);
     }
 
-    /// Adds a message to the page, unless the listing is still skipping messages that are too old. Returns
-    /// false if the page is full.
+    /// Adds a message that was published at `time` to the page, unless the listing is still skipping messages
+    /// before `Progress::since`. Returns false, without adding the message, if the page was already full.
     fn push(&mut self, message_ref: MessageRef, message: Message, time: Time) -> bool {
         self.progress.next = message_ref;
         self.is_full = self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;

@@ -4,9 +4,9 @@
 //! The store has the records themselves, including those that the fold has ignored. A reader can't tell which
 //! those are, so this state lists them in the *skip list*.
 //!
-//! The list has only the records that `HubState::validate` ignores. A session's shard may ignore further
-//! records, but the list does not need them, because they have no messages. The shard would also ignore a
-//! publish with a duplicate ack id, but such a publish is never appended (R7).
+//! The list has only records that `HubState::validate` ignores. A session's shard may ignore further records,
+//! but the list does not need them, because they have no messages. The shard would also ignore a publish with
+//! a duplicate ack id, but such a publish is never appended (R7).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,9 +21,9 @@ pub const SKIPPED_RANGES_MAX: usize = 500_000;
 /// The size of the records that one read of old records covers, in bytes. It is rounded up to whole spans.
 pub const SCAN_BYTES: u64 = 4 << 20;
 
-/// A span covers about 1/`SPAN_DIVISOR` of the retention period or of the retained bytes, whichever it
-/// reaches first. The constants below bound its duration and size. The log start rises by whole spans, so
-/// this sets how precisely the limits on age and size are met.
+/// A span covers about 1/`SPAN_DIVISOR` of the time for which records are retained, or of the retained bytes,
+/// whichever it reaches first. The constants below bound a span's duration and size. The log start rises by
+/// whole spans, so this divisor sets how precisely the limits on age and size are met.
 const SPAN_DIVISOR: u64 = 64;
 const SPAN_MS_MIN: u64 = 1_000;
 const SPAN_MS_MAX: u64 = 60_000;
@@ -40,11 +40,12 @@ pub struct RetainedLog {
     start: Offset,
     /// The *index*: the retained records, divided into consecutive spans, oldest first.
     spans: VecDeque<LogSpan>,
-    /// The sum of the spans' sizes.
+    /// The sum of the spans' sizes, in bytes.
     bytes: u64,
     /// For each span, the value that `total_bytes` had before the span's first record was added.
     totals: VecDeque<u64>,
-    /// The size of all spans since this state was created or restored, including those that are gone.
+    /// The size of all spans since this state was created or restored, in bytes, including the spans that the
+    /// log start has passed.
     total_bytes: u64,
     /// The skip list: the ignored records that have a message for a group, in log order.
     skipped: VecDeque<OffsetRange>,
@@ -56,7 +57,8 @@ pub struct RetainedLog {
     earlier_deletions: BTreeMap<u64, String>,
     /// The approximate memory of `deletions` and `earlier_deletions`, in bytes.
     deletion_bytes: usize,
-    /// The offset of the last message for a group, or 0 if there was none.
+    /// The offset of the last record that took effect and has a message for any group, or 0 if there was
+    /// none.
     last_message: Offset,
     pub restarts: Restarts,
 }
@@ -106,7 +108,7 @@ impl RetainedLog {
         self.start
     }
 
-    /// Returns the offset after the last span.
+    /// Returns the offset after the last span, or the log start if there is no span.
     pub fn end(&self) -> Offset {
         self.start_of_span(self.spans.len())
     }
@@ -121,8 +123,9 @@ impl RetainedLog {
         self.start_of_span(self.span_index(offset))
     }
 
-    /// Returns the size of the log from the start of the span that contains `offset` to its end, in bytes.
-    /// This is the records' encoded size, plus an overhead for each offset if the log `is_in_memory`.
+    /// Returns the size of the log from the start of the span that contains `offset` to the end of the last
+    /// span, in bytes. This is the records' encoded size, plus an overhead for each offset if the log
+    /// `is_in_memory`.
     pub fn bytes_from(&self, offset: Offset, is_in_memory: bool) -> u64 {
         let index = self.span_index(offset);
         let bytes = self.totals.get(index).map_or(0, |before| self.total_bytes - before);
@@ -147,12 +150,13 @@ impl RetainedLog {
             + self.deletion_bytes
     }
 
-    /// Accounts for the next record of the log, whether it took effect or not. `time` is the fold's time.
-    /// `period_ms` is about the time for which records are retained, which sets the duration of spans.
+    /// Adds the next record of the log to the spans, whether it took effect or not, and notes a deletion of
+    /// history or an ignored message. A `LogStart` record that takes effect is left out. `time` is the fold's
+    /// time. `period_ms` is about the time for which records are retained, which sets the duration of spans.
     pub fn add(&mut self, offset: Offset, record: &Record, takes_effect: bool, time: Time, period_ms: u64) {
         match &record.body {
-            // This record is not added to a span. That span would expire and cause another `LogStart` record,
-            // so an idle hub would never stop writing.
+            // If this record were added to a span, that span would expire and cause another `LogStart`
+            // record, so an idle hub would never stop writing.
             Body::LogStart(_) if takes_effect => return,
             Body::HistoryDeleted(group) if takes_effect => {
                 if self.deletions.insert(group.to_string(), offset.0).is_none() {
@@ -218,8 +222,9 @@ impl RetainedLog {
         self.start_of_span(self.spans.partition_point(|span| span.time < time.0))
     }
 
-    /// Returns the lowest log start at which the records fit into `bytes_max` and the skip list is within its
-    /// limit. The size is the records' encoded size, plus an overhead for each offset if the log
+    /// Returns the log start that is needed to fit the records into `bytes_max`, giving up as few whole spans
+    /// as possible. If the skip list has reached `SKIPPED_RANGES_MAX`, the result also lies past its oldest
+    /// ranges. The size is the records' encoded size, plus an overhead for each offset if the log
     /// `is_in_memory`.
     pub fn start_within(&self, bytes_max: u64, is_in_memory: bool) -> Offset {
         let bytes_per_offset = bytes_per_offset(is_in_memory);
@@ -232,7 +237,7 @@ impl RetainedLog {
             (start, bytes) = (span.end, bytes.saturating_sub(span.bytes));
         }
         if self.skipped.len() >= SKIPPED_RANGES_MAX {
-            // Drop more than necessary, or every further range would need a `LogStart` record.
+            // Pass more ranges than necessary, or every further range would need a `LogStart` record.
             let kept = SKIPPED_RANGES_MAX - SKIPPED_RANGES_MAX / SPAN_DIVISOR as usize;
             start = start.max(self.skipped[self.skipped.len() - kept].end);
         }
@@ -265,8 +270,9 @@ impl RetainedLog {
         }
     }
 
-    /// Returns the end of a forward scan of about `bytes`. Adds up whole spans, starting with the one that
-    /// contains `offset`, until they have that size. Returns `None` if the rest of the log is smaller.
+    /// Returns the exclusive end of a forward scan of about `bytes` bytes. Adds up whole spans, starting with
+    /// the one that contains `offset`, until they have that size. Returns `None` if the rest of the log is
+    /// smaller.
     pub fn offset_after(&self, offset: Offset, bytes: u64) -> Option<Offset> {
         let mut spans = self.spans.range(self.span_index(offset)..);
         let mut sum = 0_u64;

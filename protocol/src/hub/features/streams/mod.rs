@@ -37,8 +37,9 @@ pub const STREAM_PING_INTERVAL_MS: u64 = 1_000;
 /// stays open while its session has pending requests that arrived before the deadline.
 const IDLE_RECHECK_MS: u64 = 100;
 
-/// Delivers the record's messages from number `next_part` on, until `steps`, the work left in this batch,
-/// runs out. Returns true when the record is complete.
+/// Delivers the messages of a `Streamed` record from index `next_part` on, until `steps`, the work left in
+/// this batch, runs out. Updates both values. Once all messages are delivered, updates the publisher's
+/// session and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
     let Body::Streamed(streamed) = &ctx.record.body else { return true };
     let Streamed { stream, change, .. } = streamed;
@@ -69,12 +70,15 @@ pub struct StreamEnds {
     /// The streams whose session has ended, and for which this shard is appending an end. Each is identified
     /// by the offset of its start.
     cancelling: BTreeSet<Offset>,
-    /// Set while the gateway is isolated. No stream is idle then, because its client may be unable to send.
+    /// Set while the gateway is isolated. No stream times out as idle then, because its client may be unable
+    /// to send.
     is_isolated: bool,
 }
 
 impl StreamEnds {
-    /// Reacts to a `Streamed` record that was applied or ignored.
+    /// Reacts to a `Streamed` record that was applied or ignored. Sends the publisher the `StreamAck` that a
+    /// start or an end is owed, fails the stream if this shard's record was fenced, and ends streams that are
+    /// left without a session.
     pub fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord, streamed: &Streamed) {
         let Streamed { stream, change, number } = streamed;
         let is_own = validated.resolves_append_of(ctx.proposer)
@@ -123,7 +127,8 @@ impl StreamEnds {
         }
     }
 
-    /// Cancels the timer and the streams of a session that a record has ended.
+    /// Cancels the stream timer of a session that a record has ended. The leader also proposes an end for
+    /// each of that session's open streams.
     pub fn on_session_ended(
         &mut self,
         ctx: &mut LiveContext,
@@ -135,7 +140,9 @@ impl StreamEnds {
         self.cancel_without_session(ctx, &session.identity.connection_id);
     }
 
-    /// Ends the streams of a session that no longer exists, if this is the leader's shard for that session.
+    /// Proposes an end with the error `Cancelled` for each open stream of a session that no longer exists,
+    /// unless one is in flight. Does nothing unless this gateway is the leader, and this shard serves the
+    /// session's chunk.
     fn cancel_without_session(&mut self, ctx: &mut LiveContext, session: &ConnectionId) {
         let open = ctx.state.streams().of(session);
         if open.is_empty()
@@ -154,7 +161,8 @@ impl StreamEnds {
         }
     }
 
-    /// Ends the streams of ended sessions that an earlier leader or boot has left open.
+    /// On the leader, ends the streams whose session has ended, and that an earlier leader or boot has left
+    /// open.
     pub fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
         for session in ctx.state.streams().sessions() {
             self.cancel_without_session(ctx, session);
@@ -172,7 +180,8 @@ impl StreamEnds {
         }
     }
 
-    /// Ends the session's idle streams, and sends the ping that is due.
+    /// Proposes an end for each of the session's streams whose idle timeout has passed, if this gateway is
+    /// responsible for the session. Then calls `run_due_work`.
     pub fn on_timer(&self, ctx: &mut LiveContext, key: SessionKey) {
         let Some(session) = ctx.sessions.get_mut(key) else { return };
         let oldest_pending = session.oldest_pending_arrival();
@@ -199,9 +208,10 @@ impl StreamEnds {
     }
 }
 
-/// Does the work that is due for a session's streams. Tells the client of their ends, proposes the end of
-/// each failed stream, and sets the timer for the next idle timeout or ping. Call it when a stream has
-/// started, ended or failed, and when the session has a new socket, holder or owner.
+/// Does the work that is due for a session's streams. Tells the client of the streams that have ended, and
+/// sets the timer for the next idle timeout or ping. If this gateway is responsible for the session, also
+/// proposes the end of each failed stream. Call it when a stream has started, ended or failed, and when the
+/// session has a new socket, holder or owner.
 pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else { return };
     let open = ctx.state.streams().of(&session.identity.connection_id);
@@ -281,8 +291,9 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     }
 }
 
-/// Closes the streams that have records in a batch which is certainly not in the log. A `StreamNack` response
-/// could ask for the parts again, but the official JavaScript client would not resend them.
+/// Fails the streams that have records in the session's batch, whose append has definitely failed. A
+/// `StreamNack` response could ask for the parts again, but the official JavaScript client would not resend
+/// them.
 pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     let records = ctx.sessions[key].requests.unresolved_records();
     let failed: Vec<_> = records.filter(|record| matches!(record.body, Body::Streamed(_))).cloned().collect();
@@ -321,9 +332,10 @@ fn fail(
 }
 
 /// Returns false for a `StreamNack` that must not be sent. A `StreamNack` refuses a part, and names the part
-/// number that the stream expects next. That number was chosen on the assumption that the earlier parts of
-/// its batch take effect. Clients take that number as an ack of all parts below it, so it must match the
-/// applied state (R3).
+/// number that the stream expects next. That number was chosen on the assumption that the parts before the
+/// refused one in the session's batch take effect. Clients take the number as an ack of all parts below it,
+/// so it must match `open`, the session's open streams in the applied state (R3). Returns true for any other
+/// kind of response.
 pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
     let Downstream::StreamNack { stream_id, next_number, .. } = response else { return true };
     open.get(stream_id).is_some_and(|open| open.next_number == *next_number)

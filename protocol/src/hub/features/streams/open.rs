@@ -1,8 +1,8 @@
 //! The open streams of a hub.
 //!
-//! They are hub-wide state, because they decide whether a record reaches other sessions (R4). A part or end
-//! takes effect only at exactly the stream's next number. So of two ends only one counts, and no part follows
-//! it, whichever gateways append them.
+//! The open streams are hub-wide state, because they decide whether a record reaches other sessions (R4). A
+//! part or end takes effect only at exactly the stream's next number. So whichever gateways append a stream's
+//! records, only one end takes effect, and no part after that end does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,7 +55,8 @@ impl OpenStreams {
         self.by_session.keys()
     }
 
-    /// Applies the record at `offset`. Fails if it is not the stream's next step.
+    /// Applies the record at `offset`. Fails if it starts a stream that is already open, or if its parts or
+    /// end don't match an open stream and that stream's next number.
     pub fn apply(&mut self, offset: Offset, streamed: &Streamed) -> Result<(), Rejection> {
         let Streamed { stream, number, change } = streamed;
         let open = self.by_session.get_mut(&stream.connection_id).and_then(|open| open.get_mut(&stream.id));

@@ -3,7 +3,7 @@
 //! | Limit | Counts | Refuses |
 //! |---|---|---|
 //! | `backlog_max` | waiting and open messages | publishes to the subscription's groups |
-//! | `backlog_bytes_max` | the log that the subscription keeps from being trimmed | all publishes of the hub |
+//! | `backlog_bytes_max` | the log that the backlog keeps from being trimmed | all publishes of the hub |
 //!
 //! Both are checked only before the append (R4). A shard counts its own appends in flight against
 //! `backlog_max`, but can't see those of other shards and gateways, so the backlog may exceed that limit.
@@ -20,8 +20,8 @@ use crate::hub::apply::messages::MessageSource;
 use crate::log::{BacklogPolicy, Body, Offset, Proposer, Settlement};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
-/// The backlogs' sizes are measured whenever the log has grown by this many bytes. Measuring them for each
-/// publish would cost too much (R15).
+/// The growth of the log, in bytes, after which the backlogs' sizes are measured again. Measuring them for
+/// each publish would cost too much (R15), so that is done only while a backlog is at its byte limit.
 const MEASURE_INTERVAL_BYTES: u64 = 16 << 10;
 
 /// The refusal of a publish because of a subscription's backlog.
@@ -89,8 +89,8 @@ pub struct Backpressure {
 pub struct Admission<'a, 'b> {
     backpressure: &'b mut Backpressure,
     subscriptions: &'a Subscriptions,
-    /// A subscription that has reached its `backlog_bytes_max`, if any. The hub then refuses all publishes,
-    /// except transactions with settlements.
+    /// A subscription with `BacklogPolicy::Refuse` that has reached its `backlog_bytes_max`, if any. The hub
+    /// then refuses all publishes, except transactions with settlements.
     pub oversized: Option<&'a Subscription>,
 }
 
@@ -110,12 +110,12 @@ impl Backpressure {
         Some(Admission { backpressure: self, subscriptions, oversized })
     }
 
-    /// Counts the admitted messages as in flight until the record with the key counter `last` is resolved.
-    /// That is the last record of their append.
+    /// Counts the admitted messages as in flight until the last record of their append is resolved.
+    /// `last_counter` is the counter in that record's key.
     #[inline]
-    pub fn on_append(&mut self, last: u64) {
+    pub fn on_append(&mut self, last_counter: u64) {
         if !self.admitted.is_empty() {
-            self.in_flight.extend(self.admitted.drain(..).map(|created| (last, created)));
+            self.in_flight.extend(self.admitted.drain(..).map(|created| (last_counter, created)));
         }
     }
 
@@ -154,10 +154,10 @@ impl Backpressure {
 
 impl<'a> Admission<'a, '_> {
     /// Checks a record that is otherwise ready to be appended, and counts its messages if it is admitted.
-    /// `can_refuse` is false if its sender would not learn of a refusal, which exempts it from `backlog_max`.
-    /// A transaction with settlements is exempt from `backlog_bytes_max`, and also from the `backlog_max` of
-    /// each subscription in which it completes a delivery. Subscriptions take no stream parts, so streams are
-    /// not checked here.
+    /// `can_refuse` is false if the record's sender would not learn of a refusal, which exempts the record
+    /// from `backlog_max`. A transaction with settlements is exempt from `backlog_bytes_max`, and also from
+    /// the `backlog_max` of each subscription in which it completes a delivery. Subscriptions take no stream
+    /// parts, so streams are not checked here.
     pub fn admit(&mut self, body: &Body, can_refuse: bool) -> Result<(), (&'a Subscription, BacklogLimit)> {
         let settlements = match body {
             Body::Published(_) | Body::Sent(_) => &[][..],

@@ -21,8 +21,8 @@ use crate::log::{MessageRef, Offset, QueuedMessage, Time};
 use crate::session::MemoryBudget;
 
 /// Returns true if buffers may take messages that no worker can get yet. Buffers are charged to the memory
-/// share for hub-wide state, which requests need too, so they do this only while less than half of that share
-/// is used.
+/// share for hub-wide state, which requests need too, so they take such messages only while less than half of
+/// that share is used.
 pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
     budget.hub_state_bytes() < budget.hub_state_bytes_max() / 2
 }
@@ -69,7 +69,8 @@ impl Messages {
 }
 
 impl Buffer {
-    /// Creates an empty buffer.
+    /// Creates an empty buffer. Unless the subscription is caught up, the buffer has a gap from the cursor
+    /// on.
     pub fn new(subscription: &Subscription) -> Self {
         let gap = Gap { start: subscription.cursor(), published_at: None, tail: None };
         let gap = (!subscription.is_caught_up()).then_some(gap);
@@ -102,8 +103,9 @@ impl Buffer {
         }
     }
 
-    /// Frees the messages that the subscription no longer needs.
-    pub fn prune(&mut self, subscription: &Subscription) {
+    /// Frees the waiting messages that the cursor has passed. Also frees the copies of open messages, unless
+    /// the subscription has an open message that is not leased.
+    pub fn free_unneeded(&mut self, subscription: &Subscription) {
         self.head.remove_before(subscription.cursor());
         if !self.open.list.is_empty() && subscription.open().all(|open| open.is_leased()) {
             self.open = Messages::default();
@@ -132,12 +134,15 @@ impl Buffer {
         self.open.list.get(self.open.list.binary_search_by_key(&origin, |message| message.origin).ok()?)
     }
 
-    /// Returns true if there is a gap, and the messages before it use less than `bytes` of memory.
+    /// Returns true if there is a gap, and the waiting messages before it use less than `bytes` bytes of
+    /// memory.
     pub fn is_low(&self, bytes: usize) -> bool {
         self.gap.is_some() && self.head.bytes < bytes
     }
 
-    /// Plans a scan of the start of the gap, if there is one.
+    /// Plans a scan of the start of the gap, or returns `None` if there is no gap. The scan collects messages
+    /// until they use `bytes_max` of memory. If it is planned to reach the gap's end, the buffer starts a
+    /// tail, unless it has one.
     pub fn scan_gap(
         &mut self,
         subscription: &Subscription,

@@ -13,9 +13,9 @@ pub struct DeadLetter<'a> {
 }
 
 impl DeadLetter<'_> {
-    /// Returns the message for the dead letter group. Entries are added to its metadata that say where the
-    /// original came from and why it is a dead letter. They replace any entries with the same keys, so that
-    /// the publisher can't forge them.
+    /// Returns the message to publish to `group`, the dead letter group. Its metadata gets further entries
+    /// that say where the original came from and why it is a dead letter. Those replace any entries with the
+    /// same keys, so that the publisher can't forge them.
     pub fn to_item(
         self,
         subscription: &SubscriptionName,

@@ -15,7 +15,7 @@ use crate::wire::Outcome;
 /// The number of further messages that can be leased, under each of the two limits on leases.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Capacity {
-    /// The number of messages that workers can take.
+    /// The number of further messages that the workers' credit allows them to take.
     pub credit: usize,
     /// The number of further messages that `outstanding_max` allows to be open.
     pub openable_count: usize,
@@ -30,7 +30,7 @@ impl Forecast {
         self.0.push_back((counter, capacity));
     }
 
-    /// Forgets the records up to `counter`, which are no longer in flight.
+    /// Forgets the records up to and including `counter`, which are no longer in flight.
     pub fn remove_through(&mut self, counter: u64) {
         self.0.retain(|(other, _)| *other > counter);
     }

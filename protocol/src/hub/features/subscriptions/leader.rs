@@ -16,16 +16,18 @@ use crate::log::{BacklogPolicy, Body, MessageRef, Offset, Time};
 
 /// The maximum number of a hub's scans in flight.
 pub const SCANS_MAX: usize = 4;
-/// No further record is appended while the leader's records in flight have this size, in bytes. One message
-/// may be copied for a thousand subscriptions, which would otherwise fill the store's queue for all writers.
+/// The total size of the leader's records in flight, in bytes, at which it appends no further record. One
+/// message may be copied for a thousand subscriptions, which would otherwise fill the store's queue for all
+/// writers.
 const APPENDING_BYTES_MAX: usize = 8 << 20;
-/// The memory for one subscription's buffer, in bytes. A scan may take the buffer beyond this by half as much
-/// again, plus one message.
+/// The limit on the memory of one subscription's buffer, in bytes. A scan may take the buffer beyond the
+/// limit by half of the limit, plus one message.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
-/// The maximum *grace period*, in seconds: the time after a start or an outage in which no lease expires.
-/// Workers need that time to reconnect and renew their leases.
+/// The maximum *grace period*, in seconds: the time in which no lease expires after a gateway has become the
+/// leader, or after an outage. A subscription's grace period is its ack wait, up to this maximum. Workers
+/// need that time to reconnect and renew their leases.
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
 /// Subscriptions with `BacklogPolicy::Skip` are checked against their `backlog_bytes_max` whenever the log
 /// has grown by this many bytes.
@@ -42,7 +44,7 @@ pub struct Leader {
     scan_queue: VecDeque<Offset>,
     scans_in_flight: usize,
     /// The size of each subscription's record in flight, in bytes. A subscription has at most one, because
-    /// the next record is planned from its result.
+    /// the next record is planned from the result of the previous one.
     appending: BTreeMap<Offset, usize>,
     /// The sum of `appending`.
     appending_bytes: usize,
@@ -68,8 +70,8 @@ struct LeaderEntry {
     /// The memory of `buffer` when the subscription was last planned, in bytes.
     counted_bytes: usize,
     forecast: Forecast,
-    /// The start of the grace period: the time at which this boot began to lead, or the log was last
-    /// unavailable.
+    /// The start of the grace period: the time at which this entry was created, or the last time at which
+    /// workers may have been unable to renew their leases.
     available_since: Time,
     /// True while the subscription is in `Leader::append_queue`.
     is_queued: bool,
@@ -154,7 +156,7 @@ impl Leader {
                 && let Some(subscription) = subscriptions.by_id(id)
                 && let Some(message) = source.queued_message(origin, record.time)
             {
-                buffer.prune(subscription);
+                buffer.free_unneeded(subscription);
                 let fits = has_spare_memory(ctx.budget)
                     && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
                 // Even without enough memory, keep a message if the buffer is empty and a worker can take the
@@ -199,7 +201,7 @@ impl Leader {
         self.resolved_through = self.resolved_through.max(self.forecast_through);
     }
 
-    /// Adds the records that this shard has proposed since the last call to the forecasts.
+    /// Updates the forecasts with the records that this shard has proposed since the last call.
     fn update_forecasts(&mut self, ctx: &LiveContext) {
         let Some(subscriptions) = ctx.state.subscriptions() else { return };
         let Self { entries, changed, forecast_through, .. } = self;
@@ -218,6 +220,9 @@ impl Leader {
         }
     }
 
+    /// Adds the messages of a scan that has ended to its subscription's buffer. Pauses the subscription's
+    /// work for `APPEND_RETRY_MS` if the scan is incomplete, or has found none of the open messages that it
+    /// looked for.
     pub fn on_scanned(&mut self, ctx: &LiveContext, mut scan: LogScan) {
         self.scans_in_flight = self.scans_in_flight.saturating_sub(1);
         let id = scan.subscription;
@@ -237,7 +242,8 @@ impl Leader {
         self.changed.insert(id);
     }
 
-    /// Does the work that is due. While `is_isolated`, no lease expires.
+    /// Proposes the records and starts the scans that are due, for the subscriptions that have changed or are
+    /// queued. While `is_isolated`, no lease expires.
     pub fn run(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         self.update_forecasts(ctx);
         if let Some(subscriptions) = ctx.state.subscriptions()
@@ -264,7 +270,8 @@ impl Leader {
     }
 
     /// Proposes the record and starts the scan that one subscription needs next, if any. If no record is due,
-    /// sets the subscription's timer.
+    /// sets the subscription's timer. Queues the subscription if the limit on appends or on scans is reached,
+    /// and drops its entry if it has been deleted.
     fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
         let (state, timer) = (ctx.state, Timer::Feature(FeatureTimer::Subscription(id)));
         let Some(entry) = self.entries.get_mut(&id) else { return };
@@ -275,7 +282,7 @@ impl Leader {
             self.entries.remove(&id);
             return;
         };
-        entry.buffer.prune(subscription);
+        entry.buffer.free_unneeded(subscription);
         entry.forecast.remove_through(self.resolved_through);
         entry.counted_bytes = entry.buffer.bytes();
         self.buffered_bytes += entry.counted_bytes;

@@ -1,10 +1,10 @@
 //! Durable subscriptions: named queues over groups, with competing workers.
 //!
 //! A subscription stores no messages. It consists of a *cursor* into the hub's log, and a short list of
-//! *open* messages: those that have been delivered and have not ended. The log is not trimmed past either
-//! (R13). The leader reads the next messages and appends them again in an `Assigned` record. The fold
-//! *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP. The worker *settles* its lease
-//! in a transaction, which is ignored unless the lease is still current.
+//! *open* messages: those that have been delivered and have not ended. The log is trimmed neither past the
+//! cursor nor past an open message (R13). The leader reads the next messages and appends them again in an
+//! `Assigned` record. The fold *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP. The
+//! worker *settles* its lease in a transaction, which is ignored unless the lease is still current.
 //!
 //! The hub-wide state:
 //!
@@ -93,9 +93,10 @@ impl SubscriptionUpkeep {
         self.pulls.is_empty() && !self.leader.as_ref().is_some_and(|leader| leader.is_scanning())
     }
 
-    /// Reacts to a record right after its validation. This can't wait until the record is fully applied.
-    /// Validation has already added the record's messages to the subscriptions, and the leader may plan
-    /// between two batches of a transaction, so its buffers must have those messages by then.
+    /// Passes a record to the pulls and the leader's state right after its validation, and creates that state
+    /// if this shard needs it. This can't wait until the record is fully applied. Validation has already
+    /// added the record's messages to the subscriptions, and the leader may plan between two batches of a
+    /// transaction, so the leader's buffers must have those messages by then.
     #[inline]
     pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if self.is_used || ctx.state.subscriptions().is_some() {
@@ -138,11 +139,13 @@ impl SubscriptionUpkeep {
         self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, Time(0)));
     }
 
-    /// Notes that the leader's record for the subscription `id` has definitely not been stored.
+    /// Notes that the leader's record for the subscription `id` has definitely not been stored. The next one
+    /// waits for `APPEND_RETRY_MS`.
     pub fn on_not_stored(&mut self, id: Offset, now: Time) {
         self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, now.plus_ms(APPEND_RETRY_MS)));
     }
 
+    /// Handles the timer of the subscription `id`, so that the leader plans its work again.
     pub fn on_timer(&mut self, id: Offset) {
         self.leader.iter_mut().for_each(|leader| leader.on_timer(id));
     }
@@ -165,7 +168,8 @@ impl SubscriptionUpkeep {
         }
     }
 
-    /// Sets whether the gateway is isolated from its cluster. No lease expires during isolation.
+    /// Sets whether the gateway is isolated from its cluster. No lease expires during isolation, or in the
+    /// grace period after it.
     pub fn set_isolated(&mut self, now: Time, is_isolated: bool) {
         if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
             self.leader.iter_mut().for_each(|leader| leader.restart_grace(now));

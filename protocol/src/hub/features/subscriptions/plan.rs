@@ -22,7 +22,7 @@ pub const LEADER_RECORD_BYTES_MAX: usize = 256 << 10;
 const DEAD_LETTER_BYTES: usize = 128;
 /// While messages are leased, a backlog may exceed `backlog_bytes_max` by their size, plus
 /// `backlog_bytes_max` divided by this number. The second amount allows for the other bytes of the records
-/// that lease them. See `skip_above_bytes`.
+/// that lease them. The whole allowance is at most `backlog_bytes_max`. See `skip_above_bytes`.
 const LEASE_ROOM_DIVISOR: u64 = 16;
 
 /// Determines the work that is due for one subscription.
@@ -71,8 +71,8 @@ impl<'a> Planner<'a> {
         Self { ctx, subscription, buffer, expected, grace_end, skip_before }
     }
 
-    /// Returns the plan, which has only the most urgent record. Records that end open messages come before
-    /// deliveries, because `outstanding_max` limits the number of open messages.
+    /// Returns the plan. If several records are due, it has only the most urgent one. Records that end open
+    /// messages come before deliveries, because `outstanding_max` limits the number of open messages.
     pub fn plan(&self) -> Plan {
         let has_credit = self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
         let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
@@ -108,6 +108,8 @@ impl<'a> Planner<'a> {
         self.retention_end(published_at) <= self.ctx.now
     }
 
+    /// Returns the reason why an open message is a dead letter now, or `None` if it is not one. A leased
+    /// message never is, even if it is past the subscription's retention.
     fn dead_reason(&self, open: &OpenMessage) -> Option<DeadReason> {
         match open.state {
             OpenState::Dead(reason) => Some(reason),
@@ -124,8 +126,8 @@ impl<'a> Planner<'a> {
         LEADER_RECORD_BYTES_MAX.min(self.ctx.config.response_bytes_max)
     }
 
-    /// Returns the new cursor once `messages` are taken. They must be open messages, followed by the first
-    /// waiting ones.
+    /// Returns the cursor to store in a record that leases or ends `messages`. They must be any number of
+    /// open messages, followed by the first waiting ones without a gap.
     fn cursor_after(&self, messages: impl Iterator<Item = MessageRef>) -> MessageRef {
         let waiting = messages.filter(|message| *message >= self.subscription.cursor());
         self.buffer.cursor_after(waiting.count(), self.subscription)
@@ -139,7 +141,8 @@ impl<'a> Planner<'a> {
         Box::new(Advanced { subscription, previous, expired_through: Time(0), ended, cursor })
     }
 
-    /// Returns the record that drops as many of `messages` as fit, unless there are none.
+    /// Returns an `Advanced` record that drops as many of `messages` as fit into one record, or `None` if
+    /// `messages` is empty.
     fn skip(&self, messages: impl Iterator<Item = MessageRef>) -> Option<Body> {
         let count_max = (self.record_bytes_max() / size_of::<MessageRef>()).max(1);
         let ended: Vec<MessageRef> = messages.take(count_max).collect();
@@ -153,6 +156,8 @@ impl<'a> Planner<'a> {
         self.skip(messages.take_while(|message| message.offset < self.skip_before))
     }
 
+    /// Returns the record that expires the leases which have run out, or `None` if there are none or
+    /// `grace_end` has not been reached.
     fn expire_leases(&self) -> Option<Body> {
         let now = self.ctx.now;
         let has_run_out =
@@ -162,9 +167,11 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the record that publishes the dead letters. The record drops them instead if there is no dead
+    /// Returns the record that publishes the dead letters, if there are any. They include the waiting
+    /// messages that are past the subscription's retention. The record drops them instead if there is no dead
     /// letter group, or if neither a subscription nor history keeps that group's messages. If the first dead
-    /// letter is not in memory, returns `None` and adds the open ones to `open_to_read`.
+    /// letter is not in memory, returns `None` and adds all dead letters that are open messages to
+    /// `open_to_read`.
     fn end_dead_messages(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let open: Vec<_> =
             self.subscription.open().filter_map(|open| Some((open, self.dead_reason(open)?))).collect();
@@ -285,7 +292,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns the size of the backlog above which the policy `skip` drops messages, in bytes.
+/// Returns the size of the backlog above which `BacklogPolicy::Skip` drops messages, in bytes.
 ///
 /// That size is `backlog_bytes_max` plus an allowance for leased messages, because the `Assigned` record that
 /// leases a message writes it to the log again. Without the allowance, delivering the oldest message of a

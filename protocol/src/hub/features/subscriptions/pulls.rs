@@ -1,9 +1,10 @@
 //! Pulls: the application's requests for a subscription's next messages.
 //!
-//! A pull is a worker that is removed from its subscription as soon as a record leases messages to it. It is
-//! answered from the fold, when messages are leased to it or when its `Leave` record takes effect. Its timer
-//! only appends that `Leave` record. If the timer answered the pull, an `Assigned` record in flight could
-//! lease it a message that nobody would receive.
+//! A pull is a worker that is removed from its subscription as soon as a record leases messages to it. The
+//! pull is answered from the fold, when messages are leased to it or when its `Leave` record takes effect.
+//! When its wait ends, its timer only proposes that `Leave` record. If the timer answered the pull, an
+//! `Assigned` record in flight could still lease a message to the pull, and nobody would receive that
+//! message.
 
 use std::collections::BTreeMap;
 
@@ -30,9 +31,10 @@ pub struct Pulls {
 #[derive(Debug)]
 struct Pull {
     subscription: SubscriptionName,
-    /// The offset of its `Join` record, once that has taken effect.
+    /// The id of the pull's worker: the offset of its `Join` record, once that record has taken effect.
     worker: Option<Offset>,
-    /// The end of the wait. `None` once it has passed, or the pull is cancelled.
+    /// The time at which the pull stops waiting for messages. `None` once that time has passed, or the pull
+    /// is cancelled.
     deadline: Option<Time>,
 }
 
@@ -53,7 +55,9 @@ impl Pulls {
         self.by_id.is_empty()
     }
 
-    /// Appends the record with which a pull joins its subscription.
+    /// Proposes the `Join` record with which a pull becomes a worker of its subscription, and sets the pull's
+    /// timer. Answers with an error instead if the shard is not live, or the record is refused before the
+    /// append.
     pub fn start(&mut self, ctx: &mut LiveContext, request: PullRequest) {
         let PullRequest { id, subscription, messages_max, wait_ms } = request;
         if !ctx.role.is_live() {
@@ -76,7 +80,8 @@ impl Pulls {
         ctx.propose(body, Purpose::Pull(id));
     }
 
-    /// Handles a pull's `Join` record that has been read back, or has definitely failed (`None`).
+    /// Handles a pull's `Join` record that has been read back, or whose append has definitely failed, in
+    /// which case `validated` is `None`. Answers the pull with an error unless the record has taken effect.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, id: CommandId, validated: Option<&ValidatedRecord>) {
         match validated.map(|validated| (validated.verdict, validated.offset)) {
             Some((Verdict::TakesEffect, offset)) => {
@@ -92,8 +97,8 @@ impl Pulls {
         }
     }
 
-    /// Ends a pull's wait. The pull is answered only later, when a record removes its worker from the
-    /// subscription.
+    /// Ends a pull's wait. Its `Leave` record is proposed as soon as its `Join` record has taken effect. The
+    /// pull is answered only later, when a record removes its worker from the subscription.
     pub fn end_wait(&mut self, ctx: &mut LiveContext, id: CommandId) {
         if let Some(pull) = self.by_id.get_mut(&id)
             && let Some(deadline) = pull.deadline.take()
@@ -103,7 +108,8 @@ impl Pulls {
         }
     }
 
-    /// Answers the pulls whose workers a record has removed.
+    /// Answers the pulls whose workers a record has removed: with the messages that it has leased to them,
+    /// with no messages after a `Leave` record, or with `NotFound` if it has deleted their subscription.
     pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if self.by_worker.is_empty() || !validated.takes_effect() {
             return;

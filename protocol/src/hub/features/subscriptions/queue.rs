@@ -72,8 +72,8 @@ pub struct Subscription {
     pub(super) workers: Workers,
 }
 
-/// Returns the memory that a subscription reserves, in bytes. It covers all the messages that it may open, so
-/// that processing a backlog never needs more.
+/// Returns the memory that a subscription reserves, in bytes. The amount covers as many open messages as
+/// `outstanding_max` allows, so that processing a backlog never needs more.
 pub fn reserved_bytes(settings: &SubscriptionSettings) -> usize {
     let pattern_bytes: usize = settings.groups.iter().map(String::len).sum();
     SUBSCRIPTION_BYTES
@@ -81,13 +81,15 @@ pub fn reserved_bytes(settings: &SubscriptionSettings) -> usize {
         + settings.outstanding_max as usize * OPEN_MESSAGE_BYTES
 }
 
-/// Returns the size that counts against a worker's `bytes_max`.
+/// Returns the size of a message's payload and metadata, in bytes. While the message is leased, this size
+/// counts against its worker's `bytes_max`.
 pub fn lease_bytes(message: &QueuedMessage) -> u32 {
     u32::try_from(message.content_bytes()).unwrap_or(u32::MAX)
 }
 
 impl Subscription {
-    /// Creates the subscription of the record at `created`. It takes the messages from offset `start` on.
+    /// Creates a subscription for the `Subscription` record at offset `created`. The subscription takes the
+    /// messages from offset `start` on.
     pub fn new(
         name: SubscriptionName,
         settings: SubscriptionSettings,
@@ -151,8 +153,8 @@ impl Subscription {
         &self.patterns
     }
 
-    /// Returns the offset of the record that created the subscription. It serves as its id, because a name
-    /// can be used again.
+    /// Returns the offset of the record that created the subscription. That offset serves as the
+    /// subscription's id, because a name can be used again.
     pub fn created(&self) -> Offset {
         self.created
     }
@@ -176,16 +178,16 @@ impl Subscription {
         self.counts
     }
 
-    /// Returns true if no message waits. No record is then needed to advance the cursor: it jumps to the next
-    /// matching message when that is published.
+    /// Returns true if the cursor is past the newest message, so that no message waits. No record is then
+    /// needed to advance the cursor: it jumps to the next matching message when that message is published.
     pub fn is_caught_up(&self) -> bool {
         self.cursor > self.newest
     }
 
     /// Returns the number of waiting messages, not counting those that were published before the subscription
     /// was created. The result is 0 once the cursor is past the newest message, whatever the stored count
-    /// says. If the cursor has wrongly passed over a message, `SubscriptionStatus::imbalance` therefore shows
-    /// it.
+    /// says. A message that the cursor has wrongly passed over is then missing from the counts, so
+    /// `SubscriptionStatus::imbalance` reveals the mistake.
     pub fn waiting(&self) -> u64 {
         if self.is_caught_up() { 0 } else { self.waiting }
     }
@@ -211,7 +213,8 @@ impl Subscription {
         self.open.keys().next().or(cursor).map(|place| place.offset)
     }
 
-    /// Returns the message of a delivery, if its lease is current.
+    /// Returns the message of a delivery, if the message is still leased under that delivery. A lease that
+    /// has run out stays current until a record expires it.
     pub fn leased(&self, delivery: DeliveryId) -> Option<&OpenMessage> {
         let open = self.open.get(&delivery.message)?;
         (open.delivery == delivery && open.is_leased()).then_some(open)
@@ -341,8 +344,9 @@ impl Subscription {
         self.previous = offset;
     }
 
-    /// Ends a failed attempt. The message waits for its next attempt, or becomes a dead letter if it has had
-    /// `deliveries_max` attempts.
+    /// Ends a failed attempt. The message becomes a dead letter if it has had `deliveries_max` attempts.
+    /// Otherwise its next attempt is due `delay_seconds` after `time`, or, if that is `None`, after the
+    /// subscription's backoff.
     fn abandon(&mut self, message: MessageRef, delay_seconds: Option<u32>, time: Time) {
         let Some(&OpenMessage { attempts, .. }) = self.open.get(&message) else { return };
         let state = if attempts >= self.settings.deliveries_max {
@@ -354,6 +358,8 @@ impl Subscription {
         self.set_state(message, state);
     }
 
+    /// Sets an open message's state. If that ends a lease, the lease no longer counts against its session's
+    /// credit.
     fn set_state(&mut self, message: MessageRef, state: OpenState) {
         let Some(open) = self.open.get_mut(&message) else { return };
         if !matches!(state, OpenState::Leased { .. }) {
@@ -368,7 +374,7 @@ impl Subscription {
     }
 }
 
-/// Stops counting a message against its session's credit, if it is leased to one.
+/// If a message is leased to a session, stops counting it against that session's credit.
 fn return_credit(workers: &mut Workers, open: &OpenMessage) {
     if let (OpenState::Leased { .. }, Some(id)) = (open.state, &open.connection_id) {
         workers.remove_lease(id, open.bytes);

@@ -1,4 +1,4 @@
-//! Reads a subscription's messages from the log. The driver does that outside the shard (R15).
+//! Reads a subscription's messages from the log. The driver does the reading outside the shard (R15).
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
 
 /// A request to read a part of the log. It also collects the messages that are found there.
 ///
-/// It covers only records that the shard has validated, and has its own copy of their skip list. So it stays
-/// correct however the hub changes meanwhile.
+/// The scan covers only records that the shard has validated, and has its own copy of their skip list. So it
+/// stays correct however the hub changes meanwhile.
 #[derive(Debug)]
 pub struct LogScan {
     /// The subscription's id: the offset of the record that created it.
@@ -28,7 +28,8 @@ pub struct LogScan {
     pub(super) messages: Vec<QueuedMessage>,
     /// The first place that has not been read.
     pub(super) next: MessageRef,
-    /// Set if the scan has stopped at a message that did not fit: the time at which that was published.
+    /// Set if the scan has stopped at a message that did not fit: the time at which that message was
+    /// published.
     pub(super) next_published_at: Option<Time>,
 }
 
@@ -63,7 +64,8 @@ impl LogScan {
         self.next.offset
     }
 
-    /// Takes the log's next record. Pass the records in order and without gaps, until this returns false.
+    /// Collects the wanted messages of the log's next record. Returns true if the scan needs another record.
+    /// Pass the records in order and without gaps, until this returns false.
     pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
         if self.is_complete() {
             return false;

@@ -31,7 +31,7 @@ pub enum SettingsError {
         /// The valid values.
         range: RangeInclusive<u32>,
     },
-    /// There are more delays than a message can have attempts.
+    /// `backoff_seconds` has more than `DELIVERIES_MAX` delays.
     #[error("'backoffSeconds' may have at most {DELIVERIES_MAX} delays.")]
     BackoffCount,
     /// `backlog_max` is 0, which would refuse every publish.
@@ -43,7 +43,7 @@ pub enum SettingsError {
 }
 
 impl SubscriptionSettings {
-    /// Checks the settings, as far as that needs no state.
+    /// Checks the settings on their own. Conditions that depend on the hub's state are not checked here.
     ///
     /// # Errors
     /// Returns the first fault.
@@ -75,7 +75,8 @@ impl SubscriptionSettings {
         fault.map_or(Ok(()), |(name, _, range)| Err(SettingsError::Range { name, range }))
     }
 
-    /// Returns the delay after a message's attempt number `attempt` has failed, in seconds.
+    /// Returns the delay after a message's attempt number `attempt` has failed, in seconds. Attempts are
+    /// numbered from 1. The last delay in `backoff_seconds` also applies to all later attempts.
     pub(super) fn backoff_after(&self, attempt: u32) -> u32 {
         let delay = self.backoff_seconds.get(attempt.saturating_sub(1) as usize);
         delay.or(self.backoff_seconds.last()).copied().unwrap_or(0)

@@ -9,8 +9,9 @@ use crate::log::{Body, Offset, WorkerChange};
 use crate::wire::{ConnectionId, SubscriptionName};
 
 /// Handles a record that this shard proposed and has read back. If the record has added a worker whose socket
-/// or session has ended in the meantime, proposes that worker's `Leave` record. Call this before the
-/// subscribe request is answered, because the pending request tells which socket subscribed.
+/// or session has ended in the meantime, proposes that worker's `Leave` record. If the socket is still
+/// attached, sets the session's `has_workers` instead. Call this before the subscribe request is answered,
+/// because the pending request tells which socket subscribed.
 #[inline]
 pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let Body::Worker(WorkerChange::Join { subscription, connection_id: Some(id), .. }) =

@@ -14,7 +14,8 @@ pub struct SubscriptionStatus {
     pub settings: SubscriptionSettings,
     /// The offset of the record that created the subscription.
     pub created: Offset,
-    /// All of its messages up to and including this position have been completed, dead-lettered or skipped.
+    /// A position up to and including which all of the subscription's messages have been completed,
+    /// dead-lettered or skipped.
     pub position: Position,
     /// The number of messages that no worker has got yet. Those that were published before the subscription
     /// was created are not counted.

@@ -33,15 +33,16 @@ pub struct Subscriptions {
     reserved_bytes: usize,
     worker_count: usize,
     last_record: RecordEffects,
-    /// The work of matching group names against patterns since the last call of `take_steps`, in the
-    /// scheduler's steps.
+    /// The work of matching group names against patterns since the last call of `take_steps`, in *steps*, the
+    /// unit in which a shard counts its work.
     steps: usize,
 }
 
 /// The changes that one record has made to the subscriptions.
 #[derive(Debug, Default)]
 pub struct RecordEffects {
-    /// The subscriptions that it has created, deleted or changed in any way. One may be listed repeatedly.
+    /// The ids of the subscriptions that the record has created, deleted or changed. An id may be listed
+    /// repeatedly.
     pub changed: Vec<Offset>,
     /// The messages that the record has added to subscriptions. Each entry is a subscription's id and the
     /// message's index in the record.
@@ -78,7 +79,8 @@ impl Subscriptions {
         self.by_id.values()
     }
 
-    /// Returns the subscriptions whose names follow `after`, in the order of their names.
+    /// Returns the subscriptions whose names follow `after`, in the order of their names. Returns all of them
+    /// if `after` is `None`.
     pub fn named_after(&self, after: Option<&SubscriptionName>) -> impl Iterator<Item = &Subscription> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.ids.range::<SubscriptionName, _>((start, Bound::Unbounded)).filter_map(|(_, id)| self.by_id(*id))
@@ -133,13 +135,13 @@ impl Subscriptions {
         lessees.clear();
     }
 
-    /// Returns the work since the last call, in the scheduler's steps.
+    /// Returns the steps spent on matching group names since the last call.
     pub fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.steps)
     }
 
     /// Applies a record that concerns only subscriptions. `log_start` is the first offset that can be read,
-    /// and `time` is the fold's time.
+    /// and `time` is the fold's time. Fails if the record must be ignored.
     pub fn apply(
         &mut self,
         offset: Offset,
@@ -157,7 +159,9 @@ impl Subscriptions {
         }
     }
 
-    /// Applies a record that publishes and takes effect. A transaction must have passed `check_transaction`.
+    /// Applies a record that publishes and takes effect: adds its messages to the subscriptions that take
+    /// them, and applies a transaction's settlements and dead letters. A transaction must have passed
+    /// `check_transaction`.
     pub fn apply_publish(&mut self, offset: Offset, body: &Body, time: Time) {
         if let Body::Transaction(transaction) = body {
             self.apply_transaction(offset, transaction, time);
@@ -165,7 +169,8 @@ impl Subscriptions {
         MessageSource::published_by(body).into_iter().for_each(|source| self.receive(offset, source));
     }
 
-    /// Applies the `Subscription` record at `offset`.
+    /// Applies the `Subscription` record at `offset`, which creates a subscription, replaces its settings or
+    /// deletes it.
     fn change(
         &mut self,
         offset: Offset,
@@ -243,7 +248,8 @@ impl Subscriptions {
         Some(subscription)
     }
 
-    /// Changes a subscription, if it exists.
+    /// Calls `update` on a subscription, and lists the subscription as changed in `last_record`. Returns
+    /// `None` if it does not exist.
     fn update<T>(
         &mut self,
         name: &SubscriptionName,
@@ -359,7 +365,7 @@ impl Subscriptions {
     }
 }
 
-/// Returns true if both have the same patterns, in any order.
+/// Returns true if both settings have the same group patterns, in any order.
 fn has_same_groups(old: &SubscriptionSettings, new: &SubscriptionSettings) -> bool {
     old.groups.iter().all(|text| new.groups.contains(text))
         && new.groups.iter().all(|text| old.groups.contains(text))

@@ -14,7 +14,7 @@ pub const WORKERS_MAX: usize = 1_000;
 pub struct Workers {
     /// The workers, starting with the one that has waited longest for a message.
     queue: VecDeque<Worker>,
-    /// The sessions in `queue`.
+    /// The connection ids of the workers in `queue` that are sessions and not pulls.
     sessions: BTreeSet<ConnectionId>,
     /// The leases of each session that has any. Leases stay when the session's worker leaves, and count
     /// against its credit again if the session subscribes again.
@@ -64,7 +64,8 @@ impl Workers {
         self.queue.iter().find(|worker| worker.connection_id.as_ref() == Some(id))
     }
 
-    /// Adds a worker, in place of its session's earlier one.
+    /// Adds a worker at the back of the queue, and removes its session's earlier worker, if any. If there is
+    /// none to remove, fails when the subscription already has `WORKERS_MAX` workers.
     pub fn add(&mut self, worker: Worker) -> Result<(), SubscriptionError> {
         if worker.connection_id.as_ref().is_some_and(|id| self.sessions.contains(id)) {
             self.remove_where(|other| other.connection_id == worker.connection_id);
@@ -87,8 +88,8 @@ impl Workers {
         });
     }
 
-    /// Moves the workers that have got a message to the back of the queue, and removes the pulls among them.
-    /// `served` has their ids, the offsets of their `Join` records.
+    /// Moves the workers that have got a message to the back of the queue, except for pulls, which are
+    /// removed. `served` has those workers' ids, the offsets of their `Join` records.
     pub fn mark_served(&mut self, served: impl Iterator<Item = Offset>) {
         for joined in served {
             let index = self.queue.iter().position(|worker| worker.joined == joined);
@@ -132,7 +133,9 @@ pub struct Picker<'a> {
 }
 
 impl<'a> Picker<'a> {
-    /// Returns the next worker that has credit for a message of `bytes`.
+    /// Returns the next worker whose `credit` and `bytes_max` allow a message of `bytes` bytes, and counts
+    /// that message against the worker in later picks. A worker that can't take the message is not tried
+    /// again by this picker. Returns `None` if no worker is left.
     pub fn pick(&mut self, bytes: u32) -> Option<&'a Worker> {
         loop {
             let (worker, load) = match self.unserved.next() {

@@ -23,6 +23,7 @@ quit                   end the session; Ctrl-D does the same"#;
 
 /// A parsed line of input. [`HELP`] describes the commands.
 pub enum Command {
+    /// A request to send to the gateway, such as a join or a publish.
     Request(Upstream),
     ToggleFrames,
     DropSocket,
@@ -50,13 +51,15 @@ pub enum ParseError {
     ExpectedOneName,
     #[error(transparent)]
     InvalidName(#[from] NameError),
+    /// The data is not in the named format: JSON or base64.
     #[error("the data is not valid {0}")]
     InvalidData(&'static str),
     #[error("the request is invalid: {0}")]
     InvalidRequest(#[from] DecodeError),
 }
 
-/// Parses a non-blank line. Calls `next_ack_id` if the command needs an ack id.
+/// Parses a non-blank line. Calls `next_ack_id` if the command needs an ack id, except for a request written
+/// as JSON, which is taken as it is.
 ///
 /// # Errors
 /// Fails if the line is not a valid command.
@@ -104,7 +107,7 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
     Ok(Command::Request(request))
 }
 
-/// Converts the text of a command to a payload.
+/// Converts the message data that the user has entered to a payload. Binary data is entered as base64.
 ///
 /// # Errors
 /// Fails if `data` is not valid for `data_type`.
@@ -119,7 +122,8 @@ pub fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, ParseEr
     }
 }
 
-/// Splits `text` into its first word, which may be quoted, and the rest.
+/// Splits `text` into its first word, which may be quoted, and the rest. The quotes are removed. Fails if the
+/// word is empty or its closing quote is missing.
 fn split_word(text: &str) -> Result<(&str, &str), ParseError> {
     let text = text.trim_start();
     let (word, remainder) = match text.strip_prefix('"') {

@@ -19,10 +19,12 @@ use crate::failure::{Failure, usage_failure};
 /// Opens sessions with the settings from the connection flags. Keeps the client of the newest session, so
 /// that `close` can end that session.
 pub struct Connector {
-    /// The client URL without its query, which contains the token.
+    /// The client URL as shown to the user. The query is left out, because it contains the token.
     pub display_url: String,
     target: Arc<Target>,
     tls: Option<Arc<ClientConfig>>,
+    /// The time for which the client keeps trying to reconnect, and roughly that for which it retries a
+    /// request.
     retry_seconds: u32,
     client: Option<Client>,
 }
@@ -45,7 +47,8 @@ impl Connector {
         })
     }
 
-    /// Opens a session whose notices go to standard error. `configure` can change the client's settings.
+    /// Opens a session. By default, notices about disconnects and retries are printed to standard error.
+    /// `configure` can change this and the client's other settings.
     ///
     /// # Errors
     /// Fails, with advice for the user, if no session can be opened.
@@ -80,7 +83,8 @@ impl Connector {
     /// Ends the newest session. If its socket is not open, the session stays on the gateway until it expires.
     pub async fn close(self) {
         if let Some(client) = self.client {
-            // This fails only if the session is lost, which the command has reported.
+            // This fails only if the client has already stopped, as after a lost session. There is then
+            // nothing left to close.
             let _ = client.close().await;
         }
     }
@@ -103,7 +107,8 @@ impl Connector {
     }
 }
 
-/// Turns events into notices for the user, with one notice for each series of retries.
+/// Turns the client library's events, such as a disconnect, into notices for the user, with one notice for
+/// each series of retries.
 #[derive(Default)]
 pub struct Notices {
     /// True if the user has been told that the client is trying to connect or resume, and it has not
@@ -136,7 +141,7 @@ impl Notices {
     }
 }
 
-/// Returns the text for the reason why the client has stopped.
+/// Returns the message that tells the user why the client has stopped.
 pub fn describe_stop(error: &Error) -> String {
     match error {
         Error::SessionLost(reason) => format!("the session is lost, so messages may be missing: {reason}"),

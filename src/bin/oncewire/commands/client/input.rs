@@ -6,9 +6,10 @@ use rustyline::error::ReadlineError;
 use rustyline::{DefaultEditor, ExternalPrinter};
 use tokio::sync::mpsc;
 
-/// Maximum line length, in bytes. The gateway has its own limit, which is usually lower.
+/// Maximum line length, in bytes. The line editor does not enforce it. The gateway's limit on message size is
+/// usually lower.
 pub const LINE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum number of lines read ahead.
+/// Maximum number of lines that wait in the channel for the receiver.
 const LINES_AHEAD_MAX: usize = 8;
 
 /// A channel of lines without their line endings, which closes at the end of the input. An item from the line
@@ -46,7 +47,7 @@ pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn Ex
     Some((spawn_reader(entries), Box::new(printer)))
 }
 
-/// Runs a blocking iterator on a new thread and returns its lines.
+/// Runs the blocking iterator `lines` on a new thread, and returns a channel that receives its items.
 pub fn spawn_reader(mut lines: impl Iterator<Item = io::Result<String>> + Send + 'static) -> Lines {
     let (sender, receiver) = mpsc::channel(LINES_AHEAD_MAX);
     std::thread::spawn(move || lines.try_for_each(|line| sender.blocking_send(line)));

@@ -79,7 +79,7 @@ pub fn run(args: &ClientArgs) -> Result<(), Failure> {
 }
 
 /// An event or frame that a callback of the client has received. The callbacks send it to the main loop,
-/// because only the main loop may print.
+/// which does all the printing.
 enum Report {
     Event(Event),
     Frame(Direction, Bytes),
@@ -88,13 +88,16 @@ enum Report {
 /// The next item for the main loop to print.
 enum Step {
     Report(Report),
+    /// An incoming message, or the error with which the client has stopped.
     Message(Result<Message, Error>),
+    /// A request, with its ack or the reason why it failed.
     Outcome(Upstream, Result<Ack, Error>),
 }
 
 /// The read-eval-print loop of `oncewire client`.
 struct Repl {
-    /// `None` after the session is lost.
+    /// The client of the current session. `None` before the first session is open, and while a session is
+    /// lost.
     client: Option<Client>,
     display_url: String,
     /// True if the output is one JSON object per line (`--json`).
@@ -103,9 +106,10 @@ struct Repl {
     is_interactive: bool,
     shows_frames: bool,
     has_quit: bool,
-    /// Prints above the prompt. `None` if there is no prompt.
+    /// The line editor's printer, which writes above the prompt. `None` while no line editor is in use.
     printer: Option<Box<dyn ExternalPrinter>>,
-    /// The next ack id. It is higher than all earlier ones, including those that the user has chosen.
+    /// The ack id for the next request. It is higher than all earlier ones, including those in requests that
+    /// the user has entered as JSON.
     next_ack_id: AckId,
     /// The requests that have been sent and have no outcome yet. Each future yields a `Step::Outcome`.
     pending: FuturesUnordered<BoxFuture<'static, Step>>,
@@ -173,8 +177,8 @@ impl Repl {
         Ok(())
     }
 
-    /// Starts the line editor on a terminal that supports it. Otherwise reads plain lines from standard
-    /// input.
+    /// Starts reading the user's input: with the line editor if standard input is a terminal that supports
+    /// one, or else as plain lines. On a terminal, first prints a hint.
     fn open_input(&mut self) -> Lines {
         if self.is_interactive {
             self.print_notice("Try \"join lobby\", then \"send lobby hello\". \"help\" lists all commands.");
@@ -187,7 +191,7 @@ impl Repl {
         input::stdin_lines()
     }
 
-    /// Runs the lines of `entry`, up to the first that fails. An entry has several lines if the user has
+    /// Runs the lines of `entry`, until one fails or is `quit`. An entry has several lines if the user has
     /// pasted them at the prompt.
     async fn execute_all(&mut self, entry: &str, connector: &mut Connector) -> Result<(), Failure> {
         for line in entry.lines().filter(|line| !line.trim().is_empty()) {
@@ -227,6 +231,8 @@ impl Repl {
         self.client.as_ref().ok_or_else(|| escaped_failure("there is no session"))
     }
 
+    /// Hands `request` to the client for sending, and raises `next_ack_id` above its ack id. Returns a future
+    /// for the outcome.
     fn submit(&mut self, request: Upstream) -> Result<PendingAck, Failure> {
         self.next_ack_id = self.next_ack_id.max(request.ack_id().map_or(0, |ack_id| ack_id.wrapping_add(1)));
         self.client()?.try_request(request).map_err(escaped_failure)
@@ -271,6 +277,7 @@ impl Repl {
         }
     }
 
+    /// Prints `message` and marks it as processed, so that the client acknowledges it.
     fn print_message(&mut self, message: Message) -> Result<(), Failure> {
         self.print(&if self.is_json {
             output::frame_line(&message)
@@ -281,6 +288,8 @@ impl Repl {
         Ok(())
     }
 
+    /// Prints the outcome of `request`, and updates `groups` after a successful join or leave. Returns a
+    /// request's failure as an error, for the caller to report.
     fn print_outcome(&mut self, request: &Upstream, result: Result<Ack, Error>) -> Result<(), Failure> {
         let description = describe(request);
         match request.ack_id() {
@@ -301,7 +310,7 @@ impl Repl {
         Ok(())
     }
 
-    /// Prints the reports that are waiting now.
+    /// Prints the events and frames that are already in `reports`, without waiting for more.
     fn print_reports(&mut self) -> Result<(), Failure> {
         for _ in 0..self.reports.len() {
             let Ok(report) = self.reports.try_recv() else { break };
@@ -371,8 +380,8 @@ impl Repl {
     }
 }
 
-/// Returns true if the frame is a response to an invocation or a stream request. The user enters those
-/// requests as raw JSON.
+/// Returns true if the frame is a response to an invocation or a stream request. The user can enter those
+/// requests only as raw JSON, so their responses are printed raw, even while frames are hidden.
 fn is_response(frame: &Bytes) -> bool {
     use Downstream::{InvokeFailed, InvokeResponse, StreamAck, StreamClosed, StreamNack};
     matches!(

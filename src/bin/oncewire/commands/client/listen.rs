@@ -103,8 +103,9 @@ fn history_advice(connection: &ConnectionArgs) -> String {
     format!(" To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`")
 }
 
-/// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a
-/// second message. Returns `None` if the output cannot be watched, as with a file.
+/// Returns `Some` once the reader of the pipe on standard output has closed it, so that `listen | head -1`
+/// does not wait for a second message. Returns `None` immediately if the output cannot be watched, as with a
+/// file.
 async fn stdout_closed() -> Option<()> {
     // Avoid `Sender::from_owned_fd`: it makes the pipe non-blocking, so printing to a full pipe would fail.
     let descriptor = std::io::stdout().as_fd().try_clone_to_owned().ok()?;

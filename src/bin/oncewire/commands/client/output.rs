@@ -27,19 +27,21 @@ pub fn payload_text(message: &Message) -> Cow<'_, str> {
     message.text().map_or_else(|| BASE64_STANDARD.encode(&message.payload().bytes).into(), Cow::from)
 }
 
-/// Returns the frame of a message on one line.
+/// Returns the JSON text in which the gateway sent `message`, formatted as one line.
 pub fn frame_line(message: &Message) -> String {
     json_line(&String::from_utf8_lossy(message.frame()))
 }
 
-/// Puts a JSON value on one line. The value is not parsed, so large numbers keep their digits.
+/// Puts a JSON value on one line, and escapes its control characters. The value is not parsed, so large
+/// numbers keep their digits.
 pub fn json_line(json: &str) -> String {
     // In valid JSON, line breaks and tabs appear only between tokens, where a space is equivalent. Other
     // control characters appear only in strings, where an escape is equivalent.
     escape_controls(&json.replace(['\n', '\r', '\t'], " "))
 }
 
-/// Replaces control characters and text direction controls with JSON escapes.
+/// Replaces control characters, Unicode line and paragraph separators, and text direction controls with JSON
+/// escapes.
 pub fn escape_controls(text: &str) -> String {
     let mut output = String::with_capacity(text.len());
     for character in text.chars() {
@@ -57,11 +59,12 @@ pub fn escape_controls(text: &str) -> String {
 
 /// Prints a notice to standard error.
 pub fn print_notice(text: &str) {
-    // A failure to print a notice must not stop the messages.
+    // Ignore errors, so that the command keeps running if standard error is closed.
     let _ = writeln!(std::io::stderr(), "{}", style(escape_controls(text)).for_stderr().dim());
 }
 
-/// Creates a runtime failure, escaping the text because it may quote the server.
+/// Creates a `Failure::Runtime` from `error`. Control characters are escaped, because the text may quote the
+/// gateway.
 pub fn escaped_failure(error: impl Display) -> Failure {
     Failure::Runtime(anyhow::anyhow!(escape_controls(&error.to_string())))
 }

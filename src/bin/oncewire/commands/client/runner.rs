@@ -23,7 +23,8 @@ pub enum OnSignal {
     Terminate,
 }
 
-/// Runs `command` until it finishes or a signal arrives.
+/// Runs `command` until it finishes or SIGINT or SIGTERM arrives, and then closes the last session that it
+/// opened with the `Connector`. With `OnSignal::Terminate`, a signal kills the process instead.
 ///
 /// # Errors
 /// Fails if the flags are invalid, `command` fails, or a signal arrives.
@@ -54,8 +55,9 @@ pub fn run(
     outcome
 }
 
-/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. If the process is
-/// still running after `CLOSE_TIMEOUT`, for example because printing blocks, this function exits it.
+/// Waits for a signal, and sends the exit code (128 plus the signal's number) to `run`, which interrupts the
+/// command. If `run` has not returned after `CLOSE_TIMEOUT`, for example because printing blocks, this
+/// function exits the process.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {

@@ -51,7 +51,8 @@ pub struct SendArgs {
     connection: ConnectionArgs,
 }
 
-/// Sends until the input ends or a message fails.
+/// Sends the message argument, or else each line of standard input. Stops with an error if a message fails or
+/// the session is lost.
 pub fn run(args: &SendArgs) -> Result<(), Failure> {
     Metadata::new(args.id.iter().map(|id| (&args.id_key, id)))
         .map_err(|error| usage_failure(format!("--id or --id-key: {error}")))?;
@@ -74,7 +75,7 @@ pub fn run(args: &SendArgs) -> Result<(), Failure> {
 }
 
 /// Publishes the message argument, or else each line of standard input. Sends one at a time, so that nothing
-/// follows a message that fails.
+/// is sent after a message that fails. Keeps `sent_count` equal to the number of acknowledged messages.
 async fn send(
     client: &Client,
     SendArgs { group, message, data_type, id, .. }: &SendArgs,

@@ -74,7 +74,7 @@ impl Target {
         }
     }
 
-    /// Returns the client URL, including its token.
+    /// Returns the client URL, including its token. With an access key, each call signs a new token.
     ///
     /// # Errors
     /// Fails if a token cannot be created for this user or endpoint.
@@ -99,7 +99,9 @@ pub enum Gateway {
     AccessKey { endpoint: Url, keys: Box<AccessKeys>, is_dev: bool },
 }
 
-/// Parses the value of `--connect`. Without one, the gateway is the `oncewire dev` at `dev_address`.
+/// Parses the value of `--connect`. If `connect` is `None`, the gateway is the `oncewire dev` at
+/// `dev_address`. A loopback HTTP URL without a query is also taken to be an `oncewire dev`, and gets its
+/// publicly known key.
 pub fn parse_gateway(connect: Option<&Secret>, dev_address: SocketAddr) -> Result<Gateway, Failure> {
     if let Some(problem) = connect.and_then(|secret| secret.problem()) {
         return Err(invalid_target_error(&problem.to_string()));

@@ -69,8 +69,8 @@ pub fn format_greeting(addresses: &[(Scheme, SocketAddr)], config: &Config) -> R
     Ok(greeting)
 }
 
-/// Returns the shell command for this program: `oncewire` if the `PATH` leads to this executable, or else its
-/// quoted path, as after `cargo run`.
+/// Returns the shell command for this program: `oncewire` if the `PATH` leads to this executable, or else the
+/// executable's quoted path, as after `cargo run`.
 fn command_name() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let installed_path =
@@ -83,7 +83,7 @@ fn command_name() -> String {
     }
 }
 
-/// Describes the effect of killing the process on sessions and messages.
+/// Describes what happens to sessions and messages when the gateway process is killed.
 fn describe_kill_effect(store: Store, durability: Durability) -> &'static str {
     match (store, durability) {
         (Store::Memory, _) => "With --store memory everything is lost, and the clients report it",

@@ -1,12 +1,12 @@
-//! The supervisor of `oncewire dev`. It runs the gateway in a child process, and restarts it when it is
-//! killed.
+//! The supervisor of `oncewire dev`. It runs the gateway in a child process, and starts a new child when that
+//! one is killed.
 //!
-//! The supervisor forwards signals to the child. The two are connected by a Unix socket
-//! passed as the child's standard input. Once the child is *ready* to serve clients, it sends its listen
-//! addresses over the socket. The supervisor passes them to the next child, so that a restart keeps the
-//! same ports. End of file on the socket tells the child that the supervisor is gone.
+//! The supervisor forwards the *stop signals*, SIGTERM and SIGINT, to the child. The two are connected by a
+//! Unix socket passed as the child's standard input. Once the child is *ready* to serve clients, it sends its
+//! listen addresses over the socket. The supervisor passes them to the next child, so that a restart keeps
+//! the same ports. End of file on the socket tells the child that the supervisor is gone.
 //!
-//! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits, the
+//! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits by itself, the
 //! supervisor exits with the same code. A child exits as soon as its supervisor is gone, however the
 //! supervisor ends.
 
@@ -123,7 +123,8 @@ impl ChildProcess {
         parent_end.set_nonblocking(true)?;
         let process = command
             .stdin(Stdio::from(OwnedFd::from(child_end)))
-            // Use a new process group, so that terminal signals reach the child once, via the supervisor.
+            // Use a new process group, so that Ctrl-C reaches the child only through the supervisor, and not
+            // a second time from the terminal.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -133,7 +134,7 @@ impl ChildProcess {
     }
 
     /// Forwards signals until the child ends. Returns its outcome, and its listen addresses if it became
-    /// ready. With `is_restart`, prints a notice once it is ready.
+    /// ready. With `is_restart`, prints a notice once the child is ready.
     async fn wait(
         &mut self,
         signals: &mut StopSignals,
@@ -198,7 +199,8 @@ impl SupervisorSocket {
         Ok(Self(socket))
     }
 
-    /// Sends this process's listen addresses to the supervisor.
+    /// Tells the supervisor that this process is ready, by sending its listen addresses. Each has the form
+    /// `NAME=ADDRESS:PORT`.
     ///
     /// # Errors
     /// Fails if the supervisor is gone.

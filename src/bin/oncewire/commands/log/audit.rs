@@ -1,4 +1,4 @@
-//! `oncewire audit`: folds stored hubs, and prints their delivery audits.
+//! `oncewire audit`: folds the log of each stored hub, and prints its delivery audit.
 
 use std::path::Path;
 
@@ -55,7 +55,7 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
 }
 
 /// Prints the sums of a hub's delivery audit. `shards` is the result of folding the hub. Returns false if the
-/// fold failed or the sums do not balance.
+/// fold failed or the sums do not balance. A hub whose feature level is too low to have an audit passes.
 fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
     let (is_ok, text) = match shards.map(|shards| (DeliveryAudit::of_shards(&shards), shards)) {
         Err(error) => (false, format!("can't be read: {error}")),

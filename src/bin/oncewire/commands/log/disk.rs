@@ -38,7 +38,8 @@ pub(super) fn run(
 }
 
 /// Folds a hub's log. Returns a summary line, and an error message if the fold failed. `report` is the result
-/// of an earlier scan of the hub's files. The fold is skipped if that scan found damage.
+/// of an earlier scan of the hub's files. If that scan found damage, the fold is skipped, and the summary
+/// says `damaged` but there is no error message.
 fn verify(
     store: &OfflineStore,
     hub: &HubName,
@@ -71,7 +72,7 @@ fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bo
 }
 
 /// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
-/// Damaged hubs are left out, which makes the command fail after the others are backed up.
+/// Damaged hubs are left out, and the command then fails after it has backed up the other hubs.
 pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     // Make the path absolute, because the gateway may have a different working directory.
     let destination = std::path::absolute(destination)?;
@@ -113,7 +114,8 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Reads each hub and prints a summary. With `should_fold`, also folds its log. Fails if any hub is damaged.
+/// Reads the files of the hub `hub_filter`, or of all hubs, and prints a description of each. With
+/// `should_fold`, folds each hub's log and prints that result instead. Fails if any hub is damaged.
 fn scan_hubs(directory: &Path, hub_filter: Option<&HubName>, should_fold: bool) -> Result<(), Failure> {
     let store = OfflineStore::open(directory)?;
     let hubs = store.hubs(hub_filter)?;

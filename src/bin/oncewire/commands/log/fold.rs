@@ -16,12 +16,12 @@ use oncewire_protocol::wire::HubName;
 pub const FOLD_PASSES: u64 = 2;
 
 /// Restores a hub, folds its log, and returns its shards. `report` is the result of an earlier
-/// `OfflineStore::scan` of the hub, and gives the log's first and last offsets.
+/// `OfflineStore::scan` of the hub, and gives the offsets at which the log begins and ends.
 ///
 /// # Errors
-/// Fails if a gateway could not start from this data. That is so if a checkpoint is unreadable, or if records
-/// between the checkpoints and the start of the log are missing. It is also so if a message in a session's
-/// outbox is neither in the log nor copied into a checkpoint.
+/// Fails if a gateway could not start from this data. That happens if a checkpoint is unreadable, if records
+/// are missing between the checkpoints and the first stored record, or if a message in a session's outbox is
+/// neither in the log nor copied into a checkpoint.
 pub fn fold_hub(
     store: &OfflineStore,
     hub: &HubName,

@@ -178,7 +178,7 @@ pub fn audit(HubsArgs { location, hub_filter }: &HubsArgs) -> Result<(), Failure
 
 /// Runs a `log` subcommand.
 pub fn run(command: &LogCommand) -> Result<(), Failure> {
-    // Log the same warnings about skipped data as the gateway does.
+    // Turn logging on, so that the user sees the store's warnings about data that it skips while reading.
     telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
     let (location, hub_filter, operation) = match command {
         LogCommand::Inspect(hubs) => (&hubs.location, hubs.hub_filter.as_ref(), Operation::Inspect),

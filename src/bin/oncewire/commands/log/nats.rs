@@ -21,7 +21,7 @@ use super::{NEW_EPOCH_MESSAGE, Operation};
 use crate::failure::{Failure, print, usage_failure};
 use crate::progress;
 
-/// Timeout for the next batch of records. `Log::tail` has no timeout of its own.
+/// Maximum time to wait for more records from NATS. `Log::tail` has no timeout of its own.
 const READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Runs `operation` on the hub `hub_filter`, or on all hubs.
@@ -51,7 +51,8 @@ pub(super) async fn run(
         let outcome = match operation {
             Operation::Inspect => inspect(&store, hub).await,
             Operation::Verify => verify(&store, config, hub).await,
-            // Removing the hub is enough: the next session to open recreates it in a new epoch.
+            // Removing the hub is enough: a gateway creates it again, in a new epoch, when a client next
+            // connects to it.
             Operation::NewEpoch { .. } => remove(&store, hub).await.map(|()| NEW_EPOCH_MESSAGE.to_owned()),
             Operation::Remove => remove(&store, hub).await.map(|()| "removed".to_owned()),
         };
@@ -110,8 +111,9 @@ pub(super) async fn fold_hub(
     let RestoredHub { mut shards, applied, .. } =
         restore(&*log, &shard_config(config, hub), 1, BootId(0), &budget, CheckpointConfig::default())
             .await?;
-    // Read all stored records, even those that the checkpoints cover. If the fold needs records that were
-    // trimmed, `from` is before the start of the log and the read fails.
+    // Read all stored records to check that they are readable, but fold only those that the checkpoints don't
+    // cover. If the fold needs records that were trimmed, `from` is before the first stored record and the
+    // read fails.
     let first_needed = applied.map_or(Offset(0), |applied| Offset(applied.0 + 1));
     let from = first_needed.min(log.bounds().await?.first);
     let (record_count, _) = read_to_end(&*log, from, |offset, record| {
@@ -123,8 +125,8 @@ pub(super) async fn fold_hub(
     Ok((shards, record_count))
 }
 
-/// Passes the records from `from` to at least the current end of the log to `on_record`. Returns the record
-/// count and the next offset.
+/// Calls `on_record` for each record from `from` up to the current end of the log, and possibly for some that
+/// are appended meanwhile. Returns the number of records read, and the offset after the last one.
 async fn read_to_end(
     log: &dyn Log,
     from: Offset,

@@ -104,6 +104,7 @@ pub struct DeleteArgs {
 struct CreateBody<'a> {
     #[serde(flatten)]
     settings: &'a Settings,
+    /// The value of `--from`, which says where in the log a new subscription starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<&'a str>,
 }
@@ -138,7 +139,7 @@ struct Subscription {
     backlog_bytes: u64,
 }
 
-/// A response with a list.
+/// The body of a REST response that lists items.
 #[derive(Deserialize)]
 struct List<T> {
     value: Vec<T>,
@@ -241,7 +242,7 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
     replay::run(&client, args, waiting + outstanding).await
 }
 
-/// Returns a subscription's JSON.
+/// Requests a subscription's settings and counters as JSON. Fails if the subscription does not exist.
 async fn fetch(client: &RestClient, name: &SubscriptionName) -> Result<bytes::Bytes, Failure> {
     Ok(client.call(Method::GET, &["subscriptions", name.as_str()], String::new()).await?.into_body())
 }

@@ -1,7 +1,7 @@
 //! `oncewire subscription replay`: takes dead letters from the subscription that collects them, and publishes
 //! them again.
 //!
-//! One transaction publishes a dead letter again and completes it. So whenever the command fails or is
+//! One transaction publishes a dead letter again and completes it. So no matter when the command fails or is
 //! killed, each dead letter has either been replayed once or is still in the subscription.
 
 use std::collections::BTreeMap;
@@ -25,9 +25,10 @@ pub const HELP: &str = "\
 Each dead letter is published and completed in one transaction, so the command can be interrupted and repeated.
 A replayed message is a new message: every member and every subscription of its group gets it.";
 
-/// The metadata key that names the group to which a dead letter was first published, percent-encoded.
+/// The metadata key whose value is the percent-encoded name of the group that a dead letter came from.
 const SOURCE_GROUP_KEY: &str = "source-group";
-/// The other metadata keys that the gateway adds to a dead letter.
+/// The metadata keys, besides `SOURCE_GROUP_KEY`, that the gateway adds to a dead letter. A replay removes
+/// these keys and `SOURCE_GROUP_KEY` from the message.
 const OTHER_KEYS: [&str; 4] = ["subscription", "attempts", "position", "reason"];
 /// How long a pull waits for the next dead letter, in seconds.
 const PULL_SECONDS: &str = "10";
@@ -35,7 +36,7 @@ const PULL_SECONDS: &str = "10";
 /// has a full backlog. The pause is shorter than any lease, so the dead letter's lease, which is renewed
 /// before each pause, does not expire.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The maximum number of such pauses for one dead letter.
+/// The maximum number of times that one dead letter's transaction is retried because of a full backlog.
 const RETRIES_MAX: u32 = 120;
 
 /// Arguments of `subscription replay`.
@@ -57,6 +58,7 @@ pub struct ReplayArgs {
     pub rest: RestArgs,
 }
 
+/// The body of the response to a pull. `value` is empty if no message became available in time.
 #[derive(Deserialize)]
 struct Pulled {
     value: Vec<DeadLetter>,
@@ -73,12 +75,14 @@ struct DeadLetter {
     metadata: BTreeMap<String, String>,
 }
 
+/// The delivery of a pulled message. A settlement names the message by this `id`.
 #[derive(Deserialize)]
 struct Delivery {
     id: String,
     attempt: u32,
 }
 
+/// The body of the request that publishes a dead letter again and completes it.
 #[derive(Serialize)]
 struct Transaction<'a> {
     messages: [Message<'a>; 1],
@@ -97,7 +101,8 @@ struct Message<'a> {
 
 /// Replays dead letters and prints their number. `backlog` is the number of waiting and outstanding messages
 /// that the subscription reported at the start. It is the default for `--count`, so that the command ends
-/// even if replayed messages keep coming back as dead letters.
+/// even if replayed messages keep coming back as dead letters. Fails if a replay fails, or if a pull returns
+/// nothing before `backlog` dead letters have been replayed.
 pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result<(), Failure> {
     let (mut replayed, mut outcome) = (0, Ok(true));
     while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
@@ -112,7 +117,7 @@ pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result
     Ok(())
 }
 
-/// Replays the oldest available dead letter. Returns false if there is none.
+/// Replays the oldest available dead letter. Returns false if none becomes available within `PULL_SECONDS`.
 async fn replay_next(client: &RestClient, args: &ReplayArgs) -> Result<bool, Failure> {
     let path = ["subscriptions", args.name.as_str(), ":pull"];
     let response = client.send(Method::POST, &path, &[("waitSeconds", PULL_SECONDS)], String::new()).await?;

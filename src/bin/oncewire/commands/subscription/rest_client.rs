@@ -91,8 +91,8 @@ impl RestClient {
         self.check_status(self.send(method, path, &[], body).await?)
     }
 
-    /// Sends a request once, and returns the response whatever its status. `path` has the segments after the
-    /// hub's name, and `body` is JSON or empty.
+    /// Sends a request once, and returns the response whatever its status. `path` is the URL's path segments
+    /// after `/api/hubs/{hub}`, and `body` is JSON or empty.
     pub async fn send(
         &self,
         method: Method,

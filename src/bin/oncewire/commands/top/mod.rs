@@ -54,8 +54,8 @@ pub fn run(args: &TopArgs) -> Result<(), Failure> {
     })
 }
 
-/// Runs the interactive view. It keeps running if the gateway stops responding, because the operator may be
-/// watching a restart.
+/// Runs the interactive view, which shows `snapshot` until the first refresh. The view keeps running if the
+/// gateway stops responding, because the operator may be watching a restart.
 async fn run_interactive(
     client: &AdminClient,
     hub: Option<&HubName>,

@@ -94,14 +94,15 @@ fn render_totals(overview: &Overview, width: usize) -> Vec<String> {
     ]
 }
 
-/// Draws one bar per value, scaled to the largest.
+/// Draws one character per value, as a bar. The full height stands for the largest value, or for 1 if all
+/// values are smaller.
 fn sparkline(values: &[f64]) -> String {
     const BARS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
     let peak = values.iter().copied().fold(1.0, f64::max);
     values.iter().map(|value| BARS[(value / peak * 6.0).ceil() as usize]).collect()
 }
 
-/// Builds all tables, each with the view that shows it. `View::Overview` shows them all.
+/// Builds all tables, each paired with the view that shows it. In addition, `View::Overview` shows them all.
 fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Snapshot) -> Vec<(View, Table)> {
     let traffic_cells = |sample: &Sample| {
         [sample.sockets, sample.in_per_second as u64, sample.out_per_second as u64].map(count_cell)

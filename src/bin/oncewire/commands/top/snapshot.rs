@@ -19,7 +19,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Fetches the overview, and up to 100 rows of each list. `hub` limits the lists to that hub.
+    /// Fetches the overview, and up to 100 rows each of connections, groups and ended sessions. `hub` limits
+    /// those three lists to one hub.
     pub async fn fetch(client: &AdminClient, hub: Option<&HubName>) -> Result<Self, Failure> {
         let hub = hub.map(|hub| ("hub", hub.as_str()));
         let list_query: Vec<_> = hub.into_iter().chain([("limit", "100")]).collect();

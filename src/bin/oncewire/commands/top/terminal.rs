@@ -35,7 +35,8 @@ impl Terminal {
         (height.into(), width.into())
     }
 
-    /// Replaces the screen's contents, with `footer` on the last row. A single write avoids flicker.
+    /// Replaces the screen's contents, with `footer` on the last row. Text that does not fit is cut off. The
+    /// output is buffered and written at once, to avoid flicker.
     pub fn draw(&self, lines: &[String], footer: &str) -> io::Result<()> {
         let (height, width) = self.size();
         let lines = lines.iter().map(String::as_str).chain(std::iter::repeat(""));
