@@ -68,6 +68,8 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
     ] {
         assert!(matches!(client.publish(group, content).await, Err(Error::Invalid(_))));
     }
+    let with_state = client.invoke("event", Content::text("x").state("lost")).await;
+    assert!(matches!(with_state, Err(Error::Invalid(_))), "{with_state:?}");
     let too_large = client.publish("g", "x".repeat(1 << 20)).await;
     let Err(Error::TooLarge { bytes, limit }) = too_large else { panic!("{too_large:?}") };
     soon(client.publish("g", "x".repeat((1 << 20) - (bytes - limit)))).await.unwrap();

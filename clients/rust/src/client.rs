@@ -144,9 +144,12 @@ impl Client {
     /// # Errors
     /// Fails as [`Client::publish`] does, but is not retried. If it fails with the name
     /// `InternalServerError`, the handler may have been called. If it fails with `NotKept`, the handler was
-    /// called, but the gateway has not kept the response.
+    /// called, but the gateway has not kept the response. Content with a [state](Content::state) is invalid.
     pub async fn invoke(&self, event: &str, content: impl Into<Content>) -> Result<InvokeResponse, Error> {
         let mut content = content.into();
+        if content.state.is_some() {
+            return Err(Error::invalid("invocation", "it is not saved, so it can't have a state"));
+        }
         let id = content.id.take().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         let (event, payload, metadata) = self.event_parts(event, content)?;
         let request = Upstream::Invoke { invocation_id: id.clone(), event, payload: Some(payload), metadata };

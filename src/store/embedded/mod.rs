@@ -228,13 +228,16 @@ impl EmbeddedStore {
         let copy_hub = |hub: &HubName| {
             let slot = self.slot(hub);
             // Keep the hub from being opened, closed or removed during its backup.
-            let _guard = slot.lifecycle_lock.blocking_lock();
+            let guard = slot.lifecycle_lock.blocking_lock();
             let log = slot.log.lock().clone();
-            match log {
+            let copied = match log {
                 Some(OpenLog::Disk(log)) => backup.copy_open_hub(hub, &log).map(Some),
                 _ if self.directory.has_hub(hub)? => backup.copy_closed_hub(hub),
                 _ => Ok(None),
-            }
+            };
+            drop(guard);
+            self.remove_slot_if_unused(hub, slot);
+            copied
         };
         backup.run(copy_hub, on_hub_done)
     }
