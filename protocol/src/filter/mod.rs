@@ -51,13 +51,20 @@ use program::{BoolNode, Program, TextNode};
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 /// The maximum cost of a filter, measured in values computed per connection.
 ///
-/// A function call costs one for each `connectionId`, `userId` and `protocol` in the string that it
-/// processes, and so does a comparison of two non-literal strings. A comparison counts only one of its two
-/// strings, and a search (`contains`, `startswith`, `endswith` or `indexof`) only the first. Either costs
-/// at least one. A numeric comparison, or a test for a computed group name, costs one. The cost of computing
-/// the operands is added. Identical conditions count once. Comparing a string with any number of literals
-/// counts once. Tests for a literal group name are free. In a string operation, every 256 bytes of a literal
-/// cost as much as one `userId`.
+/// The *width* of a string is the number of times that `connectionId`, `userId` and `protocol` occur in it,
+/// plus one for every 256 bytes of each literal in it. Each operation costs as listed here, in addition to
+/// the cost of computing its operands:
+///
+/// * A string function costs the width of its input. For `concat`, that is both strings. For `contains`,
+///   `startswith`, `endswith` and `indexof`, it is only the first.
+/// * A comparison of two non-literal strings costs the width of one of them.
+/// * Such a search or comparison costs at least one.
+/// * A numeric comparison, or a test for a computed group name, costs one.
+/// * All comparisons of one string with literals together cost as much as computing that string once, but at
+///   least one.
+/// * Logical operators and tests for a literal group name are free.
+///
+/// A condition that occurs several times is counted once.
 pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;
