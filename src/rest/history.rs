@@ -24,8 +24,8 @@ const PAGE_MESSAGES_MAX: u32 = 1000;
 /// mistakes.
 ///
 /// The secret for reconnection tokens is not used as the key, because it changes when the stored logs are
-/// wiped. An old token would then get 400 for its signature, instead of the 410 which says that the messages
-/// are gone.
+/// wiped. An old continuation token would then get 400 for its signature, instead of the 410 which says that
+/// the messages are gone.
 const TOKEN_KEY: [u8; 32] = [0; 32];
 
 /// The body of a response.
@@ -36,7 +36,8 @@ struct Page {
     value: Vec<Box<RawValue>>,
     /// The position right before the oldest message that is kept.
     first: String,
-    /// The position that the caller has reached once it has read all pages.
+    /// The position at which the listing ends, as of this page. A later page may have a later end. After the
+    /// last page, the caller has read all of the group's messages up to this position.
     end: String,
     /// The URL of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,7 +82,9 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     page_response(api, request, &page)
 }
 
-/// Returns the start that `from`, `since` or `last` selects. Without them, it is the oldest kept message.
+/// Returns the start of the listing, as selected by one of the query parameters `from`, `since` and `last`.
+/// Without them, the listing starts at the oldest kept message. Fails if more than one is given, or a value
+/// is invalid.
 fn parse_start(query: &Query) -> Result<PageStart, RestError> {
     match (query.get("from")?, query.get("since")?, query.number("last", 1..=i32::MAX as u32)?) {
         (None, None, None) => Ok(PageStart::Since(Time(0))),
@@ -98,7 +101,8 @@ fn parse_start(query: &Query) -> Result<PageStart, RestError> {
 
 /// Parses an RFC 3339 time, rounding down to milliseconds. A time before 1970 becomes 1970.
 fn parse_time(text: &str) -> Option<Time> {
-    // Query decoding has turned an unescaped plus sign, as in `+01:00`, into a space.
+    // Query decoding turns an unescaped plus sign, as in `+01:00`, into a space. So if parsing fails, try
+    // again with the plus sign restored.
     let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
     let time = parse(text).or_else(|| parse(&text.replace(' ', "+")))?;
     Some(Time(u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0)))

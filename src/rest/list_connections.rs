@@ -10,9 +10,10 @@ use super::paging::{next_link, page_response};
 use super::{Request, RestApi};
 use crate::engine::Member;
 
-/// Maximum number of rows in a page.
+/// The maximum and default number of connections in a page.
 const PAGE_ROWS_MAX: u32 = 200;
-/// Maximum total size of the ids in a page, in bytes. A single row may exceed it.
+/// The maximum total size of the connection ids and user ids in a page, in bytes. A page with a single
+/// connection may exceed it.
 const PAGE_ID_BYTES_MAX: usize = 256 * 1024;
 
 #[derive(Serialize)]
@@ -32,8 +33,8 @@ struct Row {
     user_id: Option<String>,
 }
 
-/// Returns one page. The next page starts after this page's last connection, even if members join or leave in
-/// between.
+/// Returns one page of the group's connections. The next page starts after this page's last connection, even
+/// if members join or leave in between.
 pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let rows_max = query.number("maxpagesize", 1..=PAGE_ROWS_MAX)?;
@@ -69,7 +70,8 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     page_response(api, request, &page)
 }
 
-/// Returns the number of members that fit in `PAGE_ID_BYTES_MAX`, but at least 1.
+/// Returns how many members, counted from the first, have ids that together fit in `PAGE_ID_BYTES_MAX`. The
+/// result is at least 1, even if `members` is empty.
 fn rows_that_fit(members: &[Member]) -> usize {
     let mut bytes = 0;
     let fits = |member: &&Member| {

@@ -11,14 +11,16 @@ use crate::traces::{self, Span, SpanIds};
 /// The operation and trace span of a request in progress.
 #[derive(Default)]
 pub(super) struct RequestMetrics {
-    /// `None` if the method and path match no operation.
+    /// The request's operation. `None` until the request is routed, and if its method and path match no
+    /// operation.
     pub(super) kind: Option<OperationKind>,
     span: Option<Span>,
 }
 
 impl RequestMetrics {
-    /// Starts the request's span if it is sampled. Call this only after authentication, or anyone could flood
-    /// the trace collector.
+    /// Starts the request's span and returns its ids, or returns `None` if tracing is off or the request is
+    /// not sampled. Call this only after authentication: a `traceparent` header can force sampling, so anyone
+    /// could otherwise flood the trace collector.
     pub(super) fn start_span(&mut self, head: &request::Parts, call: &Call) -> Option<SpanIds> {
         let span = traces::tracer()?
             .start_server_span(&head.headers, || format!("rest {}", operation_name(call.kind)))?;

@@ -12,7 +12,7 @@
 //! `dedup.rs`).
 //!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
-//! `tests/sdk/python/test/test_openapi.py` checks that the two agree.
+//! `tests/sdk/python/test/test_openapi.py` checks that the two files agree.
 
 mod audit;
 mod body;
@@ -61,20 +61,22 @@ use route::{Call, OperationKind};
 
 /// Response header that marks a duplicate. It is `true` if the same request has already succeeded, or if its
 /// message was already published under the same message id. A retry of a repeatable request gets exactly the
-/// original response, so the retry itself does not add this header.
+/// original response, so it has this header only if the original response did.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Response header with the position at which the request took effect. It is set if the request published a
 /// message that can be read again, or added one connection to a group with history.
 const POSITION_HEADER: HeaderName = HeaderName::from_static("x-oncewire-position");
-/// Response header with the number of messages that were rewound for a connection that was added to a group.
+/// Response header with the number of a group's earlier messages that a rewind delivered to the connection
+/// that the request added to the group.
 const REWOUND_HEADER: HeaderName = HeaderName::from_static("x-oncewire-rewound");
 /// Response header that accompanies `REWOUND_HEADER`. It is `false` if some of the messages that the rewind
 /// asked for are missing.
 const COMPLETE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-complete");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";
-/// Request headers of OASIS Repeatable Requests 1.0. See [`dedup`].
+/// Request header with the id of a repeatable request (OASIS Repeatable Requests 1.0). See [`dedup`].
 const REPEATABILITY_ID_HEADER: &str = "repeatability-request-id";
+/// Request header with the time at which a repeatable request was first sent.
 const FIRST_SENT_HEADER: &str = "repeatability-first-sent";
 /// Response header set to `accepted` or `rejected` for repeatable requests.
 const REPEATABILITY_RESULT_HEADER: HeaderName = HeaderName::from_static("repeatability-result");
@@ -94,7 +96,8 @@ pub struct RestApi {
     pub engine: Engine,
 }
 
-/// Returns the router for all paths under `/api` that no more specific route handles.
+/// Returns the REST API's router. It matches every path under `/api`, so a route that is added elsewhere
+/// under `/api` takes precedence only if it is more specific.
 pub fn router(api: RestApi) -> Router {
     let token_refusals = TokenRefusalReporter::new("the REST API", Arc::clone(api.engine.counters()));
     let state = Arc::new(RouterState { api, token_refusals });
@@ -209,7 +212,8 @@ impl RouterState {
 }
 
 impl RestApi {
-    /// Verifies the bearer token. Returns `Err(None)` if the request has none.
+    /// Verifies the bearer token, and returns the caller that it identifies. Returns `Err(None)` if the
+    /// request has no token.
     async fn authenticate(&self, head: &request::Parts, call: &Call) -> Result<Caller, Option<TokenError>> {
         let token = bearer_token(&head.headers).ok_or(None)?;
         let audience = RestAudience {
@@ -226,8 +230,8 @@ impl RestApi {
         })
     }
 
-    /// Returns the request's hub, and starts it if it is closed. A hub that does not exist is created only if
-    /// `should_create` returns true.
+    /// Returns the request's hub, and starts it if it is closed. A hub that does not exist is created if
+    /// `should_create` returns true, and otherwise yields `CommandTarget::NoHub`.
     async fn find_hub(
         &self,
         Request { call, caller, .. }: &Request,

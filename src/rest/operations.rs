@@ -140,8 +140,9 @@ async fn change_groups_in_bulk(
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 
-/// Counts `selection`, which says which connections a request addresses, against the memory budget. Its
-/// filter, once compiled, is many times larger than the filter's text.
+/// Counts `selection`, which says which connections a request addresses, against the memory budget until the
+/// returned charge is dropped. The selection needs a charge of its own because its filter, once compiled, is
+/// many times larger than the filter's text. Fails if the budget is exhausted, unless the selection is small.
 fn charge_selection(api: &RestApi, call: &Call, selection: &Selection) -> Result<MemoryCharge, RestError> {
     let mut charge = MemoryCharge::new(api.engine.memory_budget(), &call.hub);
     charge.grow_to(selection.memory_bytes())?;
@@ -187,6 +188,8 @@ async fn change_permission(api: &RestApi, request: &Request, allow: bool) -> Res
     }
 }
 
+/// Responds with success if the connection has the permission. Responds with 404 if it lacks the permission
+/// or does not exist.
 async fn check_permission(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {
     let group = target_name(query)?;
     let is_allowed = match api.engine.hub_with_sessions(&call.hub).await? {

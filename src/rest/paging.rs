@@ -18,7 +18,9 @@ pub(super) struct ChargedJson {
 }
 
 impl ChargedJson {
-    /// Serializes and charges `value`. Also returns true if the budget had room for it.
+    /// Serializes `value` and charges its size to the memory budget, even if the budget is exhausted. The
+    /// returned flag is true if the budget had room for the JSON, or if the JSON is small enough to be always
+    /// allowed.
     pub(super) fn new(
         api: &RestApi,
         request: &Request,
@@ -43,7 +45,7 @@ impl IntoResponse for ChargedJson {
     }
 }
 
-/// Serializes a page. Fails if the memory budget has no room for it.
+/// Returns a JSON response with `page`. Fails if the memory budget has no room for it, unless it is small.
 pub(super) fn page_response(
     api: &RestApi,
     request: &Request,
@@ -54,7 +56,7 @@ pub(super) fn page_response(
 }
 
 /// Builds the URL of the next page, reusing this request's path unchanged. `rows_max` becomes the parameter
-/// `maxpagesize`, `top` is the number of rows that all remaining pages may have, and `token` is the
+/// `maxpagesize`, `top` is the number of items that the remaining pages may have in total, and `token` is the
 /// continuation token.
 pub(super) fn next_link(
     api: &RestApi,

@@ -12,7 +12,7 @@ use super::error::RestError;
 use crate::admin::API_SUPPORTED_VERSIONS;
 use crate::query::{Parameter, parameters};
 
-/// The decoded query parameters, in order.
+/// The decoded query parameters as pairs of name and value, in the order of the query string.
 #[derive(Debug)]
 pub(super) struct Query(Vec<(String, String)>);
 
@@ -81,12 +81,13 @@ impl Query {
         self.get("filter")?.filter(|text| !text.is_empty()).map(parse_filter).transpose()
     }
 
-    /// Returns the rewind, if present. Fails if it is invalid or empty.
+    /// Returns the `rewind` parameter, if present. It says which of a group's earlier messages a connection
+    /// gets when it is added to the group. Fails if the value is invalid or empty.
     pub(super) fn rewind(&self) -> Result<Option<Rewind>, RestError> {
         Ok(self.get("rewind")?.map(Rewind::parse).transpose()?)
     }
 
-    /// Returns the message's time to live, in seconds. 0 means that it never expires.
+    /// Returns the message's time to live, in seconds. 0, the default, means that the message never expires.
     pub(super) fn ttl_seconds(&self) -> Result<u16, RestError> {
         let seconds = self.number("messageTtlSeconds", 0..=TTL_SECONDS_MAX)?;
         Ok(seconds.and_then(|seconds| u16::try_from(seconds).ok()).unwrap_or(0))

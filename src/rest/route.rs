@@ -1,7 +1,7 @@
 //! The table of REST operations, and request routing.
 //!
-//! The raw path is split at slashes before each segment is decoded once, so a name can contain an encoded
-//! slash.
+//! The raw path is first split at slashes, and then each segment is percent-decoded once. So a name can
+//! contain an encoded slash.
 
 use std::borrow::Cow;
 
@@ -19,12 +19,14 @@ pub(super) enum OperationKind {
     Send,
     /// Closes connections.
     Close,
-    /// Checks that a connection, user or group has a session.
+    /// Checks whether a connection exists, or whether a user or group has any connection.
     Exists,
     AddToGroup,
     RemoveFromGroup,
     RemoveFromAllGroups,
+    /// Adds the connections that match a filter to a list of groups.
     BulkAddToGroups,
+    /// Removes the connections that match a filter from a list of groups.
     BulkRemoveFromGroups,
     GrantPermission,
     RevokePermission,
@@ -73,8 +75,9 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    /// Returns the query parameters of similar operations that this one refuses. Ignoring them would deliver
-    /// messages that the caller meant to withhold, or omit ones that it asked for.
+    /// Returns the query parameters for which this operation refuses a request. Similar operations support
+    /// them, so a caller may expect them to work here. Ignoring them, like other unknown parameters, would
+    /// deliver messages that the caller meant to withhold, or omit messages that it asked for.
     pub(super) fn refused_parameters(&self) -> &'static [&'static str] {
         match self.kind {
             OperationKind::Transaction => &["excluded", "filter", "messageTtlSeconds"],
@@ -163,7 +166,8 @@ struct PathParameter<'a> {
     segment: &'a str,
 }
 
-/// An operation with its validated path parameters.
+/// An operation with its validated path parameters. A parameter is `None` if the operation's pattern has no
+/// placeholder for it.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) operation: &'static Operation,
@@ -177,12 +181,14 @@ pub(super) struct Call {
     permission: Option<Permission>,
     producer: Option<ProducerName>,
     subscription: Option<SubscriptionName>,
-    /// The zero-based indices of the path segments that name something in the hub, such as a group. These are
-    /// case-sensitive when the path is compared with the URL in a token's `aud` claim.
+    /// The zero-based indices of the path segments that name something in the hub, such as a group. They
+    /// count from the start of the path, where `api` is 0. These segments are case-sensitive when the path is
+    /// compared with the URL in a token's `aud` claim.
     pub(super) name_segments: Vec<usize>,
 }
 
-/// Finds the operation for a method and a raw path. Fails with 404 or 405.
+/// Finds the operation for a method and a raw path. Fails with 404 if no operation has this path, and with
+/// 405 if only operations with other methods do.
 pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
     if segments.last() == Some(&"") {
@@ -321,27 +327,27 @@ impl Call {
         }
     }
 
-    /// Returns the group in the path. Only for operations whose pattern has `{group}`.
+    /// Returns the group in the path. Fails if the operation's pattern has no `{group}`.
     pub(super) fn group(&self) -> Result<GroupName, RestError> {
         self.group.clone().ok_or_else(RestError::no_such_operation)
     }
 
-    /// Returns the connection id in the path. Only for operations whose pattern has `{connection}`.
+    /// Returns the connection id in the path. Fails if the operation's pattern has no `{connection}`.
     pub(super) fn connection_id(&self) -> Result<ConnectionId, RestError> {
         self.connection_id.clone().ok_or_else(RestError::no_such_operation)
     }
 
-    /// Returns the producer in the path. Only for operations whose pattern has `{name}`.
+    /// Returns the producer in the path. Fails if the operation's pattern has no `{name}`.
     pub(super) fn producer(&self) -> Result<&ProducerName, RestError> {
         self.producer.as_ref().ok_or_else(RestError::no_such_operation)
     }
 
-    /// Returns the subscription in the path. Only for operations whose pattern has `{subscription}`.
+    /// Returns the subscription in the path. Fails if the operation's pattern has no `{subscription}`.
     pub(super) fn subscription(&self) -> Result<&SubscriptionName, RestError> {
         self.subscription.as_ref().ok_or_else(RestError::no_such_operation)
     }
 
-    /// Returns the permission in the path. Only for operations whose pattern has `{permission}`.
+    /// Returns the permission in the path. Fails if the operation's pattern has no `{permission}`.
     pub(super) fn permission(&self) -> Result<Permission, RestError> {
         self.permission.ok_or_else(RestError::no_such_operation)
     }

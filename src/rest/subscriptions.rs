@@ -22,17 +22,19 @@ use super::paging::{ChargedJson, page_response};
 use super::{DUPLICATE_HEADER, Request, RestApi, route};
 use crate::engine::{Action, CommandTarget};
 
-/// The longest and default wait of a pull, in seconds. Most proxies and HTTP clients allow at least 30.
+/// The longest and default wait of a pull, in seconds. It stays below 30 s, which most proxies and HTTP
+/// clients allow for a response.
 const WAIT_SECONDS_MAX: u32 = 20;
 /// A pull is refused unless the memory budget has room for a response of this size, in bytes.
 const PULL_RESPONSE_BYTES: usize = 256 << 10;
 
-/// The JSON form of a subscription's settings.
+/// The JSON form of a subscription's settings. `SubscriptionSettings` describes the fields.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct Settings {
     groups: Vec<String>,
-    /// `new`, `first` or a position. It is used only to create the subscription, and is not stored.
+    /// The subscription's starting point: `new`, `first` or a position (see `Start`). It is used only to
+    /// create the subscription, and is not stored.
     #[serde(skip_serializing)]
     from: String,
     ack_wait_seconds: u32,
@@ -111,6 +113,7 @@ enum Start {
     New,
     /// At the log start, the oldest offset that the hub keeps readable.
     First,
+    /// With the first message after this position.
     After(Position),
 }
 
@@ -129,8 +132,8 @@ impl Start {
     }
 
     /// Converts this to a start in the hub's log, whose epoch is `epoch`. A position from another epoch is
-    /// not refused here, because `from` is ignored if the subscription already exists. It becomes an offset
-    /// that no log reaches, which the hub refuses if it has to create the subscription.
+    /// not refused here, because `from` is ignored if the subscription already exists. Such a position
+    /// becomes an offset that no log reaches, which the hub refuses if it has to create the subscription.
     fn in_log(self, epoch: LogEpoch) -> SubscriptionStart {
         match self {
             Self::New => SubscriptionStart::New,
@@ -250,8 +253,8 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     // start and end the pull.
     let wait_max = Duration::from_secs(api.config.request_timeout_seconds) * 2 / 3;
     let wait = Duration::from_secs(wait_seconds.into()).min(wait_max);
-    // The server notices that a caller has disconnected only once it has read the request's body. A pull does
-    // not use its body, so a failure to read it is ignored.
+    // Read the body although a pull does not use it: the HTTP server notices that a caller has disconnected
+    // only after the body has been read. A failure to read it is ignored.
     drop(api.read_body(request, body).await);
     // Check the memory budget before pulling. Once messages are leased, refusing the request would use up one
     // delivery attempt of each.

@@ -31,15 +31,17 @@ struct TransactionBody<'a> {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct SettlementProperties {
-    /// Required in a transaction. `:settle` has the subscription in its path.
+    /// The subscription's name. It is required in a transaction. `:settle` has the name in its path, so there
+    /// it is optional, and must match the path if given.
     subscription: Option<String>,
     delivery: String,
     outcome: String,
     delay_seconds: Option<u32>,
 }
 
-/// The properties of a message. Unknown properties are refused. If a misspelled `group` or a `filter` were
-/// ignored, the message would reach connections that it is not meant for.
+/// The JSON properties of one message of a transaction. Unknown properties are refused: if a misspelled
+/// `group`, or the unsupported `filter`, were ignored, the message would reach connections that it is not
+/// meant for.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[expect(dead_code, reason = "`decode_json_content` reads the content")]
@@ -83,7 +85,8 @@ pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement
     Ok((items, settlements))
 }
 
-/// Parses the elements of the list `name`. The error names the first one that is invalid.
+/// Parses each of `elements`, which come from the JSON property `name`. The error gives that name and the
+/// index of the first invalid element.
 fn parse_each<T>(
     name: &'static str,
     elements: &[&RawValue],
@@ -104,6 +107,8 @@ pub(super) fn parse_settle(json: &[u8], subscription: &SubscriptionName) -> Resu
     Ok(settlement)
 }
 
+/// Parses one settlement. `in_path` is the subscription in the path of a `:settle` request, and `None` for a
+/// transaction.
 fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<Settlement, String> {
     let SettlementProperties { subscription, delivery, outcome, delay_seconds } = parse_fields(json)?;
     let subscription = match (in_path, subscription) {
@@ -141,7 +146,8 @@ fn parse_message(json: &[u8]) -> Result<Sent, String> {
         (None, None, Some(id)) if is_id(&id) => Audience::Connection(ConnectionId::new(&id)),
         _ => return Err("give at most one of group, user and connection, and no blank one".to_owned()),
     };
-    // Decode a copy, so that a message in an outbox does not keep the other messages in memory.
+    // Decode a copy, because the payload shares the buffer that it is decoded from. A message in an outbox
+    // would otherwise keep the whole request body in memory.
     let content = decode_json_content(&Bytes::copy_from_slice(json));
     let (payload, metadata, ttl_seconds) = content.map_err(|error| error.to_string())?;
     Ok(Sent { selection: Selection::unfiltered(audience), ttl_seconds, payload, metadata })

@@ -51,6 +51,7 @@ pub struct FaultyStore {
 }
 
 struct PlanState {
+    /// The number of appends so far that contained a client's publish, across all hubs.
     append_count: u64,
     faults: FaultPlan,
 }
@@ -114,7 +115,8 @@ impl Store for FaultyStore {
 struct FaultInjector(Arc<Mutex<PlanState>>);
 
 impl FaultInjector {
-    /// Counts an append that contains a publish, and returns the failure planned for it, if any.
+    /// Counts the append of `records`, and returns the failure planned for it, if any. An append without a
+    /// client's publish is not counted and has no planned failure.
     fn next_fault(&self, records: &[Arc<Record>]) -> Option<FailureCertainty> {
         if !records.iter().any(|record| matches!(record.body, Body::Published(_))) {
             return None;

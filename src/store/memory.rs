@@ -71,10 +71,10 @@ impl Default for MemoryLog {
 #[derive(Default)]
 struct State {
     records: VecDeque<Arc<Record>>,
-    /// Offset of the first record that is kept.
+    /// The offset of the first element of `records`. All earlier records have been trimmed.
     first_offset: u64,
     checkpoints: BTreeMap<String, Checkpoint>,
-    /// The wakers of the tails that have caught up.
+    /// The wakers of the tails that have read all records and wait for the next append.
     wakers: Vec<Waker>,
 }
 

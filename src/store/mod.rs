@@ -45,7 +45,8 @@ pub trait Store: Send + Sync + 'static {
     /// same log.
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>>;
 
-    /// Closes an unused hub's log and releases its threads and file descriptors. The next `open` reloads it.
+    /// Closes the log of a hub that is not in use, and releases its threads and file descriptors. The next
+    /// `open` reloads the log.
     ///
     /// Earlier appends are resolved first, and later ones are refused. `empty_since` is the time since which
     /// the hub has had no sessions and no activity; see [`Log::empty_since`]. Does nothing for an in-memory
@@ -55,10 +56,11 @@ pub trait Store: Send + Sync + 'static {
         ready(Ok(())).boxed()
     }
 
-    /// Removes an unused hub's log and checkpoints. Succeeds if the hub does not exist.
+    /// Removes the log and the checkpoints of a hub that is not in use. Succeeds if the hub does not exist.
     ///
-    /// After an error or a crash, the hub is unchanged or gone, or in NATS it may be left as a lost hub,
-    /// which fails to open until it is removed again. After `Ok`, it never reappears by itself.
+    /// After an error or a crash, the hub is unchanged or gone, or in NATS it may be left as a lost hub:
+    /// partly deleted, so that it fails to open until `remove` is called again. After `Ok`, the hub never
+    /// reappears by itself.
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Returns true if the hub has a log. Never creates one.
@@ -83,8 +85,8 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Returns how close the store is to being full. The engine calls this about once a second, so a store
-    /// may also use it to release space. A store that cannot tell returns `Normal`, and counts as full only
-    /// while it refuses writes.
+    /// may also release space during the call. A store that cannot tell returns `Normal`, and counts as full
+    /// only while it refuses writes.
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         ready(StoragePressure::Normal).boxed()
     }
@@ -113,14 +115,15 @@ pub trait Store: Send + Sync + 'static {
 pub trait Log: Send + Sync + 'static {
     /// Appends records in the given order, after those of all earlier calls.
     ///
-    /// Their offsets are reported by `tail`. Offsets increase strictly but may have gaps, and other writers'
-    /// records may be interleaved. On `Ok`, the records are as durable as this log can make them. A crash
-    /// during the call may leave any prefix of them.
+    /// The records' offsets are not returned here, but reported by `tail`. Offsets increase strictly but may
+    /// have gaps, and other writers' records may be interleaved. On `Ok`, the records are as durable as this
+    /// log can make them. A crash during the call may leave any prefix of them.
     ///
     /// # Errors
     /// [`StoreError::certainty`] says whether the records may have been stored anyway. A shared log retries
     /// an uncertain attempt until it knows the outcome. It then returns `Ok`, or a `Definite` error if no
-    /// attempt can have succeeded. Its outcome stays uncertain only if the log itself is closed or fails.
+    /// attempt can have succeeded. The outcome of an append to a shared log stays uncertain only if the log
+    /// itself is closed or fails.
     ///
     /// Returning `Ok` for records that were not stored would lose acknowledged messages. Returning `Definite`
     /// for records that were stored would let a retry publish them twice.
@@ -158,22 +161,24 @@ pub trait Log: Send + Sync + 'static {
 
     /// Allows the log to discard the records before `before`. An offset past the end covers all records.
     ///
-    /// The log may keep some of them. A tail from the first offset of [`Log::bounds`] still returns those.
+    /// The log may keep some of these records. A tail from the first offset of [`Log::bounds`] still returns
+    /// the ones that were kept.
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>>;
 
     /// Applies changes to the checkpoints, in order and atomically. On `Ok`, they are as durable as this log
     /// can make them. After an error or a crash, either all or none are stored.
     ///
-    /// The changes go into the checkpoint set of `term`, the offset from which the writer leads the hub. Only
-    /// one process may ever write a set. A log that is not shared has a single set and ignores `term`.
+    /// The changes go into the checkpoint set of `term`, the offset from which the writer leads the hub. Each
+    /// set must only ever be written by one process. A log that is not shared has a single set and ignores
+    /// `term`.
     fn checkpoint(
         &self,
         term: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// Deletes the checkpoint sets of lower terms. Call it only after the set of `term` is complete, that is,
-    /// has its hub part (`CheckpointKey::Hub`).
+    /// Deletes the checkpoint sets of all terms before `term`. Call it only after the set of `term` is
+    /// complete, that is, has its hub part (`CheckpointKey::Hub`).
     fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         let _ = term;
         ready(Ok(())).boxed()
@@ -186,26 +191,28 @@ pub trait Log: Send + Sync + 'static {
     /// A shared log reads the complete set with the highest term, or nothing if no set is complete.
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream;
 
-    /// Switches the log and its checkpoints to other replicas, because those read so far may be damaged. Does
-    /// nothing if there is only one replica.
+    /// Tries to have other replicas serve the log and its checkpoints. Call it if the replicas that were read
+    /// so far may be damaged. Does nothing if there is only one replica.
     fn switch_replicas(&self) -> BoxFuture<'static, ()> {
         ready(()).boxed()
     }
 
-    /// Returns true if the log survives a process restart. Otherwise checkpoints are pointless.
+    /// Returns true if the log survives a process restart. A log that does not survive needs no checkpoints.
     fn is_persistent(&self) -> bool;
 
-    /// Returns the log's epoch, which changes whenever history may have been lost (R12).
+    /// Returns the log's epoch, which changes whenever the log may have lost records (R12).
     fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>>;
 
     /// Returns true if the log was restored from a backup, and so may lack records that clients have seen.
-    /// The caller must end its sessions and then call [`Log::start_epoch`] before any other use.
+    /// The caller must then end the hub's sessions, and call [`Log::start_epoch`] before it uses the log for
+    /// anything else.
     fn is_backup(&self) -> bool {
         false
     }
 
-    /// Atomically starts a new epoch, after which `is_backup` returns false. Call it before any reconnection
-    /// token is issued. Does nothing in stores that have no backups.
+    /// Atomically starts a new epoch, after which `is_backup` returns false. For a log that was restored from
+    /// a backup, call it before issuing any reconnection token, because tokens are bound to the epoch. Does
+    /// nothing in stores that have no backups.
     fn start_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }
@@ -229,10 +236,10 @@ pub type CheckpointStream = BoxStream<'static, Result<Vec<(String, Checkpoint)>,
 /// The offset range of a log. `first` equals `end` if the log is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// The start of the log. No earlier record is kept.
+    /// The lowest offset that can still be read. No earlier record is kept.
     pub first: Offset,
-    /// The offset directly after the last record, even if that was trimmed. A starting hub has caught up once
-    /// it has folded the record before this offset.
+    /// The offset directly after the last record, even if that record was trimmed. A starting hub has caught
+    /// up once it has folded the record before this offset.
     pub end: Offset,
 }
 
@@ -258,7 +265,7 @@ impl LogHealth {
 /// One entry of a checkpoint set: an opaque part of the hub's state as of an offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The last offset that the checkpoint covers.
+    /// The offset of the last record whose effect the checkpoint includes.
     pub covered_offset: Offset,
     /// The encoded content.
     pub bytes: Bytes,

@@ -12,7 +12,7 @@ use tracing::Level;
 /// The log target of audit lines.
 const TARGET: &str = "oncewire::audit";
 /// The length in bytes at which a field is truncated. Any request URL fits, so an attacker can't pad a URL to
-/// keep part of it out of the log.
+/// keep part of it out of the audit log.
 const FIELD_BYTES_MAX: usize = 64 * 1024;
 
 /// The audit entry of a change in progress. The line is logged when this value is dropped.
@@ -29,6 +29,7 @@ pub struct AuditEntry {
     details: Option<String>,
     /// True if the line is logged at DEBUG instead of INFO.
     is_routine: bool,
+    /// `success`, `failure`, or `unknown` if neither was reported.
     outcome: &'static str,
     error: Option<String>,
 }
@@ -54,7 +55,7 @@ impl AuditEntry {
         }
     }
 
-    /// Returns true if entries marked with [`AuditEntry::routine`] are logged.
+    /// Returns true if the log filter lets through the DEBUG entries that [`AuditEntry::routine`] creates.
     pub fn is_routine_enabled() -> bool {
         tracing::enabled!(target: TARGET, Level::DEBUG)
     }
@@ -65,7 +66,7 @@ impl AuditEntry {
         self
     }
 
-    /// Sets the entry's `details` field.
+    /// Sets further information to log about the action, such as its parameters. Replaces earlier details.
     pub fn set_details(&mut self, details: impl Display) {
         self.details = Some(truncate_field(details));
     }

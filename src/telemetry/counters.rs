@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 
 use super::metrics::{Metrics, help_text};
 
-/// The label values of one counter family.
+/// A value of the label of a counter family. Each kind of label is an enum that implements this trait.
 pub trait LabelValue: Copy + 'static {
     /// The label's name.
     const LABEL: &'static str = "reason";
@@ -66,7 +66,8 @@ impl<L: LabelValue> CounterVec<L> {
     }
 }
 
-/// Defines enums that implement [`LabelValue`]. The label is named `reason`, unless `by "name"` is given.
+/// Defines enums that implement [`LabelValue`]. The label is named `reason`, unless `by "name"` follows the
+/// enum's name. Each variant is written as `Variant = "exported label value"`.
 macro_rules! label_values {
     ($($(#[$doc:meta])* $name:ident $(by $label:literal)? {
         $($(#[$variant_doc:meta])* $variant:ident = $as_str:literal,)*
@@ -109,7 +110,7 @@ label_values! {
 label_values! {
     /// The way in which an invocation was answered.
     InvocationResult by "result" {
-        /// The event handler was called, and its response was returned.
+        /// The event handler was called, and its response was returned to the client.
         Executed = "executed",
         /// The stored response of an earlier invocation with the same id was returned.
         Replayed = "replayed",
@@ -121,15 +122,15 @@ label_values! {
 label_values! {
     /// The way in which a stream ended.
     StreamResult by "result" {
-        /// The publisher ended it without an error.
+        /// The publisher ended the stream without an error.
         Completed = "completed",
-        /// The publisher ended it with an error.
+        /// The publisher ended the stream with an error.
         Aborted = "aborted",
-        /// It had no part or keepalive within its idle timeout.
+        /// The stream had no part or keepalive within its idle timeout.
         TimedOut = "timed_out",
         /// The publisher's session ended.
         Cancelled = "cancelled",
-        /// One of its requests was refused or could not be stored.
+        /// One of the stream's requests was refused or could not be stored.
         Failed = "failed",
     }
 }
@@ -145,13 +146,14 @@ label_values! {
         PayloadMismatch = "payload_mismatch",
         /// The client lacks a permission.
         Forbidden = "forbidden",
-        /// The publisher's producer epoch has been replaced.
+        /// The publisher's producer epoch is not the current one.
         Stale = "stale",
-        /// The messages after the position of a rewind are gone.
+        /// A join asked for the messages after a position, and they are no longer kept.
         Compacted = "compacted",
         /// The request is unsupported or exceeds a limit.
         BadRequest = "bad_request",
-        /// The client was too far over a rate limit for the request to be delayed instead.
+        /// The request was refused, because the client was so far over a rate limit that delaying the request
+        /// was not enough.
         TooManyRequests = "too_many_requests",
         /// The request failed and may be retried.
         InternalServerError = "internal_server_error",
@@ -167,7 +169,7 @@ label_values! {
         Unavailable = "unavailable",
     }
 
-    /// The export result of a span.
+    /// The result of exporting a trace span.
     SpanResult by "result" {
         /// The collector accepted the span.
         Exported = "exported",
@@ -186,7 +188,8 @@ label_values! {
         ProtocolViolation = "protocol_violation",
         /// The session's outbox overflowed.
         OutboxFull = "outbox_full",
-        /// The client did not resume in time.
+        /// The client did not resume in time, or the session had no socket and was ended early to make room
+        /// for a new session of the same user.
         Expired = "expired",
         /// The session's access token expired, on a hub with `end_session_on_token_expiry`.
         TokenExpired = "token_expired",
@@ -215,7 +218,8 @@ label_values! {
         PartialMessageEvicted = "partial_message_evicted",
         /// The gateway sent a close frame, for example because the session ended or the gateway is stopping.
         ClosedByGateway = "closed_by_gateway",
-        /// Another socket took over the session. No close frame was sent.
+        /// The socket is no longer its session's current one, for example because the client resumed on
+        /// another. No close frame was sent.
         TakenOver = "taken_over",
     }
 
@@ -233,7 +237,8 @@ label_values! {
         Token = "token",
         /// The request or the token has an invalid value.
         BadRequest = "bad_request",
-        /// The messages after the position in `oncewire_rewind` are gone.
+        /// The query parameter `oncewire_rewind` asks for the messages after a position, and they are no
+        /// longer kept.
         Compacted = "compacted",
         /// The application refused the connection.
         Application = "application",
@@ -243,7 +248,7 @@ label_values! {
         HandlerBusy = "handler_busy",
         /// The limit on sockets is reached.
         ConnectionsMax = "connections_max",
-        /// The limit on sessions or on their memory is reached.
+        /// The limit on all sessions, on one user's sessions, or on the sessions' memory is reached.
         AtCapacity = "at_capacity",
         /// The limit on hubs is reached.
         HubsMax = "hubs_max",
@@ -253,7 +258,8 @@ label_values! {
         Unavailable = "unavailable",
     }
 
-    /// A resource that was taken from the user or address that had the most, to admit another client.
+    /// The kind of resource that was freed to admit another client. It is taken from the user or address that
+    /// has the most of that kind.
     Eviction by "resource" {
         /// A socket was aborted. A reliable session can resume.
         Socket = "socket",
@@ -278,10 +284,11 @@ label_values! {
         ReconnectLoop = "reconnect_loop",
     }
 
-    /// The reason why a connection or its request was rejected before authentication.
+    /// The reason why the HTTP server closed a connection or rejected a request, regardless of any access
+    /// token.
     ConnectionRejection {
-        /// The connection was waiting for its client, and was evicted to admit a new one at the connection
-        /// limit.
+        /// The connection was waiting for its client, and was evicted to admit a new connection, because the
+        /// limit on HTTP connections was reached.
         IdleAtConnectionLimit = "idle_at_connection_limit",
         /// The connection was waiting for its client, and was evicted because file descriptors ran low.
         IdleAtDescriptorLimit = "idle_at_descriptor_limit",
@@ -295,7 +302,7 @@ label_values! {
         HeaderTimeout = "header_timeout",
         /// A keep-alive connection timed out waiting for the next request.
         IdleTimeout = "idle_timeout",
-        /// The client did not read the response.
+        /// The client did not read the response in time.
         ResponseUnread = "response_unread",
         /// The request has no `Host` header, or several.
         BadHost = "bad_host",
@@ -359,7 +366,7 @@ label_values! {
         Failure = "failure",
     }
 
-    /// The HTTP status with which a REST API request was refused.
+    /// The HTTP status with which a REST API request was refused. Each variant's comment is its status code.
     RestRefusal {
         /// 400
         BadRequest = "bad_request",
@@ -399,7 +406,7 @@ label_values! {
         NoHandler = "no_handler",
         /// The handler has reached its limit of events in flight, or the memory for events is used up.
         Busy = "busy",
-        /// The gateway asked the handler for permission to send events, and did not get it.
+        /// The gateway asked the handler for permission to send it events, and did not get permission.
         NotAllowed = "not_allowed",
         /// The handler did not respond in time.
         TimedOut = "timed_out",

@@ -1,13 +1,14 @@
-//! Log throttling for repeated failures. An *episode* is a run of occurrences that ends after a minute
-//! without one.
+//! Log throttling for repeated failures. An *episode* is a run of occurrences of one failure. It ends after a
+//! minute without an occurrence.
 //!
 //! ```text
 //! first occurrence: the caller logs a warning
 //! further ones:     only counted
 //! a quiet minute:   a warning with the count and the duration
 //! ```
-//! The thread that writes the log lines checks at least once a second for episodes that have ended. Episodes
-//! that are still active are logged at shutdown.
+//! The last of these warnings is the episode's *summary*. The thread that writes the log lines checks about
+//! once a second for episodes that have ended, unless standard error blocks it. At shutdown, a summary is
+//! also logged for each episode that is still active.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -49,7 +50,7 @@ impl LogThrottle {
     }
 
     /// Counts an occurrence. Returns true if it starts an episode, in which case the caller should log a
-    /// warning.
+    /// warning. Also logs the summary of the previous episode, if that has ended and was not logged yet.
     pub fn should_log(&self, now: Instant) -> bool {
         let mut state = self.0.lock();
         let Occurrence { is_first, ended } = state.tracker.record(now);
@@ -65,6 +66,7 @@ impl LogThrottle {
         is_first
     }
 
+    /// Returns true if the throttle has an episode whose summary has not been logged yet.
     fn is_active(&self) -> bool {
         self.0.lock().is_registered
     }
@@ -75,7 +77,7 @@ impl LogThrottle {
 pub struct KeyedLogThrottle<K> {
     description: &'static str,
     by_key: Mutex<HashMap<K, LogThrottle>>,
-    /// Shared by the keys beyond `KEYS_MAX`.
+    /// The throttle that all further keys share while `KEYS_MAX` keys have an active episode.
     overflow: LogThrottle,
 }
 
@@ -116,7 +118,8 @@ pub(super) fn log_all_episodes() {
     take_reports(EpisodeTracker::stop).iter().for_each(|report| report.log("summary at shutdown"));
 }
 
-/// Calls `try_end` on each active episode, and returns the reports of those that it ended.
+/// Calls `try_end` on each active episode, and returns the reports of those that it ended. Removes their
+/// throttles from `ACTIVE_THROTTLES`.
 fn take_reports(mut try_end: impl FnMut(&mut EpisodeTracker) -> Option<Summary>) -> Vec<EpisodeReport> {
     let mut reports = Vec::new();
     ACTIVE_THROTTLES.lock().retain(|state| {
@@ -129,7 +132,7 @@ fn take_reports(mut try_end: impl FnMut(&mut EpisodeTracker) -> Option<Summary>)
     reports
 }
 
-/// The log entry for the end of an episode.
+/// The contents of the warning that is logged at the end of an episode.
 struct EpisodeReport {
     description: &'static str,
     subject: String,
@@ -164,7 +167,7 @@ struct ActiveEpisode {
 struct Occurrence {
     /// True if the occurrence starts an episode.
     is_first: bool,
-    /// The previous episode, if it has ended but was not logged yet.
+    /// The summary of the previous episode, if that episode has ended but was not logged yet.
     ended: Option<Summary>,
 }
 
@@ -177,6 +180,7 @@ struct Summary {
 }
 
 impl EpisodeTracker {
+    /// Counts an occurrence at `now`. First ends the active episode if it has been quiet for `QUIET_PERIOD`.
     fn record(&mut self, now: Instant) -> Occurrence {
         let ended = self.end_if_quiet(now);
         let episode = self.0.get_or_insert(ActiveEpisode { first_at: now, last_at: now, count: 0 });

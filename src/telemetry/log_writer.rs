@@ -1,5 +1,5 @@
-//! A non-blocking log writer. A dedicated thread writes the lines to standard error, so a stalled reader
-//! blocks no other thread. Lines that don't fit in the buffer are dropped and counted.
+//! A non-blocking log writer. A dedicated thread writes the lines to standard error, so no other thread
+//! blocks if standard error is not being read. Lines that don't fit in the buffer are dropped and counted.
 
 use std::io;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ struct Buffer {
     lines: Vec<u8>,
     /// True while the thread is writing lines that it took from the buffer.
     is_writing: bool,
-    /// The number of lines that did not fit.
+    /// The number of lines that did not fit in the buffer, since the process started.
     dropped: u64,
     /// The number of dropped lines already reported in a warning.
     dropped_reported: u64,
@@ -43,7 +43,7 @@ struct Buffer {
 }
 
 impl LossyWriter {
-    /// Buffers a line, or drops it if the buffer is full.
+    /// Buffers a line, or drops and counts it if it does not fit in the buffer.
     fn push(&self, line: &[u8]) {
         let mut buffer = self.0.buffer.lock();
         if buffer.lines.len() + line.len() > LOG_BYTES_MAX {
@@ -82,9 +82,9 @@ impl LossyWriter {
         }
     }
 
-    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. Then warns about lines
-    /// dropped since the last write, or counts the lines as lost if the write failed. `lines` is a reusable
-    /// buffer that is empty before and after the call.
+    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. If the write succeeds,
+    /// warns about the lines that were dropped since the previous write began. If it fails, counts the lines
+    /// of this write as lost. `lines` is a reusable buffer that is empty before and after the call.
     fn write_next(&self, lines: &mut Vec<u8>, out: &mut impl io::Write) {
         let mut buffer = self.0.buffer.lock();
         if buffer.lines.is_empty() {

@@ -1,5 +1,5 @@
-//! Prometheus counters and histograms for traffic and latency. Users' dashboards and alerts depend on the
-//! exported names. All label values come from fixed sets, so no client can add a series.
+//! Prometheus counters, gauges and histograms for traffic and latency. Users' dashboards and alerts depend on
+//! the exported names. All label values come from fixed sets, so no client can add a series.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -13,7 +13,7 @@ const DURATION_BUCKETS: [f64; 14] =
 
 /// A label's name and value.
 type Label = (&'static str, &'static str);
-/// A family of duration histograms with `LABELS` labels.
+/// A family of duration histograms. `LABELS` is the number of labels.
 type DurationFamily<const LABELS: usize> = Family<[Label; LABELS], Histogram>;
 /// The operation and the status of a REST request.
 type RestLabels = ([Label; 1], [(&'static str, u16); 1]);
@@ -23,7 +23,7 @@ pub fn duration_histogram() -> Histogram {
     Histogram::new(DURATION_BUCKETS)
 }
 
-/// Converts a doc comment to a help text. The registry adds the final period.
+/// Converts a doc comment to a metric's help text. Removes the final period, because the registry adds one.
 pub(super) fn help_text(doc_comment: &str) -> &str {
     doc_comment.trim().trim_end_matches('.')
 }

@@ -36,7 +36,7 @@ use log_writer::LossyWriter;
 pub use metrics::{Metrics, duration_histogram};
 pub use terminal::progress_bar;
 
-/// The time that shutdown waits for the last lines to be written to standard error.
+/// The longest time that `flush` and `shutdown` wait for the buffered lines to be written to standard error.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process's buffer of log lines, set by `init`.
@@ -61,7 +61,7 @@ pub enum TelemetryError {
     /// The filter is not a list of `target=level`.
     #[error("invalid log filter: {0}")]
     BadFilter(#[from] ParseError),
-    /// The filter is empty or contains a word that is not a level.
+    /// The filter is empty, or has an item without `=` that is neither a level nor an `oncewire` target.
     #[error(
         "invalid log filter: {0:?} is not a level. Use off, error, warn, info, debug or trace, \
          or set the level of one module, as in oncewire::edge=debug"
@@ -127,8 +127,9 @@ impl LogFilter {
     }
 }
 
-/// Rejects bare words that are neither a level nor an `oncewire` target. `EnvFilter` would take such a word
-/// as the only target to log, so a misspelt level would turn logging off.
+/// Rejects *bare words*, the filter's items without `=` or `[`, that are neither a level nor an `oncewire`
+/// target. `EnvFilter` would take a misspelt level for the name of a target, and would then log only that
+/// target, which turns logging off.
 fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {
     let words = filter.split(',').map(str::trim).filter(|word| !word.is_empty());
     let mut bare_words = words.filter(|word| !word.contains(['=', '[']));

@@ -22,12 +22,14 @@ use crate::config::{Config, read_env_var};
 use crate::http::{ClientError, HttpClient, Limits};
 use crate::telemetry::LogThrottle;
 
-/// The timeout of one export, unless `OTEL_EXPORTER_OTLP_TIMEOUT` sets another.
+/// The timeout of one export, unless `OTEL_EXPORTER_OTLP_TRACES_TIMEOUT` or `OTEL_EXPORTER_OTLP_TIMEOUT` sets
+/// another.
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 /// The maximum size of the collector's response body, in bytes.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// An error in the configuration of the trace collector. Messages never contain a URL or a header.
+/// An error in the configuration of the trace collector. The error messages never contain a URL or a header
+/// value.
 #[derive(Debug, thiserror::Error)]
 pub enum CollectorError {
     /// The HTTP client can't be created.
@@ -94,6 +96,7 @@ struct Transport {
     authorization: Option<HeaderValue>,
     /// The gateway's runtime. Exports start on a thread of the OpenTelemetry SDK, which has no Tokio runtime.
     runtime: Handle,
+    /// Throttles the warning about failed exports.
     failure_throttle: LogThrottle,
 }
 
@@ -116,6 +119,7 @@ impl Transport {
         })
     }
 
+    /// Sends `request` to the collector. A response without a success status is returned as an error.
     async fn post(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         // Set `Authorization` here and not in the exporter, where `OTEL_EXPORTER_OTLP_HEADERS` would override
         // it.

@@ -1,4 +1,4 @@
-//! Traces a message from a session's outbox to its sequence ack. The outbox reports just two times: when the
+//! Traces a message from a session's outbox to its sequence ack. The outbox reports just two events: when the
 //! message is transmitted, and when it is acknowledged. A separate task owns the spans, so that they end even
 //! if the client never responds.
 
@@ -11,7 +11,8 @@ use tokio::sync::oneshot;
 use super::parent::SpanIds;
 use super::tracer::{Span, Tracer};
 
-/// The timeout of each step: the write to the socket, and then the sequence ack.
+/// The longest wait for the message to be transmitted, and then again for its sequence ack. After this time,
+/// the waiting span ends with an error. The delivery itself is not affected.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts tracing a delivery under `fold_span`, the span in which the shard applies the message's record.
@@ -42,8 +43,8 @@ pub(super) fn trace_delivery(
     }))
 }
 
-/// Ends a span at the time that the outbox reports, and returns that time. Ends it with an error if no time
-/// arrives.
+/// Waits for a time on `time_rx`, ends `span` at that time, and returns the time. If none arrives within
+/// `STEP_TIMEOUT`, or the sender is dropped, ends the span with an error and returns `None`.
 async fn end_span(mut span: Span, time_rx: oneshot::Receiver<SystemTime>) -> Option<SystemTime> {
     match tokio::time::timeout(STEP_TIMEOUT, time_rx).await {
         Ok(Ok(time)) => span.ended_at = Some(time),
@@ -53,7 +54,8 @@ async fn end_span(mut span: Span, time_rx: oneshot::Receiver<SystemTime>) -> Opt
     span.ended_at
 }
 
-/// Sends the times of a delivery to the task that owns its spans.
+/// Sends the times at which a message is transmitted and acknowledged to the task that owns the delivery's
+/// spans.
 #[derive(Debug)]
 struct DeliveryTimestamps {
     transmitted_tx: Option<oneshot::Sender<SystemTime>>,
@@ -70,6 +72,7 @@ impl DeliveryObserver for DeliveryTimestamps {
     }
 }
 
+/// Sends the current time, unless `sender` has already been used.
 fn send_timestamp(sender: &mut Option<oneshot::Sender<SystemTime>>) {
     if let Some(sender) = sender.take() {
         // Sending fails if the task has already timed out and ended the span.

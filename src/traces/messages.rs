@@ -33,9 +33,11 @@ const NOT_READ_BACK: Option<&str> = Some("the record was not read back from the 
 pub struct MessageTracer {
     tracer: &'static Tracer,
     hub: HubName,
-    /// The hash seed, derived from the hub's name because different hubs use the same record keys.
+    /// The seed for hashing record keys. It is derived from the hub's name, because different hubs use the
+    /// same keys, and their records must not get the same trace ids.
     seed: u64,
-    /// The sampled records that this gateway appends, by the hash of their key.
+    /// The latest sampled records that this gateway has appended or is about to append, by the hash of their
+    /// key.
     records: Arc<Mutex<LruCache<u128, TracedRecord>>>,
 }
 
@@ -44,9 +46,10 @@ struct TracedRecord {
     /// The parent of the record's append and fold spans: a client's publish or a REST request.
     parent: SpanIds,
     /// The root span of a client's publish. Open until the publisher's shard has folded the record, or the
-    /// append has definitely failed.
+    /// append has definitely failed. `None` after that, and for the record of a REST request.
     publish: Option<Span>,
-    /// The append span. Open until the first shard folds the record, or the append fails.
+    /// The append span. Open from the start of the append until the first shard folds the record, or the
+    /// append fails. `None` at all other times.
     append: Option<Span>,
 }
 
@@ -65,7 +68,8 @@ impl MessageTracer {
         self.records.lock().put(self.hash(key), TracedRecord { parent, publish: None, append: None });
     }
 
-    /// Starts the spans for records that are about to be appended. Returns the keys of the sampled ones.
+    /// Starts an append span for each sampled record among `records`, which are about to be appended, and a
+    /// root span for each sampled publish that is not tracked yet. Returns the keys of the sampled records.
     pub fn on_append_start(&self, records: &[Arc<Record>]) -> Vec<AppendKey> {
         let (mut traced_records, mut sampled_keys) = (self.records.lock(), Vec::new());
         for record in records {
@@ -98,6 +102,7 @@ impl MessageTracer {
         }
     }
 
+    /// Starts the root span of a client's publish, and returns a `TracedRecord` that holds it.
     fn start_publish_span(&self, ids: SpanIds, record: &Record) -> TracedRecord {
         let mut span = self.tracer.root_span(ids, SpanKind::Server, "publish");
         span.error = NOT_READ_BACK;
@@ -112,7 +117,8 @@ impl MessageTracer {
         TracedRecord { parent: ids, publish: Some(span), append: None }
     }
 
-    /// Returns the ids of the root span if `record` is a client's publish and is sampled.
+    /// Returns the ids of the root span if `record` is a client's publish and is sampled. `hash` is the hash
+    /// of the record's key, and becomes the trace id.
     fn sample_publish(&self, record: &Record, hash: u128) -> Option<SpanIds> {
         self.tracer.sample(hash).filter(|_| matches!(record.body, Body::Published(_)))
     }
@@ -138,13 +144,14 @@ impl Observer for MessageTracer {
     }
 }
 
-/// Takes an open span and sets its outcome. The span ends when the caller drops it.
+/// Takes the span out of `slot`, if there is one, and replaces its error with `error`, where `None` means
+/// success. The span ends when the caller drops it.
 fn take_span(slot: &mut Option<Span>, error: Option<&'static str>) -> Option<Span> {
     slot.as_mut()?.error = error;
     slot.take()
 }
 
-/// The span of one shard's fold of a record. It is the parent of the deliveries.
+/// The span of one shard's fold of a record. It is the parent of the record's `deliver` spans.
 struct FoldSpan {
     tracer: &'static Tracer,
     span: Span,

@@ -10,8 +10,9 @@
 //!    +- deliver         for a few receivers
 //!       +- sequence ack
 //! ```
-//! A message moves between tasks and machines, and each step handles it together with other messages. So
-//! spans get their parents and times explicitly, not from the scopes of `tracing`.
+//! A message moves between tasks and machines, and each step handles it together with other messages. No
+//! single scope therefore encloses the work on one message, so spans get their parents and times explicitly,
+//! not from the scopes of the `tracing` crate.
 
 mod collector;
 mod delivery;

@@ -5,6 +5,7 @@ use axum::http::{HeaderMap, HeaderValue};
 const HEADER: &str = "traceparent";
 
 tokio::task_local! {
+    /// The span of the request that this task is handling, or `None` if the request is not sampled.
     static CURRENT: Option<SpanIds>;
 }
 
@@ -16,8 +17,8 @@ pub struct SpanIds {
 }
 
 impl SpanIds {
-    /// Parses the `traceparent` header into the caller's span and its sampled flag. Returns `None` if the
-    /// header is missing or invalid.
+    /// Parses the `traceparent` header into the ids of the remote caller's span, and a flag that is true if
+    /// that caller samples the trace. Returns `None` if the header is missing or invalid.
     pub(super) fn from_headers(headers: &HeaderMap) -> Option<(Self, bool)> {
         let mut fields = headers.get(HEADER)?.to_str().ok()?.split('-');
         let mut next_hex_field = |digits: usize| {

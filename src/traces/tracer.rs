@@ -25,9 +25,9 @@ pub const QUEUED_SPANS_MAX: usize = 4096;
 pub(super) const DELIVERIES_MAX: usize = 4096;
 /// The maximum number of spans in one request to the collector.
 const EXPORT_SPANS_MAX: usize = 512;
-/// The time after which a partial batch is exported.
+/// The interval at which queued spans are exported even if there are fewer than `EXPORT_SPANS_MAX`.
 const EXPORT_DELAY: Duration = Duration::from_secs(1);
-/// The time that shutdown waits for the collector.
+/// The longest time that shutdown waits for the collector.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates sampled spans and exports them in the background.
@@ -35,7 +35,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Tracer {
     processor: BatchSpanProcessor,
     /// The free slots in the export queue of `processor`. They are tracked here so that dropped spans can be
-    /// counted.
+    /// counted, because `processor` does not tell its caller when it drops one.
     queue_slots: Arc<Semaphore>,
     /// Limits the deliveries that are traced concurrently.
     pub(super) delivery_slots: Semaphore,
@@ -70,8 +70,9 @@ impl Tracer {
         self.sample(rand::random()).map(|ids| self.root_span(ids, kind, name()))
     }
 
-    /// Starts the server span of a request, if it is sampled. A valid `traceparent` header overrides the
-    /// sampling rate, so use this only for trusted callers.
+    /// Starts the span of an incoming request, or returns `None` if the request is not sampled. If `headers`
+    /// has a valid `traceparent`, the span joins that trace, and the header's sampled flag decides instead of
+    /// the sampling rate. So use this only for requests from trusted callers.
     pub fn start_server_span(
         &'static self,
         headers: &HeaderMap,
@@ -88,7 +89,7 @@ impl Tracer {
     }
 
     /// Returns the ids of a trace's root span, if the trace is sampled. The result depends only on the trace
-    /// id.
+    /// id and the sampling rate, so gateways with the same rate agree on it.
     pub(super) fn sample(&self, trace_id: u128) -> Option<SpanIds> {
         let is_sampled = (trace_id as u64).checked_rem(self.sample_one_in) == Some(0);
         is_sampled.then_some(SpanIds { trace_id, span_id: (trace_id >> 64) as u64 | 1 })
@@ -120,7 +121,7 @@ impl Tracer {
         span
     }
 
-    /// Blocks until the queue is exported, or for [`SHUTDOWN_TIMEOUT`].
+    /// Exports the queued spans and stops exporting. Blocks for at most [`SHUTDOWN_TIMEOUT`].
     pub(super) fn shutdown(&self) {
         if let Err(error) = self.processor.shutdown_with_timeout(SHUTDOWN_TIMEOUT) {
             tracing::warn!(%error, "the last spans were not exported");
@@ -157,7 +158,7 @@ impl Span {
         self.ids
     }
 
-    /// Adds an attribute.
+    /// Adds an attribute. An earlier attribute with the same key is not replaced.
     pub fn set_attribute(&mut self, key: &'static str, value: impl Into<Value>) {
         self.attributes.push(KeyValue::new(key, value));
     }
@@ -188,7 +189,8 @@ impl Drop for Span {
     }
 }
 
-/// An exporter wrapper that counts the exported spans, and frees their queue slots.
+/// An exporter wrapper that counts the spans of each export as exported or failed, and frees their queue
+/// slots.
 #[derive(Debug)]
 struct CountingExporter<E> {
     exporter: E,

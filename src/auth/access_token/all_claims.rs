@@ -8,8 +8,8 @@ use serde_json::value::RawValue;
 
 /// Returns the name and values of every claim in an already verified token.
 ///
-/// An array yields one value per element. Values other than strings are returned as JSON text. The result is
-/// empty if the token is malformed.
+/// A claim that is an array yields one value per element, and any other claim yields a single value. Values
+/// other than strings are returned as JSON text. The result is empty if the token is malformed.
 pub fn all_claims(verified_token: &str) -> Vec<(String, Vec<String>)> {
     let payload = verified_token.split('.').nth(1).unwrap_or_default();
     let payload = URL_SAFE_NO_PAD.decode(payload).unwrap_or_default();

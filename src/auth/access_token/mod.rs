@@ -20,8 +20,8 @@ pub use all_claims::all_claims;
 /// before its `nbf` and after its `exp`.
 pub const CLOCK_SKEW_SECONDS: u64 = 300;
 
-/// The claims of a verified client token that the gateway uses. [`all_claims()`] returns the
-/// others too.
+/// The claims of a verified client token that the gateway uses. [`all_claims()`] returns all of a token's
+/// claims.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientClaims {
     /// The `sub` claim, or the `nameidentifier` claim if `sub` is absent or empty. A number is converted to
@@ -39,7 +39,8 @@ pub struct ClientClaims {
 /// The HTTP status is 401 unless the variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The token is not a JWT, or a claim has the wrong type.
+    /// The token is not a JWT, or a claim has the wrong type. A header that can't be parsed may be reported
+    /// as `UnsupportedAlgorithm` instead.
     #[error("the access token is malformed")]
     Malformed,
     /// The algorithm is anything other than `HS256`, such as `none`, or the header has a `crit` parameter,
@@ -122,7 +123,7 @@ pub struct ClientGrant<'a> {
     pub roles: &'a [String],
     /// The groups that the session joins when it opens.
     pub groups: &'a [String],
-    /// Lifetime in seconds.
+    /// The time from signing until the token expires, in seconds.
     pub validity_seconds: u64,
 }
 
@@ -239,7 +240,8 @@ impl AccessKeys {
     }
 
     /// Checks the signature, the validity period and the audience, in that order. `accepts` tests one `aud`
-    /// value, and `expected` describes the accepted ones for the error.
+    /// value, and `expected` describes the accepted ones for the error. Returns the claims, with `aud`
+    /// removed, and the name of the key that signed the token.
     fn verify_claims(
         &self,
         token: &str,
@@ -255,8 +257,8 @@ impl AccessKeys {
         Ok((claims, key))
     }
 
-    /// Tries the primary key and then the secondary. Returns the claims and the name of the key that signed
-    /// them.
+    /// Verifies the signature with the primary access key and, if that does not match, with the secondary.
+    /// Returns the claims, still unchecked, and the name of the key that signed them.
     fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let mut token_error = TokenError::BadSignature;
         for (key, name) in self.current().verifying_keys().zip([KeyName::Primary, KeyName::Secondary]) {
@@ -353,7 +355,8 @@ pub(super) fn has_control_chars(user: &str) -> bool {
     user.contains(char::is_control)
 }
 
-/// A claim that is a string or an array of strings: a claim given several times is serialised as an array.
+/// A claim that is a string or an array of strings. JWT libraries may write a single value as a string, and
+/// several as an array.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum OneOrMany {

@@ -20,13 +20,14 @@ impl ClientAudience<'_> {
     /// Returns true if a token with this audience is valid for the request.
     ///
     /// The audience must be the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, under
-    /// one of the public URLs. `ws` and `wss` count as `http` and `https`. Without public URLs, the `Host`
-    /// header is used instead. All four schemes are then accepted, because a proxy that terminates TLS hides
-    /// the client's scheme. In that case the audience's scheme only determines the default port.
+    /// one of the public URLs. `ws` and `wss` count as `http` and `https`. Without public URLs, the audience
+    /// must name the host and port of the `Host` header, and have no prefix. All four schemes are then
+    /// accepted, because a proxy that terminates TLS hides the client's scheme. The audience's scheme then
+    /// only determines the default port.
     ///
     /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
-    /// ports and percent-encoding. SDKs write the audience differently: one lower-cases the endpoint, one
-    /// drops the default port, and all keep the caller's spelling of the hub.
+    /// ports and percent-encoding. This is necessary because SDKs write the audience differently: one
+    /// lower-cases the endpoint, one drops the default port, and all keep the caller's spelling of the hub.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some(audience) = parse_as_http(audience) else { return false };
         let Some(path) = lowercase_segments(&audience) else { return false };
@@ -83,6 +84,8 @@ fn same_origin(a: &Url, b: &Url) -> bool {
         && a.port_or_known_default() == b.port_or_known_default()
 }
 
+/// Returns the percent-decoded segments of the URL's path, in lower case. Returns `None` if the path does not
+/// start with `/`, or a segment is not valid UTF-8.
 fn lowercase_segments(url: &Url) -> Option<Vec<String>> {
     let segments = segments(url.path().strip_prefix('/')?)?;
     Some(segments.iter().map(|segment| segment.to_lowercase()).collect())

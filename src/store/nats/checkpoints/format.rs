@@ -23,7 +23,8 @@
 //! The *covered offset* is the offset of the last log record whose effect the saved entry includes.
 //!
 //! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
-//! atomic across a crash, and their numbers reveal both late duplicates and missing writes.
+//! atomic across a crash. Their numbers let a reader detect both a missing write, and a duplicate piece that
+//! a retry has stored late.
 
 use std::collections::BTreeMap;
 
@@ -33,13 +34,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::{Checkpoint, CheckpointChange};
 
-/// The maximum number of a write's bytes in one piece.
+/// The maximum size of a piece without its header, in bytes.
 pub const PIECE_BYTES: usize = 512 << 10;
 pub const PIECE_HEADER_BYTES: usize = 24;
 /// The encoded size of a *part*, one keyed entry of the set, without its key and content, in bytes.
 pub const PART_HEADER_BYTES: usize = 17;
 
-/// Encodes a write and splits it into pieces, one per message.
+/// Encodes a write and splits it into pieces, one per NATS message. Each piece has a header and at most
+/// `piece_bytes` bytes of the write.
 pub fn encode_pieces(
     write_number: u64,
     is_base: bool,
@@ -85,7 +87,7 @@ pub struct CheckpointSet {
     pub parts: BTreeMap<String, Checkpoint>,
     /// The number of the last applied write.
     pub write_number: u64,
-    /// The bytes of all messages read.
+    /// The total size of the messages read so far, in bytes.
     pub stored_bytes: usize,
     /// The highest write number in any piece read.
     highest_write_number: u64,
@@ -94,13 +96,14 @@ pub struct CheckpointSet {
 }
 
 impl CheckpointSet {
-    /// Returns true if no write is missing. The last write may lack pieces.
+    /// Returns true if every write that was seen has been applied or replaced by a later base. The newest
+    /// write is exempt, because its writer may not have stored all of its pieces.
     pub fn has_no_gaps(&self) -> bool {
         self.highest_write_number <= self.write_number + 1
     }
 
-    /// Adds the next message, and applies its write if that is now complete. Returns `None` if the message or
-    /// the write is damaged.
+    /// Adds the next piece, and applies its write if that is now complete. Ignores a late piece of a write
+    /// that has already been applied or replaced. Returns `None` if the piece or the write is damaged.
     pub fn add_piece(&mut self, mut piece: Bytes) -> Option<()> {
         self.stored_bytes += piece.len();
         let (write_number, hash) = (piece.try_get_u64_le().ok()?, piece.try_get_u64_le().ok()?);

@@ -24,18 +24,19 @@ use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces, split_again};
 
-/// The most bytes by which a set may exceed twice its live size before it is compacted.
+/// The upper limit of the *compaction slack*, the number of bytes by which a set's stored size may exceed
+/// twice its live size before a compaction is due.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
 /// The compaction slack is at most the smallest storage limit of NATS divided by this, so that the sets of
 /// many hubs can't use up a small limit.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
 /// A write that copies at most this many bytes of sessions' unacknowledged messages (R13) gets
 /// `Priority::Checkpoint`. Larger copies get `Priority::MessageCopy`, which is refused sooner when space is
-/// short. If small copies were treated like large ones, a nearly full store could refuse the few messages of
-/// one idle session, and the log could then not be trimmed.
+/// short. If small copies were treated like large ones, a nearly full store could refuse to copy the few
+/// messages of one idle session, and the log could then not be trimmed.
 const SMALL_COPY_BYTES_MAX: usize = 64 << 10;
-/// The maximum number of pieces in flight. It is small so that pieces do not delay appends, which use the
-/// same connection.
+/// The maximum number of pieces that one writer sends before it waits for NATS to confirm them. It is small
+/// so that pieces do not delay appends, which use the same connection.
 const PIECES_IN_FLIGHT: usize = 4;
 /// The number of attempts to read the sets before a missing write counts as damage. A concurrent purge can
 /// make a write seem missing.
@@ -49,8 +50,8 @@ pub struct CheckpointSets {
     writer: Mutex<Option<SetWriter>>,
 }
 
-/// The state of the set that this process writes. Its sizes and counters already include the write in
-/// `unsent_pieces`.
+/// The state of the set that this process writes. Its sizes and counters already include the latest write,
+/// even if that write is still in `unsent_pieces`.
 #[derive(Default)]
 struct SetWriter {
     term: Offset,
@@ -64,8 +65,9 @@ struct SetWriter {
     stored_bytes: usize,
     /// The number of pieces that this writer has produced for the set, counted from its last base if it has
     /// written one. If NATS holds fewer messages for the set, some were lost.
-    messages: u64,
-    /// The pieces of the latest write, until it is stored. No later write may overtake it.
+    piece_count: u64,
+    /// All pieces of the latest write, until NATS has confirmed every one of them, and empty afterwards.
+    /// After a failure they are sent again before any later write.
     unsent_pieces: Vec<Bytes>,
     /// True if the write in `unsent_pieces` is a base.
     unsent_is_base: bool,
@@ -87,8 +89,8 @@ impl CheckpointSets {
         Self { stream, subject_prefix, writer: Mutex::default() }
     }
 
-    /// Returns the parts of the newest complete set, or none if there is no such set. A set is complete once
-    /// it has its hub part (`CheckpointKey::Hub`).
+    /// Returns the parts of the complete set with the highest term, or an empty map if no set is complete. A
+    /// set is complete once it has its hub part (`CheckpointKey::Hub`).
     pub async fn load_newest(&self) -> Result<BTreeMap<String, Checkpoint>> {
         'attempts: for _ in 0..LOAD_ATTEMPTS {
             for term in self.terms().await?.into_keys().rev() {
@@ -130,15 +132,15 @@ impl CheckpointSets {
         self.finish_write(writer).await.map_err(in_doubt)?;
         space.record_stored(priority, bytes);
         drop(claim);
-        // The caller trims the log after a complete checkpoint, so check that NATS still has the set's
-        // earlier writes.
-        if completes_set && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
+        // The caller trims the log after a complete checkpoint, and the trimmed records can't replace a lost
+        // write. So check that NATS still has the set's earlier writes.
+        if completes_set && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.piece_count) {
             return Err(in_doubt(self.damaged_error()));
         }
         Ok(())
     }
 
-    /// Deletes the sets of lower terms.
+    /// Deletes the sets of all terms before `term`.
     pub async fn delete_before(&self, term: Offset) -> Result<()> {
         for old_term in self.terms().await?.into_keys().filter(|old_term| *old_term < term) {
             self.stream.purge(Some(&self.subject_of(old_term)), None).await?;
@@ -157,7 +159,8 @@ impl CheckpointSets {
         Ok(writer)
     }
 
-    /// Retries a failed write, then compacts the set if it has grown too large.
+    /// Prepares the set for a new write: retries the previous write if it failed, then compacts the set if it
+    /// has grown too large and NATS has space for a base.
     async fn prepare(&self, writer: &mut SetWriter) -> Result<()> {
         self.finish_write(writer).await?;
         let space = &self.stream.connection.space;
@@ -171,7 +174,7 @@ impl CheckpointSets {
         let _claim = space.claim(writer.live_bytes);
         let set = self.read(writer.term).await?.filter(|set| set.write_number == writer.write_number);
         let parts = set.ok_or_else(|| self.damaged_error())?.parts.into_iter();
-        (writer.stored_bytes, writer.messages) = (0, 0);
+        (writer.stored_bytes, writer.piece_count) = (0, 0);
         let saves = parts.map(|(key, Checkpoint { covered_offset, bytes })| CheckpointChange::Save {
             key,
             covered_offset,
@@ -181,7 +184,7 @@ impl CheckpointSets {
         self.finish_write(writer).await
     }
 
-    /// Encodes the next write into the writer's unsent pieces.
+    /// Encodes the next write into `unsent_pieces`, and adds it to the writer's counters. Sends nothing.
     fn start_write(
         &self,
         writer: &mut SetWriter,
@@ -192,7 +195,7 @@ impl CheckpointSets {
         writer.unsent_pieces = encode_pieces(writer.write_number, is_base, changes, self.piece_bytes());
         writer.unsent_is_base = is_base;
         writer.stored_bytes += writer.unsent_pieces.iter().map(Bytes::len).sum::<usize>();
-        writer.messages += writer.unsent_pieces.len() as u64;
+        writer.piece_count += writer.unsent_pieces.len() as u64;
     }
 
     /// Returns how many of a write's bytes fit in one piece.
@@ -275,7 +278,7 @@ impl CheckpointSets {
     }
 }
 
-/// Returns the priority and the approximate size of a write.
+/// Returns the priority of a write, and its approximate size in bytes.
 fn classify(changes: &[CheckpointChange]) -> (Priority, usize) {
     let (mut copied_bytes, mut size) = (0, 0);
     for change in changes {

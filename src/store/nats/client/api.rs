@@ -31,7 +31,7 @@ static PARSE_FAILURE_THROTTLE: LazyLock<LogThrottle> = LazyLock::new(|| LogThrot
 /// A failed JetStream request. The `async_nats` library has one error type per operation, and they all
 /// convert to this.
 pub struct ApiError {
-    /// The code of JetStream's error response, or `None` if there was no valid response.
+    /// The code of JetStream's error response, or `None` if no valid error response was received.
     pub code: Option<ErrorCode>,
     text: String,
 }
@@ -144,8 +144,8 @@ impl From<ApiError> for StoreError {
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or times
 /// out. A response that is not a valid `T` also yields `None`, and logs a throttled warning.
 ///
-/// This is for requests that are repeated throughout an outage. It uses an inbox (reply subject) of its own
-/// instead of a [`jetstream::Context`], because a context uses the NATS client's shared inbox, which leaks
+/// Use this function for requests that are repeated throughout an outage. It gives each request an inbox
+/// (reply subject) of its own. A [`jetstream::Context`] would use the NATS client's shared inbox, which leaks
 /// memory for each unanswered request.
 pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_limit: Duration) -> Option<T> {
     if client.connection_state() != State::Connected {
@@ -159,7 +159,7 @@ pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_l
         Err(_) => {
             if PARSE_FAILURE_THROTTLE.should_log(Instant::now()) {
                 // `Response` is an untagged serde enum, so its error does not name the field at fault. Parse
-                // the response again as `T` for a better one.
+                // the response again as `T` for a better error.
                 let error =
                     serde_json::from_slice::<T>(&message.payload).err().map(|error| error.to_string());
                 tracing::warn!(%subject, error = error.as_deref(), "{PARSE_FAILURE}");

@@ -33,8 +33,8 @@ use crate::store::nats::settings::{NatsSettings, Timeouts, server_name};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::KeyedLogThrottle;
 
-/// The capacity of a subscription, in messages. The NATS client drops further messages, so they must be read
-/// from the stream instead.
+/// The number of unread messages that the NATS client buffers for one NATS subscription. The client drops
+/// further messages, so they must be read from the stream instead.
 pub const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
 /// The timeout of a request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,8 @@ pub struct Standby {
     pub client: Client,
 }
 
-/// The server that the main connection dials next. Without one, the client picks at random.
+/// The server that the main connection dials next. It is used for one attempt and then cleared. If none is
+/// set, the NATS client picks a server at random.
 #[derive(Clone, Default)]
 pub struct NextServer(Arc<Mutex<Option<ServerAddr>>>);
 
@@ -171,8 +172,8 @@ impl Connection {
         self.client.connection_state() == State::Connected
     }
 
-    /// Returns how many times the main client has connected. The count changes before anything is received
-    /// after a reconnect.
+    /// Returns how many times the main connection has been established. After a reconnect, the count rises
+    /// before any message is received on the new connection.
     pub fn connect_count(&self) -> u64 {
         self.client.statistics().connects.load(Ordering::Relaxed)
     }
@@ -182,8 +183,9 @@ impl Connection {
         self.client.max_payload().saturating_sub(HEADERS_BYTES)
     }
 
-    /// Retries an operation on transient errors until the `operation` timeout, which outlasts the election of
-    /// a leader. If storage is exhausted, a final transient error names that as its cause.
+    /// Repeats `attempt` on transient errors until `timeouts.operation` has passed, which by default outlasts
+    /// the election of a leader. If the last error is transient and the storage of NATS is exhausted, the
+    /// returned error names the lack of space as its cause.
     pub async fn with_retries<T, F: Future<Output = Result<T>>>(
         &self,
         attempt: impl FnMut() -> F,
@@ -196,8 +198,8 @@ impl Connection {
         timeout(REQUEST_TIMEOUT, self.client.subscribe(subject)).await.map_err(transient)?.map_err(transient)
     }
 
-    /// Sends a request once. Returns `None` if the subject has no subscriber, so the request was not
-    /// delivered.
+    /// Sends a request once, and waits up to `time_limit` for the response. Returns `None` if the subject has
+    /// no subscriber, in which case the request was not delivered.
     pub async fn request(
         &self,
         subject: &str,
@@ -260,8 +262,9 @@ impl Connection {
     ///
     /// This sends a plain NATS request instead of calling `Context::publish`, so that each attempt can have
     /// its own time limit. `Context::publish` uses the same limit for every attempt. It also limits the
-    /// attempts in flight, and keeps counting those that the caller has abandoned. Most attempts are
-    /// abandoned, because an append stops waiting for the response once its message is read back.
+    /// attempts in flight, and keeps counting those that the caller has abandoned. That would matter here,
+    /// because most attempts are abandoned: an append stops waiting for the response once its message is read
+    /// back.
     pub async fn publish(
         &self,
         subject: &str,

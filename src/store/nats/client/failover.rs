@@ -3,8 +3,8 @@
 //! Through a single connection, such a server looks the same as a stream that is electing a leader. So a
 //! process keeps an idle *standby* connection to each URL. When a stream's leader can't be reached, the
 //! process queries the stream through every standby, and moves only to a server that does reach the leader.
-//! Other gateways send *probes*, requests that check if this gateway is still running. It answers them on its
-//! standbys too, so that it is not declared gone while its main connection is cut off.
+//! Other gateways send *probes*, requests that check if this gateway is still running. This gateway answers
+//! them on its standbys too, so that it is not declared gone while its main connection is cut off.
 
 use std::time::{Duration, Instant};
 
@@ -40,8 +40,9 @@ pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     }
 }
 
-/// The task that compares the servers after a reported failure, and moves the main connection. Failures that
-/// are reported during the comparisons are merged into one.
+/// The task that compares the servers after a reported failure, and moves the main connection if another
+/// server reaches more stream leaders. Failures that are reported during the comparisons are handled
+/// afterwards, as a single failure.
 struct Failover {
     main_client: Client,
     next_server: NextServer,
@@ -85,8 +86,8 @@ impl Failover {
             return true;
         }
         let current_server = self.main_client.server_info();
-        // A stream leader that is cut off from the other servers keeps responding. So a standby counts only
-        // the leaders that have heard from a majority since the failure.
+        // A stream leader that is cut off from the other servers keeps responding. So for a standby, count
+        // only the leaders that have heard from a majority of their stream's replicas since the failure.
         let count_via = |client, max_age| count_reachable_leaders(client, streams, max_age);
         let standby_counts =
             join_all(self.standbys.iter().map(|standby| count_via(&standby.client, failing_for)));
@@ -107,7 +108,7 @@ impl Failover {
             .max_by_key(|(_, count)| *count);
         if let Some((standby, standby_count)) = best_standby {
             // Ask through the main connection again: the standby may have done better only because a leader
-            // was elected between the two responses.
+            // was elected between the main connection's response and the standby's.
             if count_via(&self.main_client, Duration::MAX).await >= standby_count {
                 return false;
             }
@@ -125,7 +126,8 @@ impl Failover {
     }
 }
 
-/// Counts the streams whose leader responds through `client` and has heard from a majority within `max_age`.
+/// Counts the streams whose leader responds through `client` and has recently heard from a majority of the
+/// stream's replicas: within `max_age` or `LEADER_LEASE`, whichever is shorter.
 async fn count_reachable_leaders(client: &Client, streams: &[String], max_age: Duration) -> usize {
     let query_info =
         |name| query::<StreamInfo>(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT);

@@ -1,9 +1,9 @@
 //! Tracks the free file storage of NATS, and refuses writes before it runs out.
 //!
-//! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, purges
-//! included. An account at its limit rejects the checkpoint that would allow a trim. So the last part of each
-//! limit is a reserve, and a write's [`Priority`] decides how much of it the write may use. Heartbeats, and
-//! the records of a gateway's start or end, are never refused here.
+//! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, even the
+//! purges that would free space. An account at its limit rejects the checkpoint that would allow a trim. So
+//! the last part of each limit is a reserve, and a write's [`Priority`] decides how much of it the write may
+//! use. Heartbeats, and the records of a gateway's start or end, are never refused here.
 //!
 //! The limits and their usage come from the JetStream API (`$JS.API.INFO`) for the NATS account, and from
 //! each server's monitoring page `/jsz`. A `max_bytes` on the checkpoint stream is a limit too.
@@ -29,9 +29,10 @@ use crate::store::error::{Result, definite};
 use crate::store::nats::settings::NatsSettings;
 use crate::store::{StoreError, StoreErrorCause};
 
-/// The maximum size of a limit's reserve, which is otherwise a third of the limit.
+/// A limit's reserve is a third of the limit, but at most this many bytes.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// NATS stores about this much with each message: its subject, a header and a checksum.
+/// The approximate number of bytes that NATS stores in addition to each message's payload: the subject, a
+/// header and a checksum.
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
 /// A limit with fewer bytes left counts as exhausted: NATS will soon reject even heartbeats.
 const EXHAUSTED_BYTES: u64 = 4 << 10;
@@ -40,10 +41,10 @@ const EXHAUSTED_BYTES: u64 = 4 << 10;
 const MEASURE_DIVISOR: u64 = 32;
 /// The timeout of the request for the account's usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Writers wait this long for a measurement, so that a silent server does not stall them.
+/// The longest time that a write waits for one measurement, so that a silent server does not stall it.
 const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Writes younger than this may be missing from a measurement. Servers exchange the usage of an account every
-/// 1.5 s.
+/// Writes younger than this may be missing from a measurement, because servers exchange the usage of an
+/// account only every 1.5 s.
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
@@ -52,12 +53,12 @@ const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
 /// number. It also multiplies its stored `MessageCopy` writes by it when it estimates the account's usage.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
-/// The kinds of writes, in the order in which they are refused.
+/// The kinds of writes, in the order in which they are refused as space runs out. `Publish` is refused first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
-    /// The records with which workers drain the backlog of a subscription.
+    /// The records with which workers process a subscription's messages, and so reduce its backlog.
     Worker,
     /// A checkpoint write that copies many bytes of unacknowledged messages.
     MessageCopy,
@@ -84,7 +85,8 @@ pub struct SpaceTracker {
     replicas: u8,
     checkpoint_stream: String,
     state: Mutex<State>,
-    /// Held by the writer that waits for a measurement. Other writers queue on this lock.
+    /// Held by the task that waits for a measurement in `measure_if_due`, so that other tasks share that
+    /// measurement instead of starting their own.
     measure_lock: tokio::sync::Mutex<()>,
 }
 
@@ -111,6 +113,7 @@ enum Scope {
     Checkpoints(String),
 }
 
+/// The used and the total size of one storage limit, in bytes of one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Usage {
     used: u64,
@@ -124,8 +127,9 @@ struct Limit {
     /// Stored bytes that `reported_usage` may not include yet.
     unreported_bytes: u64,
     /// The bytes stored in the current period and in the previous one. A period lasts at least `REPORT_LAG`,
-    /// so NATS has reported all older writes. The sum therefore caps `unreported_bytes`, which lets the
-    /// estimate fall after a trim.
+    /// so NATS has reported all writes from before these two periods. Their sum therefore caps
+    /// `unreported_bytes`. Without the cap, a lower measurement after a trim would look like unreported
+    /// writes, and the estimate would never fall.
     recent_bytes: [u64; 2],
     /// The start of the current period of `recent_bytes`.
     rotated_at: Instant,
@@ -145,14 +149,15 @@ impl SpaceTracker {
         Self { client, monitor, monitor_urls, replicas, checkpoint_stream, state, measure_lock }
     }
 
-    /// Asks NATS for all limits. Responses that arrive after [`WRITER_TIMEOUT`] are recorded in the
-    /// background.
+    /// Measures all limits, and waits for the responses for at most [`WRITER_TIMEOUT`]. Later responses are
+    /// recorded in the background.
     pub async fn measure(self: &Arc<Self>) {
         let space = Arc::clone(self);
         let _ = timeout(WRITER_TIMEOUT, tokio::spawn(async move { space.measure_all().await })).await;
     }
 
-    /// Asks NATS for all limits, and waits for each response or its timeout.
+    /// Measures all limits, and waits for each response or its timeout. Then forgets the limits that have not
+    /// been measured for `LIMIT_EXPIRY`.
     pub async fn measure_all(&self) {
         self.state.lock().unmeasured_bytes = 0;
         let checkpoints = async {
@@ -167,7 +172,7 @@ impl SpaceTracker {
         };
         let servers = self.monitor_urls.iter().map(|url| async move {
             let Some(page) = self.monitor.fetch_page(url, "jsz").await else { return };
-            // Only the host and port, because a URL may hold a password.
+            // Keep only the host and port, because a URL may hold a password.
             let address = url.rsplit(['@', '/']).find(|part| !part.is_empty()).unwrap_or_default();
             self.record(Scope::Server(address.to_owned()), server_usage(&page));
         });
@@ -206,14 +211,15 @@ impl SpaceTracker {
         }
     }
 
-    /// Claims space for a write until the result is dropped. Call [`SpaceTracker::check`] first.
+    /// Counts `bytes` as in flight until the returned claim is dropped. This does not check for free space,
+    /// so call [`SpaceTracker::check`] first.
     pub fn claim(&self, bytes: usize) -> Claim<'_> {
         let mut claim = Claim { space: self, bytes: 0 };
         claim.resize(bytes);
         claim
     }
 
-    /// Counts a write, by any gateway, that NATS has stored.
+    /// Adds a write that NATS has stored to the estimated usage. The write may be another gateway's.
     pub fn record_stored(&self, priority: Priority, bytes: usize) {
         for (scope, limit) in &mut self.state.lock().limits {
             if matches!(scope, Scope::Checkpoints(_))
@@ -229,7 +235,8 @@ impl SpaceTracker {
         }
     }
 
-    /// Records that NATS accepted a write, or rejected it for lack of space.
+    /// Records the outcome of the latest write. `is_rejecting` is true if NATS rejected it for lack of space,
+    /// and false if NATS accepted it.
     pub fn set_rejecting(&self, is_rejecting: bool) {
         self.state.lock().is_rejecting = is_rejecting;
     }
@@ -269,8 +276,8 @@ impl SpaceTracker {
         self.exhaustion_reason().is_some()
     }
 
-    /// Rewrites a transient error to name the lack of space, if storage is exhausted and so is the likely
-    /// cause.
+    /// If `error` is transient and storage is exhausted, returns an error that names the lack of space,
+    /// because that is the likely cause. Returns other errors unchanged.
     pub fn explain_error(&self, error: StoreError) -> StoreError {
         match self.exhaustion_reason().filter(|_| error.is_transient()) {
             Some(detail) => {
@@ -341,17 +348,20 @@ impl Limit {
         self.reported_usage.capacity.saturating_sub(self.used())
     }
 
+    /// Returns the size of the limit's reserve, in bytes.
     fn reserve(&self) -> u64 {
         RESERVE_BYTES_MAX.min(self.reported_usage.capacity / 3)
     }
 
     /// Returns true if a write of `bytes` leaves as much of the reserve free as its priority requires.
+    /// `in_flight_bytes` is the size of this gateway's writes in flight, which also need space.
     fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
         let required_bytes = match priority {
             // A publish is admitted only while the whole reserve is free, but may then use up to half of it.
             // Requiring its size on top of the reserve would refuse large publishes before `pressure` reports
-            // `Full`. Only that report makes the hub's leader trim the log at once.
+            // `Full`. They could then stay refused, because only that report makes the gateway that leads a
+            // hub trim its log at once.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
             // messages, because the log can't be trimmed without those copies.
@@ -365,8 +375,8 @@ impl Limit {
 }
 
 impl Claim<'_> {
-    /// Sets the claimed size, in bytes. An increase counts as written, and so brings the next measurement
-    /// closer.
+    /// Sets the claimed size, in bytes. An increase is added to `unmeasured_bytes`, and so makes the next
+    /// measurement due sooner.
     pub fn resize(&mut self, bytes: usize) {
         let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
         state.unmeasured_bytes += bytes.saturating_sub(self.bytes);
@@ -393,9 +403,9 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
     format!("{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts")
 }
 
-/// Returns an account's usage per replica, or `None` if it has no limit. NATS reports the usage of all
-/// replicas. The limit of a *tier* (the account's streams with a given replica count) is for one replica, and
-/// an account-wide limit for all.
+/// Returns an account's usage per replica, or `None` if it has no limit. NATS reports the usage summed over
+/// all replicas. The limit of a *tier* (the account's streams with a given replica count) applies to one
+/// replica, whereas an account-wide limit applies to the sum over all replicas.
 fn account_usage(account: &Account, replicas: u8) -> Option<Usage> {
     let replicas = u64::from(replicas.max(1));
     let (storage, limits, divisor) = match account.tiers.get(&format!("R{replicas}")) {
@@ -412,8 +422,8 @@ fn server_usage(page: &Value) -> Option<Usage> {
     Some(Usage { used: zero_if_negative(page["storage"].as_u64()?), capacity })
 }
 
-/// Returns a usage counter, or zero if it is negative. It can drift below zero for a moment, and NATS then
-/// reports it as a huge unsigned number.
+/// Returns a usage counter, or zero if it is negative. The counter in NATS can drift below zero for a moment,
+/// and NATS then reports it as a huge unsigned number.
 fn zero_if_negative(bytes: u64) -> u64 {
     bytes.cast_signed().max(0).cast_unsigned()
 }
