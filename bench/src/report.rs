@@ -28,18 +28,6 @@ pub fn write_figures(about: &str, machine: &Machine, figures: &[Figure]) -> Resu
     figures.iter().try_for_each(|Figure { name, unit, summary }| write_row(&mut out, name, unit, summary, 2))
 }
 
-/// Replaces the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a Markdown file.
-///
-/// # Errors
-/// The file can't be read or written, or lacks these comments.
-pub fn replace_section(path: &Path, name: &str, text: &str) -> Result<()> {
-    let page = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
-    let parts = page.split_once(&begin).and_then(|(before, rest)| Some((before, rest.split_once(&end)?.1)));
-    let (before, after) = parts.with_context(|| format!("{} lacks {begin} or {end}", path.display()))?;
-    Ok(fs::write(path, format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim()))?)
-}
-
 /// Returns this process's command line.
 pub fn command_line() -> String {
     std::env::args().collect::<Vec<_>>().join(" ")

@@ -210,7 +210,7 @@ impl CheckpointSets {
         if writer.unsent_pieces.first().is_some_and(|piece| piece.len() > PIECE_HEADER_BYTES + piece_bytes) {
             // `max_payload` has been lowered.
             let pieces = split_again(writer.write_number, &writer.unsent_pieces, piece_bytes);
-            writer.messages = writer.messages - writer.unsent_pieces.len() as u64 + pieces.len() as u64;
+            writer.piece_count = writer.piece_count - writer.unsent_pieces.len() as u64 + pieces.len() as u64;
             writer.unsent_pieces = pieces;
         }
         let mut sequences = Vec::new();

@@ -43,7 +43,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     // Store a receipt for two kinds of join that have no ack id: the application adds one session to groups,
     // or a new session's initial groups are rewound. A client needs the epoch in that receipt to recognise
     // messages that it got in an earlier session.
-    let has_other_receipt = match &record.body {
+    let needs_receipt_without_ack = match &record.body {
         Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
         _ => is_opened && plan.is_wanted(),
     };
