@@ -1,4 +1,5 @@
-# Builds the packages for each platform, and tries them there. A tag also gets a draft release. Nothing goes to a registry.
+# Builds the packages for each platform, and tests the wheel and the npm package there. A tag also gets a draft release.
+# Nothing goes to a registry. This workflow has never been run.
 name: Release
 
 on:

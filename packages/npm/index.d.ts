@@ -5,7 +5,7 @@ export const binaryPath: string;
 
 /**
  * Starts a gateway on a free loopback port, with a new access key and a temporary data directory. Resolves when it is ready.
- * It ends, and its data is removed, at {@link Gateway.stop} or when this process ends in any way.
+ * It stops, and its data is removed, at {@link Gateway.stop} or when this process ends in any way.
  *
  * @param settings The keys of the configuration file, such as `{ hubs: { chat: { anonymous: true } } }`, except for `listen`,
  * `data_dir` and `demo`.
@@ -41,7 +41,7 @@ export interface SocketFilter {
 export interface Gateway extends AsyncDisposable {
   /** Such as `http://127.0.0.1:41234`. */
   readonly endpoint: string;
-  /** For a server SDK. That of JavaScript also needs the option `allowInsecureConnection: true`. */
+  /** For a server SDK. The JavaScript one also needs the option `allowInsecureConnection: true`. */
   readonly connectionString: string;
   /** The end of the gateway's log so far, up to a million characters. */
   readonly log: string;
@@ -51,14 +51,14 @@ export interface Gateway extends AsyncDisposable {
   /** Drops sockets without a close frame, by default all. Once it resolves, no more bytes pass through them. */
   dropSocket(filter?: SocketFilter): Promise<void>;
   /**
-   * Arms sockets, by default all: each one's next successful request is executed, and then the socket drops in place of the ack.
-   * It leaves out clients without a subprotocol, which get no acks.
+   * Makes sockets, by default all, lose their next ack: the next successful request is executed, and then the socket is dropped
+   * instead of sending the ack. It skips clients without a subprotocol, which get no acks.
    */
   loseNextAck(filter?: SocketFilter): Promise<void>;
   /** Kills the gateway with SIGKILL. It stays down until {@link restart}. */
   crash(): Promise<void>;
-  /** Kills the gateway if it runs, and starts it with the same port, key and data. Resolves when it is ready. */
+  /** Kills the gateway if it is running, and starts it with the same port, key and data. Resolves when it is ready. */
   restart(): Promise<void>;
-  /** Ends the gateway and removes its data. Further calls of it do nothing. */
+  /** Stops the gateway and removes its data. Calling it again does nothing. */
   stop(): Promise<void>;
 }

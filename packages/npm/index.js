@@ -1,5 +1,6 @@
-// A client of the `oncewire fixture` command, whose module describes the protocol. index.d.ts documents the API.
-// It is CommonJS, which both `require` and `import` can load. It uses no timers, so that fake ones do no harm.
+// Runs the `oncewire fixture` command, and talks to it in lines of JSON. The protocol is described in
+// src/bin/oncewire/commands/fixture/mod.rs of Oncewire's repository. index.d.ts documents the API.
+// It is CommonJS, which both `require` and `import` can load. It uses no timers, so it works with a test's fake timers.
 "use strict";
 const { spawn, spawnSync } = require("node:child_process");
 const { once } = require("node:events");
@@ -26,7 +27,7 @@ class Gateway {
 
   static async start(settings) {
     const request = JSON.stringify(settings);
-    // In a session of its own, it can clean up even if the test's whole process group is killed.
+    // The child gets its own process group, so that it can clean up even if the test's whole group is killed.
     const child = spawn(binaryPath, ["fixture"], { detached: true });
     await once(child, "spawn").catch((cause) => {
       throw new GatewayError(`can't run ${binaryPath}: ${cause.code}`, { cause });
@@ -113,7 +114,7 @@ class Gateway {
   }
 }
 
-/** An id that is undefined by mistake must not select every socket, as it would once JSON has left it out. */
+/** Returns the JSON line for a socket fault. Refuses an undefined field: JSON would omit it, and the fault would hit every socket. */
 function socketRequest(command, filter) {
   if (typeof filter !== "object" || Object.values(filter).some((value) => typeof value !== "string")) {
     throw new TypeError(`${command} takes nothing, or an object whose user or connectionId is a string`);

@@ -1,4 +1,7 @@
-"""A client of the `oncewire fixture` command, whose module describes the protocol."""
+"""Runs the `oncewire fixture` command, and talks to it in lines of JSON.
+
+The protocol is described in src/bin/oncewire/commands/fixture/mod.rs of Oncewire's repository.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +35,11 @@ def start_gateway(settings: Mapping[str, Any] | None = None) -> Gateway:
 
 
 class Gateway:
-    """A gateway for one test. It ends, and its data is removed, at `stop()`, after a `with` block, or when this process ends.
+    """A gateway for one test. It stops, and its data is removed, at `stop()`, after a `with` block, or when this process ends.
 
-    The socket faults select the open sockets that match `user` and `connection_id`, by default all. They block for up to 10 s
-    until there is one, and then raise GatewayError. If an asyncio client may still be reconnecting, use `asyncio.to_thread`.
+    `drop_socket` and `lose_next_ack` select the open sockets that match `user` and `connection_id`, by default all. They block
+    for up to 10 s until one matches, and raise GatewayError if none does.
+    If an asyncio client may still be reconnecting, use `asyncio.to_thread`.
     """
 
     endpoint: str
@@ -49,7 +53,7 @@ class Gateway:
         self._final_log: str | None = None
         self._log_file = tempfile.TemporaryFile()
         try:
-            # In a session of its own, it can clean up even if the test's whole process group is killed.
+            # The child gets its own process group, so that it can clean up even if the test's whole group is killed.
             self._process: Any = subprocess.Popen(
                 [binary_path(), "fixture"],
                 stdin=subprocess.PIPE,
@@ -100,9 +104,9 @@ class Gateway:
         self._request("drop a socket", json.dumps({"dropSocket": {"user": user, "connectionId": connection_id}}))
 
     def lose_next_ack(self, *, user: str | None = None, connection_id: str | None = None) -> None:
-        """Arms sockets: each one's next successful request is executed, and then the socket drops in place of the ack.
+        """Makes sockets lose their next ack: the next successful request is executed, and then the socket is dropped instead.
 
-        It leaves out clients without a subprotocol, which get no acks.
+        It skips clients without a subprotocol, which get no acks.
         """
         self._request("lose the next ack", json.dumps({"loseNextAck": {"user": user, "connectionId": connection_id}}))
 
@@ -111,11 +115,11 @@ class Gateway:
         self._request("crash the gateway", '"crash"')
 
     def restart(self) -> None:
-        """Kills the gateway if it runs, starts it with the same port, key and data, and waits until it is ready."""
+        """Kills the gateway if it is running, starts it with the same port, key and data, and waits until it is ready."""
         self._request("restart the gateway", '"restart"')
 
     def stop(self) -> None:
-        """Ends the gateway and removes its data. Further calls do nothing."""
+        """Stops the gateway and removes its data. Calling it again does nothing."""
         # Closing the pipe would not be enough, because a forked process may have a copy of it.
         self._process.terminate()
         self._process.wait()
