@@ -183,7 +183,21 @@ fn is_connection_error(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
     use super::*;
+
+    #[tokio::test]
+    async fn the_ipv6_wildcard_accepts_both_address_families() {
+        let listener = listen((Ipv6Addr::UNSPECIFIED, 0).into()).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let has_ipv6 = std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+        let ipv6 = has_ipv6.then_some(IpAddr::from(Ipv6Addr::LOCALHOST));
+        for address in ipv6.into_iter().chain([Ipv4Addr::LOCALHOST.into()]) {
+            let _client = tokio::net::TcpStream::connect((address, port)).await.unwrap();
+            assert_eq!(listener.accept().await.unwrap().1.ip().to_canonical(), address);
+        }
+    }
 
     #[test]
     fn running_out_of_descriptors_is_not_a_connection_error() {

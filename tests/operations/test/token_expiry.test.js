@@ -66,6 +66,7 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
     await detached.recover();
     for (const client of [simple, resumed, detached]) assert.equal(await client.closed(), 1008);
     await Promise.all([lasting.ping(), elsewhere.ping()]);
+    assert.match(await (await fetch(`${gateway.endpoint}/metrics`)).text(), /^oncewire_sessions_ended_total\{reason="token_expired"\} [1-9]/m);
   });
 
   test("ends a raw client's session with a token that an access key has signed", async (t) => {
