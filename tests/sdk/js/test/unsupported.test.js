@@ -77,6 +77,8 @@ test("MQTT clients are refused on Azure's path, and by their subprotocol on any 
     }
   }
   assert.match(await refusal(azure), /^404 MQTT clients are not supported/);
+  const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
+  assert.match(metrics, /^oncewire_upgrades_refused_total\{reason="unsupported_protocol"\} [1-9]/m);
   await assertOneWarning(gateway, "MQTT");
 });
 
