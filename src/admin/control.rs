@@ -1,5 +1,5 @@
-//! The control socket: a Unix socket in the data directory for requesting a backup or a change of rules from
-//! a running gateway.
+//! The control socket: a Unix socket in the data directory for requesting a backup, or a change of the hubs'
+//! rules, from a running gateway.
 //!
 //! The socket's file mode admits only the user that runs the gateway. Each connection carries one request and
 //! its response, as JSON lines:
@@ -80,7 +80,8 @@ pub enum ControlError {
 enum Request {
     /// Writes a backup to this absolute path.
     BackupTo(String),
-    /// Gives `hub`, or all hubs, the rules of the gateway's configuration. `dry_run` only lists the changes.
+    /// Replaces the rules stored in a hub's log with those in the gateway's configuration. If `hub` is
+    /// `None`, does so for all hubs. With `dry_run`, the changes are only listed.
     ApplyRules { hub: Option<String>, dry_run: bool },
 }
 
@@ -88,6 +89,7 @@ enum Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum ResponseLine {
+    /// A hub was backed up. `records` is the number of its log records.
     BackedUp {
         hub: String,
         records: u64,
@@ -143,7 +145,8 @@ impl ControlSocket {
         }
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
         with_address(directory, |address| socket.bind(address))?;
-        // No race with `bind`: clients cannot connect until `listen` is called.
+        // It is safe to restrict the file mode after `bind`, because clients cannot connect until `listen` is
+        // called.
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         socket.listen(CONNECTIONS_MAX as i32)?;
         socket.set_nonblocking(true)?;
@@ -315,9 +318,11 @@ pub fn request_backup(
     Err(ControlError::Disconnected)
 }
 
-/// Asks the gateway that uses `directory` to give `hub`, or all hubs, the rules of its configuration. Blocks
-/// until the gateway has responded, and returns an outcome for each hub whose rules differed or could not be
-/// checked. With `dry_run`, the changes are only listed.
+/// Asks the gateway that uses `directory` to replace the rules stored in a hub's log with those in its
+/// configuration. If `hub` is `None`, the request covers all hubs.
+///
+/// Blocks until the gateway has responded, and returns an outcome for each hub whose rules differed or could
+/// not be checked. With `dry_run`, the changes are only listed.
 ///
 /// # Errors
 /// Fails if the gateway is unreachable or refuses the request.
@@ -357,8 +362,8 @@ fn exchange(
     }))
 }
 
-/// Calls `operation` with the address of the control socket in `directory`. If the path is too long for a
-/// socket address, it goes through a link to the directory.
+/// Calls `operation` with the address of the control socket in `directory`. If the socket's path is too long
+/// for a socket address, the address goes through a link to the directory.
 fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
@@ -367,18 +372,20 @@ fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Re
     if !cfg!(target_os = "linux") {
         return with_temporary_link(directory, operation);
     }
-    // This link needs no writable `/tmp`, which a container may lack.
+    // On Linux, use the link to an open directory in `/proc/self/fd`. It needs no writable `/tmp`, which a
+    // container may lack.
     let open_dir = fs::File::open(directory)?;
     let path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
     operation(&SockAddr::unix(path)?)
 }
 
-/// Like [`with_address`], through a symbolic link that exists during the call.
+/// Calls `operation` with a short address for the control socket in `directory`. The address goes through a
+/// symbolic link in `/tmp`, which exists only during the call.
 fn with_temporary_link<T>(
     directory: &Path,
     operation: impl FnOnce(&SockAddr) -> io::Result<T>,
 ) -> io::Result<T> {
-    // Not in `TMPDIR`, which may itself be too long.
+    // Don't use `TMPDIR`, whose path may itself be too long.
     let link = PathBuf::from(format!("/tmp/oncewire-{}", uuid::Uuid::new_v4()));
     std::os::unix::fs::symlink(fs::canonicalize(directory)?, &link)?;
     let result = SockAddr::unix(link.join(CONTROL_SOCKET)).and_then(|address| operation(&address));

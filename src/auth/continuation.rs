@@ -1,4 +1,7 @@
-//! Continuation tokens, which identify the start of the next page when listing a group's connections.
+//! Continuation tokens, with which a REST caller asks for the next page of a group's connections or history.
+//!
+//! A token carries a *page start*: a text that tells the issuing code where the list continues. For a list of
+//! connections, it is the id of the last connection on the previous page.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,8 +18,8 @@ const MAC_BYTES: usize = 32;
 /// `Debug` output omits the secret.
 ///
 /// ```text
-/// token (base64, URL-safe, unpadded):  MAC 32 bytes | connection id
-/// MAC = HMAC-SHA256(secret, domain | hub length u64 | hub | group length u64 | group | connection id)
+/// token (base64, URL-safe, unpadded):  MAC 32 bytes | page start
+/// MAC = HMAC-SHA256(secret, domain | hub length u64 | hub | group length u64 | group | page start)
 /// ```
 #[derive(Clone)]
 pub struct ContinuationTokens {
@@ -24,36 +27,37 @@ pub struct ContinuationTokens {
 }
 
 impl ContinuationTokens {
-    /// Creates an instance that signs tokens with `secret`, which must be random.
+    /// Creates an instance that signs tokens with `secret`, which must be random if forged tokens are to be
+    /// refused.
     pub fn new(secret: [u8; 32]) -> Self {
         Self { keyed_mac: super::keyed_mac(secret) }
     }
 
-    /// Returns a token for the page that starts after `connection_id`.
-    pub fn issue(&self, hub: &str, group: &str, connection_id: &str) -> String {
-        let mac = self.compute_mac(hub, group, connection_id).finalize().into_bytes();
-        URL_SAFE_NO_PAD.encode([&mac[..], connection_id.as_bytes()].concat())
+    /// Returns a token that carries `page_start`.
+    pub fn issue(&self, hub: &str, group: &str, page_start: &str) -> String {
+        let mac = self.compute_mac(hub, group, page_start).finalize().into_bytes();
+        URL_SAFE_NO_PAD.encode([&mac[..], page_start.as_bytes()].concat())
     }
 
-    /// Returns the connection id after which the list continues, or `None` if the token was not issued for
-    /// this hub and group.
+    /// Returns the page start that `token` carries, or `None` if the token was not issued for this hub and
+    /// group.
     pub fn verify(&self, token: &str, hub: &str, group: &str) -> Option<String> {
         let token = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
         let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
-        let (mac, connection_id) = bytes.split_at_checked(MAC_BYTES)?;
-        let connection_id = std::str::from_utf8(connection_id).ok()?;
-        self.compute_mac(hub, group, connection_id).verify_slice(mac).ok()?;
-        Some(connection_id.to_owned())
+        let (mac, page_start) = bytes.split_at_checked(MAC_BYTES)?;
+        let page_start = std::str::from_utf8(page_start).ok()?;
+        self.compute_mac(hub, group, page_start).verify_slice(mac).ok()?;
+        Some(page_start.to_owned())
     }
 
-    fn compute_mac(&self, hub: &str, group: &str, connection_id: &str) -> Hmac<Sha256> {
+    fn compute_mac(&self, hub: &str, group: &str, page_start: &str) -> Hmac<Sha256> {
         let mut mac = self.keyed_mac.clone();
         mac.update(DOMAIN);
         for part in [hub, group] {
             mac.update(&(part.len() as u64).to_be_bytes());
             mac.update(part.as_bytes());
         }
-        mac.update(connection_id.as_bytes());
+        mac.update(page_start.as_bytes());
         mac
     }
 }

@@ -1,6 +1,7 @@
-//! Reads the claims of an identity provider's token by the names in the settings.
+//! Reads the claims of an identity provider's token. Providers put the user and the roles in different
+//! claims, so the gateway's settings give the names of the claims to read.
 //!
-//! A name is looked up in three ways, and the first that finds a claim counts:
+//! A name is looked up in three ways, in this order, until a claim is found:
 //!
 //! 1. As the name of a top-level claim, such as `https://example.com/roles`.
 //! 2. If it starts with `/`, as a JSON Pointer (RFC 6901), such as `/resource_access/chat/roles`.
@@ -17,11 +18,11 @@ use crate::telemetry::truncate_with_ellipsis;
 
 /// The claims that name the OAuth client to which a token was issued, in the order of precedence.
 const CLIENT_ID_CLAIMS: [&str; 3] = ["client_id", "azp", "cid"];
-/// The maximum length of a value from a token in the log, in bytes.
+/// The maximum length of a token's value in a log message, in bytes.
 const LOGGED_BYTES_MAX: usize = 512;
 
-/// The claims of a verified token. Displays its audience, its client and the names of its claims, for the
-/// log.
+/// The claims of a verified token. `Display` shows its audience, its OAuth client and the names of its
+/// claims, for log messages.
 pub struct IssuedClaims(Value);
 
 impl IssuedClaims {
@@ -29,8 +30,10 @@ impl IssuedClaims {
         Self(claims)
     }
 
-    /// Returns the values that a claim lists: a string, the strings of an array, or those keys of an object
-    /// whose values are objects or `true`. A string under the key `scope` or `scp` is split at whitespace.
+    /// Returns the values that the claim `name` lists, or none if it is absent.
+    ///
+    /// A string is one value, except that a `scope` or `scp` string is split at whitespace. An array lists
+    /// its strings. An object lists those of its keys whose value is `true` or a non-empty object.
     pub fn list(&self, name: &str) -> Vec<String> {
         let is_scope = matches!(name.rsplit(['.', '/']).next(), Some("scope" | "scp"));
         match self.get(name) {
@@ -38,7 +41,8 @@ impl IssuedClaims {
             Some(Value::String(scopes)) if is_scope => {
                 scopes.split_ascii_whitespace().map(str::to_owned).collect()
             }
-            // Zitadel maps each role to the organizations that grant it. `{"owner": false}` grants nothing.
+            // The identity provider Zitadel sends an object that maps each role to the organizations that
+            // grant it. An entry such as `{"owner": false}` grants nothing.
             Some(Value::Object(roles)) => {
                 let is_granted = |grant: &Value| {
                     grant.as_bool() == Some(true) || grant.as_object().is_some_and(|grant| !grant.is_empty())
@@ -50,14 +54,16 @@ impl IssuedClaims {
         }
     }
 
-    /// Like [`Self::list`], but returns only the values that start with `prefix`, without it.
+    /// Like [`Self::list`], but returns only the values that start with `prefix`, with that prefix removed.
+    /// If `prefix` is `None`, returns all values unchanged.
     pub fn list_with_prefix(&self, name: &str, prefix: Option<&str>) -> Vec<String> {
         let values = self.list(name);
         let Some(prefix) = prefix else { return values };
         values.iter().filter_map(|value| value.strip_prefix(prefix)).map(str::to_owned).collect()
     }
 
-    /// Returns true if the claim lists `expected`, or is a number or a boolean with that text.
+    /// Returns true if the claim `name` lists `expected` (see [`Self::list`]), or is a number or a boolean
+    /// that equals `expected` parsed as JSON.
     pub fn contains(&self, name: &str, expected: &str) -> bool {
         match self.get(name) {
             Some(claim @ (Value::Bool(_) | Value::Number(_))) => {
@@ -92,11 +98,13 @@ impl IssuedClaims {
         }
     }
 
-    /// Returns a claim that holds a time in seconds since the Unix epoch, if it is present.
+    /// Returns a claim that holds a time in seconds since the Unix epoch, or `None` if it is absent. Fails if
+    /// it is not a number.
     pub(super) fn time(&self, name: &str) -> Result<Option<f64>, TokenError> {
         self.0.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose()
     }
 
+    /// Looks up a claim in the three ways that the module documentation lists.
     fn get(&self, name: &str) -> Option<&Value> {
         let by_pointer = || name.starts_with('/').then(|| self.0.pointer(name)).flatten();
         self.0.get(name).or_else(by_pointer).or_else(|| find_nested(&self.0, name))
@@ -111,7 +119,8 @@ impl fmt::Display for IssuedClaims {
     }
 }
 
-/// Follows `path`, which consists of keys joined by dots. Tries shorter keys first.
+/// Returns the value at `path` inside `outer`. `path` consists of keys joined by dots. A key may contain dots
+/// itself, so each way to split the path is tried, shortest key first.
 fn find_nested<'a>(outer: &'a Value, path: &str) -> Option<&'a Value> {
     let split_at = |(dot, _): (usize, &str)| find_nested(outer.get(&path[..dot])?, &path[dot + 1..]);
     path.match_indices('.').find_map(split_at).or_else(|| outer.get(path))

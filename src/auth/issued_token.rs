@@ -15,14 +15,16 @@ use super::issued_claims::{IssuedClaims, for_log};
 use super::jwt;
 use super::public_keys::{PublicKey, PublicKeys, parse_algorithm};
 
-/// A parsed but unverified token from an identity provider. Displays its `iss`, `alg` and `kid`, for the log.
+/// A parsed but unverified token from an identity provider. `Display` shows its `iss`, `alg` and `kid`, for
+/// log messages.
 pub struct IssuedToken<'a> {
     text: &'a str,
     header: Header,
     issuer: Option<String>,
 }
 
-/// The header parameters that the gateway reads. `jsonwebtoken::Header` can't hold an unknown algorithm.
+/// The header parameters that the gateway reads. `jsonwebtoken::Header` is not used, because it can't hold an
+/// unknown algorithm.
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -31,8 +33,8 @@ struct Header {
 }
 
 impl<'a> IssuedToken<'a> {
-    /// Parses the header and the issuer. Returns `None` for an HS256 token, which needs an access key
-    /// instead.
+    /// Parses the header and the issuer. Returns `None` for an HS256 token. Such a token is not from an
+    /// identity provider, and must be verified with one of the gateway's access keys.
     ///
     /// # Errors
     /// Fails if the token is malformed.
@@ -52,8 +54,8 @@ impl<'a> IssuedToken<'a> {
 
     /// Returns the algorithm that the header names.
     ///
-    /// # Errors
-    /// Fails if it is not a supported public-key algorithm, or the header has a `crit` parameter.
+    /// # Errors Fails if it is not a supported public-key algorithm, or the header has a `crit` parameter,
+    /// which demands JWT extensions that the gateway does not support.
     pub fn algorithm(&self) -> Result<Algorithm, TokenError> {
         let algorithm = parse_algorithm(&self.header.alg).filter(|_| self.header.crit.is_none());
         algorithm.ok_or(TokenError::UnsupportedIssuerAlgorithm)

@@ -40,7 +40,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     jsonwebtoken::decode(token, key, &validation)
 }
 
-/// Returns true if the token is signed with `key` and `algorithm`, whatever its header says.
+/// Returns true if the token is signed with `key` and `algorithm`. The algorithm in its header is ignored.
 pub(super) fn has_valid_signature(token: &str, key: &DecodingKey, algorithm: Algorithm) -> bool {
     install_ring_provider();
     token.rsplit_once('.').is_some_and(|(message, signature)| {
@@ -58,6 +58,8 @@ pub(super) fn unverified_claims<T: DeserializeOwned>(token: &str) -> Option<T> {
     decode_part(token, 1)
 }
 
+/// Decodes one of the token's three dot-separated parts as JSON. `index` is 0 for the header, and 1 for the
+/// claims.
 fn decode_part<T: DeserializeOwned>(token: &str, index: usize) -> Option<T> {
     let part = token.split('.').nth(index).filter(|_| token.split('.').count() == 3)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()

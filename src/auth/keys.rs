@@ -14,7 +14,8 @@ use sha2::Sha256;
 /// Minimum length of an access key, in bytes. A key shorter than the SHA-256 output weakens HMAC-SHA256.
 pub const ACCESS_KEY_BYTES_MIN: usize = 32;
 
-/// The access key of `oncewire dev`. It is publicly known, so it is allowed only on loopback.
+/// The access key of `oncewire dev`. It is publicly known, so it is allowed only if the gateway listens on a
+/// loopback address.
 pub const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
 
 /// The keys that sign and verify access tokens. Clones share the keys, even after [`AccessKeys::replace`].
@@ -26,6 +27,8 @@ pub struct AccessKeys(Arc<RwLock<Arc<KeySet>>>);
 
 /// An immutable snapshot of the keys.
 pub(super) struct KeySet {
+    /// The primary key, in the form that signs tokens. `primary` is the same key in the form that verifies
+    /// them.
     signing_key: EncodingKey,
     primary: DecodingKey,
     secondary: Option<DecodingKey>,

@@ -42,7 +42,7 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     Some(token.trim()).filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
 }
 
-/// Creates an HMAC-SHA256 with this key. Unlike `new_from_slice`, it has no error case.
+/// Creates an HMAC-SHA256 with this key. Unlike `Hmac::new_from_slice`, this function returns no `Result`.
 fn keyed_mac(secret: [u8; 32]) -> Hmac<Sha256> {
     // HMAC pads a short key with zeros to the block size (64 bytes), so padding it here changes nothing.
     let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();

@@ -11,7 +11,8 @@ use super::issued_claims::for_log;
 
 /// The minimum size of an RSA modulus: 2,048 bits (RFC 7518).
 const RSA_BYTES_MIN: usize = 256;
-/// The first byte of an elliptic curve point that has both coordinates (SEC 1).
+/// The first byte of an elliptic curve point that is encoded with both coordinates, as the SEC 1 standard
+/// defines.
 const UNCOMPRESSED_POINT: u8 = 4;
 
 /// The keys in a JSON web key set that can verify signatures. A key that suits several algorithms has one
@@ -21,6 +22,7 @@ pub struct PublicKeys(Vec<PublicKey>);
 /// A public key, bound to one algorithm that suits its type and that the key set allows for it.
 #[derive(Clone)]
 pub struct PublicKey {
+    /// The key's id (`kid`), if it has one.
     id: Option<String>,
     pub(super) algorithm: Algorithm,
     pub(super) key: DecodingKey,
@@ -52,8 +54,8 @@ impl PublicKeys {
         ids
     }
 
-    /// Returns the key with this algorithm and id. Without an id, exactly one key must have the algorithm, so
-    /// that a token never costs more than one verification.
+    /// Returns the key with this algorithm and id. If `id` is `None`, returns a key only if no other key has
+    /// the algorithm. This way, a token never costs more than one signature verification.
     pub(super) fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Option<&PublicKey> {
         let mut candidates = self.0.iter().filter(|key| key.algorithm == algorithm);
         match id {
@@ -75,7 +77,7 @@ pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
         "PS512" => PS512,
         "ES256" => ES256,
         "ES384" => ES384,
-        // RFC 9864 names the algorithm after its curve.
+        // `Ed25519` is the newer name, from RFC 9864.
         "EdDSA" | "Ed25519" => EdDSA,
         _ => return None,
     })
@@ -122,6 +124,8 @@ impl Jwk {
         (modulus.len() >= RSA_BYTES_MIN).then(|| DecodingKey::from_rsa_raw_components(&modulus, &exponent))
     }
 
+    /// Returns the elliptic curve key with the coordinates `x` and `y`, each padded with leading zeros to
+    /// `coordinate_bytes`. Returns `None` if a coordinate is missing, malformed or too long.
     fn ec_key(&self, coordinate_bytes: usize) -> Option<DecodingKey> {
         let mut point = vec![UNCOMPRESSED_POINT];
         for coordinate in [&self.x, &self.y] {

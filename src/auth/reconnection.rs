@@ -39,9 +39,9 @@ pub struct ReconnectionTokens {
 ///
 /// A refusal is final: the client gets HTTP 101 and then close code 1008 (R10).
 ///
-/// In two cases the caller must respond with HTTP 503 instead. One is a `Mismatch` while the gateways of a
-/// cluster have different secrets, because another gateway may accept the token. The other is that the log's
-/// epoch is unknown, so that the token can't be verified at all.
+/// In two cases the caller must respond with HTTP 503 instead. The first is a `Mismatch` while the gateways
+/// of a cluster have different secrets, because another gateway may accept the token. In the second, the
+/// log's epoch is unknown, so the token can't be verified at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
     /// The token is not in a format that this gateway has ever issued.
@@ -50,7 +50,8 @@ pub enum ReconnectionError {
     /// Forged, or issued for another hub, session or log epoch, or under another secret.
     #[error("the reconnection token does not belong to this session")]
     Mismatch,
-    /// The token is genuine, but it has expired with the session's access token.
+    /// The token is genuine, but it has expired. Only the token of a session that must end with its access
+    /// token has an expiry.
     #[error("the reconnection token has expired")]
     Expired,
 }
@@ -68,8 +69,9 @@ impl ReconnectionTokens {
         u64::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
 
-    /// Returns a keyed hash of a client address, which identifies the principal of a session without a user.
-    /// It is the same on all gateways that share the secret, and does not reveal the address.
+    /// Returns a keyed hash of a client's address. If a session has no user, this hash identifies its
+    /// principal. The hash is the same on all gateways that share the secret, and does not reveal the
+    /// address.
     pub fn address_tag(&self, address: IpAddr) -> u32 {
         let address = match address {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -82,8 +84,9 @@ impl ReconnectionTokens {
 
     /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.
     ///
-    /// The token is valid up to and including the Unix second `expiry`. Most tokens have none, so that a wrong
-    /// wall clock can't end sessions. They are useless once their session ends or the epoch changes.
+    /// The token is valid up to and including the Unix second `expiry`. With `None`, it never expires. That
+    /// is the usual case, so that a wrong wall clock can't end sessions. Such a token still becomes useless
+    /// once its session ends or the epoch changes.
     pub fn issue(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: Option<u64>) -> String {
         let expiry = expiry.unwrap_or(u64::MAX);
         let mut token = Vec::with_capacity(TOKEN_BYTES);

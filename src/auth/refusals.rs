@@ -1,5 +1,5 @@
-//! Counts refused access tokens, and logs a warning, at a limited rate, if the likely cause is a
-//! misconfigured deployment rather than a single client.
+//! Counts refused access tokens. Also logs a rate-limited warning if the likely cause is a misconfigured
+//! deployment rather than a single client.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl TokenRefusalReporter {
 
     /// Counts a refusal, and logs a throttled warning if the token is signed with the wrong access key or was
     /// issued for another URL. `error` is `None` if the request had no token, and `request` describes the
-    /// request in warnings. The caller logs the request itself.
+    /// request in warnings. Logging each refused request is left to the caller.
     pub fn report(&self, error: Option<&TokenError>, request: &dyn Display) {
         self.counters.tokens_refused.inc(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
         let (endpoint, now) = (self.endpoint, Instant::now());

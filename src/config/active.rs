@@ -16,8 +16,8 @@ use super::{Config, ConfigError, HubOverrides};
 #[derive(Debug, Clone)]
 pub struct ActiveConfig {
     config: watch::Sender<Arc<Config>>,
-    /// The latest configuration and its [`Config::rules_hash`]. The hash is cached because computing it is
-    /// slow if many hubs are configured.
+    /// The latest configuration and the hash of the rules that it gives the hubs ([`Config::rules_hash`]).
+    /// The hash is cached because computing it is slow if many hubs are configured.
     rules_hash: Arc<Mutex<(Arc<Config>, u64)>>,
 }
 
@@ -83,9 +83,9 @@ impl Config {
             config.hubs.entry(hub.clone()).or_default().copy_reloadable_keys(hub_overrides);
         }
         if self.is_key_public {
-            // The access key is the publicly known one of `oncewire dev`. The listeners then check each
-            // request's origin against `allowed_origins` as it was at startup. So a change of that list needs
-            // a restart.
+            // The access key is the publicly known one of `oncewire dev`. With that key, the listeners check
+            // each request's origin against `allowed_origins` as it was at startup. So keep the old list,
+            // which makes a change count as needing a restart.
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
         let merged = config.flatten()?;

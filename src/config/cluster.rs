@@ -30,18 +30,18 @@ impl Config {
         Duration::from_secs(self.drain_seconds.unwrap_or(default))
     }
 
-    /// Returns the start and end of the period in which an isolated gateway disconnects its clients, in
-    /// seconds since it became isolated.
+    /// Returns `(start, end)` of the period in which an isolated gateway disconnects its clients, in seconds
+    /// since it became isolated.
     ///
     /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest configured
     /// session retention, whether it is set at the top level or for one hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
-        let general_retention = self.session_retention_seconds;
+        let top_level_retention = self.session_retention_seconds;
         let hub_retentions = || self.hubs.values().filter_map(|hub| hub.session_retention_seconds);
-        let shortest_retention = hub_retentions().fold(general_retention, u64::min);
+        let shortest_retention = hub_retentions().fold(top_level_retention, u64::min);
         let default = shortest_retention.saturating_sub(DEFAULT_FAILOVER_SECONDS);
         let close_seconds = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
-        (close_seconds, hub_retentions().fold(general_retention, u64::max))
+        (close_seconds, hub_retentions().fold(top_level_retention, u64::max))
     }
 
     /// Returns [`Config::hubs_max`] or its default for a cluster.

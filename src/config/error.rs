@@ -134,7 +134,7 @@ pub enum ConfigError {
     /// The cluster settings are invalid.
     #[error(transparent)]
     Cluster(#[from] ClusterConfigError),
-    /// `client_address_from` relies on a proxy, but `trusted_proxies` is empty.
+    /// `client_address_from` says to take the client's address from a proxy, but `trusted_proxies` is empty.
     #[error(
         "client_address_from needs trusted_proxies: list the addresses of your proxies, such as [\"127.0.0.1\"]"
     )]
@@ -142,7 +142,7 @@ pub enum ConfigError {
     /// The settings for identity providers or client certificates are invalid.
     #[error(transparent)]
     Identity(#[from] IdentityConfigError),
-    /// Two listeners use the same port.
+    /// Two listeners use the same port. Contains both listeners, each with its address.
     #[error("{}", port_conflict_message(.0))]
     PortConflict(Box<[(Listener, SocketAddr); 2]>),
     /// Two sections name the same hub. Hub names are case-insensitive.

@@ -25,7 +25,7 @@ impl fmt::Display for Scheme {
     }
 }
 
-/// A listener's configuration key and flag, for use in messages.
+/// The configuration key and command-line flag that set a listener's address. Error messages name them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
     /// The configuration key for the listener's address.
@@ -69,7 +69,8 @@ impl Config {
     }
 
     /// Returns the URL to advertise to clients: the first of `public_urls`, or else one built from a
-    /// listener's `scheme` and `local` address. A wildcard address becomes loopback.
+    /// listener's `scheme` and `local`, the address that it is bound to. A wildcard address, such as
+    /// `0.0.0.0`, is replaced by the loopback address.
     pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
         match self.public_urls.first() {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),
@@ -77,8 +78,9 @@ impl Config {
         }
     }
 
-    /// Returns the host that clients use, without a port: that of the first public URL, or else the listen
-    /// address. A wildcard address becomes loopback.
+    /// Returns the host that clients use, without a port: that of the first of `public_urls`, or else the IP
+    /// address of the HTTP listener, or else that of the HTTPS listener. A wildcard address is replaced by
+    /// the loopback address.
     pub fn public_host(&self) -> String {
         if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
             return host.to_owned();

@@ -3,11 +3,11 @@
 //! Flags take precedence over the environment, the environment over the file, and the file over the defaults.
 //!
 //! Each key is declared once, in `keys`. The declaration yields its field, its default and its entry in the
-//! JSON Schema ([`Config::schema`]). Range checks and the user documentation of the keys are derived from
-//! that schema.
+//! JSON Schema ([`Config::schema`]). The checks that numbers are in range, and the user documentation of the
+//! keys, are derived from that schema.
 //!
-//! No error, warning or `Debug` output contains an access key, the query of an event handler's URL or any
-//! other secret. `secrets::redaction` also hides secrets that were put in the wrong setting by mistake.
+//! No error, warning or `Debug` output contains an access key, the query string of an event handler's URL, or
+//! any other secret. `secrets::redaction` also hides secrets that were put in the wrong setting by mistake.
 
 mod active;
 mod cluster;

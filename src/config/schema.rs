@@ -15,7 +15,7 @@ impl Config {
     ///
     /// - `x-reloadable`: a change of this key needs no restart.
     /// - `x-hub-override`: this gateway-wide key can also be set in a hub's section.
-    /// - `x-secret`: the value is a secret, or a reference to one.
+    /// - `x-secret`: the value is a secret, or says where to read one, as in `{file:PATH}`.
     /// - `x-order`: the order in which to document a table's keys. Keys that it omits come last.
     pub fn schema() -> &'static Value {
         static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
@@ -27,14 +27,14 @@ impl Config {
     }
 }
 
-/// Removes the parts of a derived schema that make sense only in Rust, and joins the lines of each paragraph
-/// in descriptions.
+/// Adapts a schema that `schemars` derived from a Rust type for use in text editors. Removes number formats
+/// and unhelpful defaults, and joins the lines of each paragraph in descriptions.
 fn adapt_for_editors(schema: &mut Schema) {
     // Formats such as `uint64` are not standard.
     schema.remove("format");
-    // Omit a null default, because TOML has no null. Omit the default of a table, because its keys have their
-    // own. Also omit the default of a key that has an example: such a default is a placeholder or depends on
-    // the machine.
+    // Omit a null default, because TOML has no null. Omit the default of a table, because each of its keys
+    // has its own default. Also omit the default of a key that has an example: such a default is a
+    // placeholder or depends on the machine.
     let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");

@@ -25,18 +25,19 @@ pub enum ConfigWarning {
          --tls-key, or --tls-self-signed)"
     )]
     HttpsWithoutCertificate,
-    /// Client certificates are required, but the plain HTTP listener lets clients bypass them.
+    /// Client certificates are required, but the plain HTTP listener is on too, where clients need none.
     #[error(
         "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
     )]
     ClientCertificateBypass,
-    /// `trusted_proxies` contains every address.
+    /// `trusted_proxies` contains every address, so any client can pose as a proxy and report a false client
+    /// address.
     #[error(
         "trusted_proxies contains every address, so any client can claim any address: list only your proxies"
     )]
     AllProxiesTrusted,
     /// An OpenID Connect provider's client tokens are valid for any hub name. So any of its users can create
-    /// hubs by connecting to them, and a cluster never removes a hub.
+    /// a hub by connecting with a new name. This is reported only in a cluster, which never removes a hub.
     #[error(
         "oidc lets every user create hubs, and a cluster never removes them: set hubs or hubs_claim in the [[oidc]] section"
     )]
@@ -81,7 +82,7 @@ pub enum ConfigWarning {
         "demo is on: anyone who can reach this gateway gets access tokens for the demo's three hubs, and can disrupt their sockets"
     )]
     DemoEnabled,
-    /// Disk durability is set, which has no effect with the memory store.
+    /// `durability` is `sync` or `os`, which has no effect with the memory store.
     #[error("{key} has no effect with the memory store: all data is lost on restart")]
     DurabilityIgnored {
         /// The path of the configuration key.
@@ -103,7 +104,7 @@ pub enum ConfigWarning {
     /// An event handler receives no events: it matches none, or earlier handlers take them all.
     #[error("{key} receives no events: it matches none, or earlier handlers match them first")]
     UnusedEventHandler {
-        /// The key of the handler's section.
+        /// The path of the handler's section, such as `hubs."chat".event_handlers[0]`.
         key: String,
     },
 }
@@ -113,11 +114,12 @@ impl Config {
     pub fn warnings(&self) -> Vec<ConfigWarning> {
         use ConfigWarning as Warning;
         let requires_certificates = self.tls_client_certificates == ClientCertificates::Required;
-        let hubs_max = self.hubs_max.map_or(u64::MAX, |hubs| hubs.saturating_sub(self.hubs.len()) as u64);
+        // The number of hubs that may exist in addition to those with their own section in the file.
+        let other_hubs = self.hubs_max.map_or(u64::MAX, |hubs| hubs.saturating_sub(self.hubs.len()) as u64);
         let conditions = [
             (self.demo, Warning::DemoEnabled),
             (
-                self.history_memory_bytes(hubs_max) > self.history_memory_bytes_max(),
+                self.history_memory_bytes(other_hubs) > self.history_memory_bytes_max(),
                 Warning::HistoryInEveryHub,
             ),
             (self.has_unused_tls_listen(), Warning::HttpsWithoutCertificate),
@@ -130,6 +132,8 @@ impl Config {
         ];
         let mut warnings: Vec<_> =
             conditions.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
+        // Checks the top level of the file, or one hub's section. `prefix` is the start of its keys' paths.
+        // An argument is `None` if the section does not set that key.
         let mut check_section = |prefix: &str,
                                  retention: Option<u64>,
                                  ack_window: Option<usize>,
@@ -160,6 +164,7 @@ impl Config {
         warnings
     }
 
+    /// Returns a warning if the hubs may remember more message ids than fit in the memory allowed for them.
     fn message_id_memory_warning(&self) -> Option<ConfigWarning> {
         let limits = self.distinct_rules().into_iter().filter_map(|(_, rules)| rules.message_ids);
         let ids: usize = limits.map(|ids| ids.messages_max as usize).sum();
@@ -172,8 +177,9 @@ impl Config {
     /// Returns true if the operator has set `tls_listen` although TLS is off.
     fn has_unused_tls_listen(&self) -> bool {
         let default_address = Self::default().tls_listen;
-        // Oncewire's container image always sets `tls_listen`, to the IP address of `default_listen` with the
-        // default port. The operator did not choose that value, so it gets no warning.
+        // Oncewire's container image replaces the default of `tls_listen`. It keeps the default port, but
+        // uses the same IP address as `default_listen`, the default address for plain HTTP. The operator did
+        // not choose that value, so it gets no warning.
         let container_address = SocketAddr::new(self.default_listen.ip(), default_address.port());
         ![default_address, container_address].contains(&self.tls_listen) && !self.is_tls_on()
     }

@@ -1,4 +1,4 @@
-//! Extraction and validation of JSON request bodies.
+//! Extraction and validation of the JSON request bodies of the demo page's endpoints.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -35,6 +35,6 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
 /// Returns true if the content type is `application/json`, ignoring parameters such as the charset.
 fn is_json(headers: &HeaderMap) -> bool {
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let essence = content_type.and_then(|value| value.split(';').next());
-    essence.is_some_and(|essence| essence.trim().eq_ignore_ascii_case("application/json"))
+    let media_type = content_type.and_then(|value| value.split(';').next());
+    media_type.is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case("application/json"))
 }

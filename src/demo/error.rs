@@ -9,8 +9,8 @@ use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 /// The reason for refusing a request. The error message is sent to the client and never quotes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DemoError {
-    /// The `Host` header names neither loopback nor one of `public_urls`. This may be DNS rebinding, in which
-    /// an attacker points their own domain at the gateway's address.
+    /// The `Host` header names neither a loopback host nor the host of one of the configured `public_urls`.
+    /// This may be DNS rebinding, in which an attacker points their own domain at the gateway's address.
     #[error("this host is neither loopback nor one of public_urls")]
     ForeignHost,
     /// The `Origin` header names another site, or is missing because the sender is not a browser.
@@ -28,17 +28,18 @@ pub(super) enum DemoError {
     /// The body is not JSON, or its fields don't match the endpoint.
     #[error("the body is not a JSON object with the expected fields")]
     BadBody,
-    /// The user name is blank or too long.
+    /// The user name for the requested access token is blank or too long.
     #[error("the user name must not be blank or longer than {USER_BYTES_MAX} bytes")]
     BadUser,
-    /// The session has no socket on this gateway, does not exist, or belongs to another hub.
+    /// The session that the request names has no socket on this gateway, does not exist, or is not in one of
+    /// the demo's hubs.
     #[error("the session has no socket on this gateway")]
     NoSocket,
     /// The duration of a *stall*, a simulated pause of a socket, is zero or too long.
     #[error("a stall must last 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
     BadStall,
-    /// The request would kill the process, and no supervisor process, such as that of `oncewire dev`, would
-    /// restart it.
+    /// The request asks the gateway to kill itself, but no supervisor process would restart it.
+    /// `oncewire dev` has such a supervisor.
     #[error("no supervisor would restart this gateway; use oncewire dev")]
     NoSupervisor,
     /// Signing the access token failed.

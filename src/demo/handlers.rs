@@ -27,15 +27,18 @@ const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct NegotiateRequest {
+    /// The user id to put in the access token.
     user: String,
     /// Selects one of the demo's three hubs: the one with the retry guard on if true, the one with it off if
     /// false, and the chat hub if absent.
     retry_guard: Option<bool>,
 }
 
+/// The response body of `POST /demo/negotiate`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct NegotiateResponse {
+    /// The WebSocket URL to connect to, including an access token.
     url: String,
     hub: &'static str,
     user_id: String,
@@ -55,11 +58,12 @@ pub(super) async fn negotiate(
     Ok(json_response(NegotiateResponse { url: url.into(), hub, user_id: user }))
 }
 
-/// Returns a client URL, including an access token, under `base_url`, the URL at which the browser reached
-/// the page.
+/// Returns the WebSocket URL, including an access token, with which `user` can connect to `hub`. It is built
+/// from `base_url`, the URL at which the browser reached the page.
 ///
-/// If public URLs are configured, the gateway accepts only tokens signed for one of those URLs. So if
-/// `base_url` is another URL, such as a loopback address, the token is signed for the first public URL.
+/// If the `public_urls` setting is not empty, the gateway accepts only tokens whose audience is one of those
+/// URLs. So if `base_url` is another URL, such as a loopback address, the token gets the first of
+/// `public_urls` as its audience.
 fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url, SignError> {
     let now_unix_seconds = engine::wall_clock().unix_seconds();
     let grant = ClientGrant {
@@ -80,6 +84,7 @@ fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url,
     Ok(url)
 }
 
+/// The response body of `GET /demo/status`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StatusResponse {
@@ -92,15 +97,16 @@ struct StatusResponse {
     /// True if `POST /demo/restart` is available, because a supervisor would restart the process.
     can_restart: bool,
     version: &'static str,
-    /// This gateway's name, in a cluster.
+    /// This gateway's name in its cluster, or `None` if it is not in a cluster.
     node: Option<String>,
     /// The connection ids from the request's query whose sockets are on this gateway.
     sockets: Vec<String>,
 }
 
-/// The query of `GET /demo/status`: a comma-separated list of connection ids.
+/// The query string of `GET /demo/status`.
 #[derive(Deserialize)]
 pub(super) struct StatusQuery {
+    /// The connection ids of the sessions to look for on this gateway, separated by commas.
     #[serde(default)]
     sessions: String,
 }
@@ -141,6 +147,7 @@ pub(super) struct SocketRequest {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct StallRequest {
     connection_id: String,
+    /// The time for which the socket's reads and writes are suspended.
     milliseconds: u64,
 }
 
@@ -163,8 +170,8 @@ pub(super) async fn stall(
     inject_fault(&demo, &connection_id, Fault::Stall(Duration::from_millis(milliseconds)))
 }
 
-/// `POST /demo/faults/lose-next-ack`: executes the next request, then drops the socket instead of sending the
-/// ack.
+/// `POST /demo/faults/lose-next-ack`: lets the gateway execute the socket's next request that has an ack id,
+/// and then drops the socket instead of sending the ack.
 pub(super) async fn lose_next_ack(
     State(demo): State<Arc<Demo>>,
     JsonBody(SocketRequest { connection_id }): JsonBody<SocketRequest>,
@@ -183,8 +190,8 @@ fn inject_fault(demo: &Demo, connection_id: &str, fault: Fault) -> Result<Status
 /// The delay between accepting a restart request and killing the process, so that the response can be sent.
 const KILL_DELAY: Duration = Duration::from_millis(100);
 
-/// The request body of `POST /demo/restart`. With a connection id, only the gateway that has that session's
-/// socket restarts.
+/// The request body of `POST /demo/restart`. If `connection_id` is set, the request is refused unless this
+/// gateway has that session's socket. In a cluster, this lets the page pick the gateway to restart.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct RestartRequest {
@@ -205,7 +212,8 @@ pub(super) async fn restart(
     tracing::info!(fault = "restart", effect = "this process is killed", "fault injected");
     tokio::spawn(async {
         tokio::time::sleep(KILL_DELAY).await;
-        // Flush buffered log lines before the process dies. Blocking other tasks no longer matters.
+        // Flush buffered log lines before the process dies. The call blocks this thread, which is harmless
+        // because the process is killed next.
         telemetry::flush();
         kill_this_process();
     });

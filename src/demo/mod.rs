@@ -1,7 +1,7 @@
 //! The demo page and the HTTP endpoints that it calls. The page shows that delivery stays reliable under
 //! injected *faults*: simulated failures, such as a dropped socket or a killed process.
 //!
-//! The demo is for development only and is off by default, because anyone who can reach the page gets access
+//! The demo is for development only. It is off by default, because anyone who can reach the page gets access
 //! tokens for [`HUBS`] (but no other hub). Pages of other sites can't call its endpoints.
 
 mod body;
@@ -33,7 +33,7 @@ pub const HUBS: [&str; 3] = [HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];
 /// The maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4096;
 
-/// The maximum length of a user name, in bytes.
+/// The maximum length of the user name for which the page requests an access token, in bytes.
 const USER_BYTES_MAX: usize = 128;
 
 /// The maximum duration of a stall, the fault that suspends a socket's reads and writes, in milliseconds.
@@ -47,7 +47,7 @@ pub struct Demo {
     pub access_keys: AccessKeys,
     /// The id of this run of the process.
     pub boot: BootId,
-    /// True if a supervisor restarts this process when it is killed.
+    /// True if a supervisor process, such as that of `oncewire dev`, restarts this process when it is killed.
     pub is_supervised: bool,
     /// The fault injector for the sockets of [`HUBS`].
     pub faults: Arc<FaultInjector>,

@@ -22,7 +22,7 @@ use super::site::BaseUrl;
 struct Files;
 
 const INDEX: &str = "index.html";
-/// The directory whose file names contain a content hash.
+/// The directory of the built files that have a hash of their content in their names.
 const HASHED_DIR: &str = "assets/";
 
 /// Returns a router that serves the page at `/` and every other file under its name.
@@ -66,12 +66,13 @@ fn respond(name: &str, file: EmbeddedFile, base: &Url, request_headers: &HeaderM
     }
 }
 
-/// Converts a header value. This can't fail in practice: all values come from the build or from URLs, which
-/// have no control characters.
+/// Converts a header's value to a `HeaderValue`, or returns `None` if it has control characters. That does
+/// not happen in practice, because all values come from constants, file metadata or parsed URLs.
 fn to_header((name, value): (HeaderName, String)) -> Option<(HeaderName, HeaderValue)> {
     Some((name, HeaderValue::try_from(value).ok()?))
 }
 
+/// Returns the `Content-Type` value for a MIME type. Text types get the UTF-8 charset.
 fn content_type(mime: &str) -> String {
     if mime.starts_with("text/") { format!("{mime}; charset=utf-8") } else { mime.to_owned() }
 }
@@ -82,8 +83,8 @@ fn cache_control(name: &str) -> &'static str {
 }
 
 /// Returns a `Content-Security-Policy` that allows only the page's own files, inline images, and requests and
-/// WebSockets to this gateway. The WebSocket URL is listed explicitly because not every browser includes it
-/// in `'self'`.
+/// WebSockets to this gateway. `base` is the URL at which the browser reached the page. The gateway's
+/// WebSocket origin is listed explicitly, because not every browser includes it in `'self'`.
 fn content_security_policy(base: &Url) -> String {
     let scheme = if base.scheme() == "https" { "wss" } else { "ws" };
     let authority = &base[url::Position::BeforeHost..url::Position::AfterPort];

@@ -1,10 +1,10 @@
 //! Protects the demo against cross-site requests and DNS rebinding.
 //!
 //! A page of another site can make a browser send requests to the gateway, but can't forge their `Origin` or
-//! `Host`. `Origin` names the attacker's site. In *DNS rebinding*, the attacker points their own domain at
-//! the gateway's address, so that the browser sees a single site. Then `Host` contains the attacker's domain.
-//! So every request must name one of this gateway's hosts, and a request that changes state must also carry
-//! this site's origin.
+//! `Host`. In such a request, `Origin` names the attacker's site. In *DNS rebinding*, the attacker points
+//! their own domain at the gateway's address, so that the browser takes the attacker's page and the gateway
+//! for the same site. Then `Host` contains the attacker's domain. So every request must name one of this
+//! gateway's hosts, and a request that changes state must also have the demo page's own `Origin`.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ use super::error::DemoError;
 use crate::auth;
 use crate::config::Scheme;
 
-/// The URLs under which the demo is served: the configured public URLs and loopback addresses.
+/// The URLs under which the demo is served: loopback addresses, and the *public URLs*, which the
+/// `public_urls` setting lists as those at which clients reach the gateway.
 pub(super) struct Site {
     public_urls: Vec<Url>,
 }
@@ -32,7 +33,8 @@ pub(super) struct BaseUrl(pub Url);
 /// also refuses a request whose `Origin` is missing or names another site. Adds the `BaseUrl` extension to
 /// the requests that pass.
 pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, next: Next) -> Response {
-    // The scheme comes from the listener, never from a header. Tests without a listener get plain HTTP.
+    // The listener that accepted the connection adds its scheme to the request. No header is trusted for
+    // this. Tests call the router without a listener, so the default is plain HTTP.
     let scheme = request.extensions().get::<Scheme>().copied().unwrap_or(Scheme::Http);
     match site.base_url(scheme, request.method(), request.headers()) {
         Ok(base_url) => {
@@ -63,8 +65,9 @@ impl Site {
         candidates.find(is_origin_allowed).map(BaseUrl).ok_or(DemoError::ForeignOrigin)
     }
 
-    /// Returns the base URLs that match the `Host` header. A public URL matches regardless of the listener's
-    /// scheme, because a proxy may have terminated TLS.
+    /// Returns the base URLs that match `host`, the value of the `Host` header. `scheme` is that of the
+    /// listener. A public URL matches regardless of the listener's scheme, because a proxy may have
+    /// terminated TLS.
     fn matching_base_urls(&self, scheme: Scheme, host: &str) -> impl Iterator<Item = Url> {
         // First check that `host` is a valid `Authority` (host and port), because the URL parser silently
         // drops some invalid characters.
@@ -89,7 +92,7 @@ fn is_localhost_or_loopback_ip(url: &Url) -> bool {
     }
 }
 
-/// Returns the value of a header that occurs exactly once.
+/// Returns the value of a header, or `None` if the header is missing, repeated or not ASCII text.
 fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;

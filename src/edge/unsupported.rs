@@ -1,5 +1,6 @@
-//! Recognizes clients of the protocols that Azure Web PubSub offers and this gateway does not. Their
-//! libraries retry without showing the response, so the gateway must tell the operator why they fail.
+//! Recognizes clients of the protocols that Azure Web PubSub offers and this gateway does not. The client
+//! libraries of those protocols retry without showing the gateway's response. So the gateway also logs a
+//! warning, to tell the operator why these clients fail.
 
 use axum::http::header::SEC_WEBSOCKET_PROTOCOL;
 use axum::http::{HeaderMap, Uri};
@@ -9,15 +10,20 @@ use axum::http::{HeaderMap, Uri};
 pub(super) enum UnsupportedProtocol {
     SocketIo,
     Mqtt,
-    /// The protocol of `awps-tunnel`. The Socket.IO extension for Azure uses it on the server side too.
+    /// The protocol of `awps-tunnel`, Azure's tool that forwards events to a handler on a developer's
+    /// machine. Socket.IO servers that use Azure's extension also connect with it.
     Tunnel,
 }
 
 impl UnsupportedProtocol {
-    /// Recognizes a request by its path, query or subprotocols. It is only for requests that no endpoint for
-    /// clients or applications has matched, because a group or user in a path may have any name.
+    /// Returns the unsupported protocol that a request's path, query or WebSocket subprotocols indicate, if
+    /// any.
+    ///
+    /// Don't call this for requests to the client endpoint or the REST API. Their paths contain names that
+    /// the application chooses, so a group called `socket.io` would be mistaken for that protocol.
     pub(super) fn detect(uri: &Uri, headers: &HeaderMap) -> Option<Self> {
-        // A proxy may serve the gateway under a path prefix, so these can start at any segment.
+        // A proxy may serve the gateway under a path prefix, so look for each protocol's path anywhere in the
+        // request's path.
         let path = uri.path().to_ascii_lowercase() + "/";
         if is_socket_io(uri) || path.contains("/clients/socketio/") || path.contains("/socket.io/") {
             Some(Self::SocketIo)
@@ -28,7 +34,8 @@ impl UnsupportedProtocol {
         }
     }
 
-    /// Returns the text of the response and of the warning: what is refused, and what to use instead.
+    /// Returns the text for the HTTP response and the logged warning. It says what is refused, and what to
+    /// use instead.
     pub(super) fn explanation(self) -> &'static str {
         match self {
             Self::SocketIo => {
@@ -57,7 +64,8 @@ impl std::fmt::Display for UnsupportedProtocol {
     }
 }
 
-/// Returns true if the query has the version of Engine.IO, which Socket.IO sends on every transport and path.
+/// Returns true if the query has an `EIO` parameter. It gives the version of Engine.IO, the transport layer
+/// of Socket.IO, and Socket.IO clients send it with every request.
 pub(super) fn is_socket_io(uri: &Uri) -> bool {
     uri.query().is_some_and(|query| query.split('&').any(|parameter| parameter.starts_with("EIO=")))
 }

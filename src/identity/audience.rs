@@ -1,12 +1,13 @@
-//! Checks that a token which an issuer has signed is meant for this gateway.
+//! Checks that a token from an *issuer*, a trusted OpenID Connect provider, is meant for this gateway.
 
 use crate::auth::{ExpectedAudience, IssuedClaims, TokenError};
 use crate::config::Oidc;
 
-/// Checks the token's audience and then its required claims.
+/// Checks that the token names one of the configured audiences, and has all claims that `settings` require.
 ///
-/// The client id stands in for the audience only if the token has none. So it never admits a token that the
-/// same client got for another service, or an ID token, which always has an audience.
+/// A token without an audience is accepted if it was issued to one of the OAuth clients in
+/// `settings.client_ids`. For a token with an audience, the client id is ignored. Otherwise the gateway would
+/// also accept that client's ID tokens, and the tokens that it obtained for other services.
 pub(super) fn check(settings: &Oidc, claims: &IssuedClaims) -> Result<(), TokenError> {
     let is_known_client = |id: &str| settings.client_ids.iter().any(|known| known == id);
     match claims.audiences().map(|mut audiences| audiences.any(|aud| settings.has_audience(aud))) {

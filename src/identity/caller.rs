@@ -1,4 +1,5 @@
-//! REST API callers and their rights.
+//! REST API callers and their rights. A caller's token is signed either with an access key or by an *issuer*,
+//! a trusted OpenID Connect provider.
 
 use std::fmt;
 
@@ -18,8 +19,8 @@ pub enum Right {
     GroupSend,
     /// Check that a group exists, and list its members.
     GroupRead,
-    /// Read a group's old messages. A token with the general right `reader` does not get this one, because it
-    /// exposes payloads.
+    /// Read a group's history. The general right `reader` does not include this right, because the history
+    /// contains message payloads.
     GroupHistory,
     /// Add and remove group members, and delete a group's history.
     GroupWrite,
@@ -45,8 +46,8 @@ pub enum Right {
     SubscriptionWrite,
     /// Pull and settle the messages of subscriptions.
     SubscriptionConsume,
-    /// Any of the four rights to send, or the right to settle. A transaction is checked for this first. Once
-    /// its body has been read, each message and settlement is checked for its own right.
+    /// Any of the four `*Send` rights, or `SubscriptionConsume`. A transaction request needs this before its
+    /// body is read. Afterwards, each message and settlement in the body is checked for its own right.
     SendOrSettle,
 }
 
@@ -112,11 +113,13 @@ pub struct Caller(Credential);
 
 #[derive(Debug)]
 enum Credential {
+    /// A token that is signed with the primary or the secondary access key.
     AccessKey(KeyName),
     /// A token from an OpenID Connect identity provider.
     IssuedToken {
         user: String,
         issuer: String,
+        /// The names of the rights that the token lists.
         rights: Vec<String>,
         hubs: AllowedHubs,
     },

@@ -13,7 +13,7 @@ use crate::auth::PublicKeys;
 use crate::config::{KeySource, Oidc};
 use crate::http::{FetchError, HttpClient, Limits};
 
-/// Limits for each of the two requests.
+/// The limits of a request for the discovery document or the key set.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 256 * 1024 };
 
 /// An error fetching an issuer's keys. In the messages, "its" refers to the issuer. The `&str` of a variant
@@ -37,6 +37,7 @@ pub(super) enum DiscoveryError {
 /// Fetches the keys of one issuer.
 pub(super) struct Discovery {
     pub client: HttpClient,
+    /// The URL of the issuer's key set, or of its discovery document.
     pub source: KeySource,
 }
 
@@ -72,6 +73,7 @@ impl Discovery {
         Ok(jwks_uri)
     }
 
+    /// Downloads the document at `url`. `resource` names that document in error messages.
     async fn get(&self, resource: &'static str, url: &Url) -> Result<Bytes, DiscoveryError> {
         let origin = || url.origin().ascii_serialization();
         let fetch_error = |error| DiscoveryError::Fetch(resource, error, origin());

@@ -28,13 +28,13 @@ use discovery::Discovery;
 use key_cache::KeyCache;
 
 /// Maximum number of requests waiting for keys, divided evenly among the issuers. This is half of the REST
-/// API's concurrency limit, so a hung issuer cannot block all other requests.
+/// API's limit on concurrent requests, so that an issuer that does not respond can't block the whole API.
 const KEY_WAITERS_MAX: usize = 512;
 
 /// An error setting up token verification.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthenticatorError {
-    /// The `oidc` section at this index has an invalid issuer URL.
+    /// The configuration's `oidc` section at this index has an invalid issuer URL.
     #[error("oidc[{0}].issuer must be an https URL")]
     BadIssuer(usize),
     /// TLS can't be set up for the `oidc` section at this index.
@@ -48,7 +48,8 @@ pub enum AuthenticatorError {
 /// Verifies the access tokens of clients and REST callers. Clones share the keys.
 #[derive(Clone)]
 pub struct Authenticator {
-    /// The keys for tokens that no issuer signed: the access keys, or a derived key if `local_auth` is off.
+    /// The keys for tokens that no issuer signed: the access keys, or the gateway's own key if `local_auth`
+    /// is off.
     local_keys: AccessKeys,
     /// True if tokens signed with the configured access keys are accepted.
     local_auth: bool,
@@ -71,12 +72,12 @@ impl From<AccessKeys> for Authenticator {
 }
 
 impl Authenticator {
-    /// Creates a verifier for the configured issuers. Their tokens are accepted only once
-    /// [`Authenticator::fetch_keys`] is running.
+    /// Creates an authenticator for `access_keys` and the configured issuers. The issuers' tokens are
+    /// accepted only once [`Authenticator::fetch_keys`] is running.
     ///
-    /// If `local_auth` is off, a key derived from `store_secret`, the secret for reconnection tokens,
-    /// replaces the access keys. All gateways in a cluster share that secret, so they accept each other's
-    /// client tokens.
+    /// `store_secret` is the secret that signs reconnection tokens. If `local_auth` is off, a key derived
+    /// from it replaces the access keys. All gateways in a cluster share that secret, so they accept each
+    /// other's client tokens.
     ///
     /// # Errors
     /// Fails if an issuer's URL is invalid or its CA certificates cannot be loaded, or if the key cannot be
@@ -90,7 +91,9 @@ impl Authenticator {
         let mut issuers = Vec::new();
         for (index, settings) in config.oidc.iter().enumerate() {
             let source = settings.key_source().ok_or(AuthenticatorError::BadIssuer(index))?;
-            // A discovery document that comes over http may name a key set on https.
+            // Ask for an HTTP client with TLS even if the URL is `http`, because a discovery document may
+            // name a key set on `https`. For an `http` URL, do without TLS if the system has no CA
+            // certificates.
             let client = match clients.get_or_create(true, settings.tls_ca.as_deref()) {
                 Err(ClientError::NoSystemRoots) if source.url().scheme() == "http" => {
                     clients.get_or_create(false, None)
@@ -108,7 +111,7 @@ impl Authenticator {
         Ok(Self { local_keys, local_auth: config.local_auth, issuers: issuers.into() })
     }
 
-    /// Fetches and refreshes the keys of all issuers until dropped.
+    /// Fetches and refreshes the keys of all issuers until the future is dropped.
     pub async fn fetch_keys(self, counters: Arc<Counters>) {
         let mut refresh_loops = Vec::new();
         for Issuer { settings, discovery, keys } in self.issuers.iter() {
@@ -174,8 +177,8 @@ impl Authenticator {
         })
     }
 
-    /// Verifies a token from an issuer. Returns `None` if the token must be verified with the gateway's own
-    /// keys instead.
+    /// Verifies a token from an issuer, and returns that issuer's settings and the token's claims. Returns
+    /// `None` if the token must be verified with `local_keys` instead.
     async fn verify_issued_token(
         &self,
         token: &str,
@@ -205,7 +208,8 @@ impl Authenticator {
         token_use: TokenUse,
         now_unix_seconds: u64,
     ) -> Result<(&Oidc, IssuedClaims), TokenError> {
-        // Check the algorithm first, so that an unsupported one does not trigger a fetch.
+        // Check the algorithm first, so that an unsupported one does not trigger a fetch of the issuer's
+        // keys.
         token.algorithm()?;
         let issuer = self.issuers.iter().find(|Issuer { settings, .. }| {
             settings.r#for.contains(&token_use) && token.has_issuer(&settings.issuer)

@@ -28,9 +28,9 @@ const FILTER_TARGET: &str = "filter";
 /// The maximum number of characters of a filter that an error quotes.
 const QUOTED_FILTER_CHARS_MAX: usize = 1024;
 
-/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it, or a validation problem if
-/// the error is about a filter. The code is repeated in the `x-ms-error-code` header, because a response to
-/// `HEAD` has no body.
+/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. An error about a `filter`
+/// expression has a *problem details* body (RFC 9457) instead. The error code is repeated in the
+/// `x-ms-error-code` header, because a response to `HEAD` has no body.
 #[derive(Debug)]
 pub(super) struct RestError {
     pub(super) status: StatusCode,
@@ -40,7 +40,8 @@ pub(super) struct RestError {
     pub(super) message: Cow<'static, str>,
     /// An additional response header. Boxed to keep the error small.
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// For `Error.History.Compacted`: the position right before the oldest message that is kept.
+    /// The log position right before the oldest message that is kept. Set only if a history read or a rewind
+    /// fails with the code `Error.History.Compacted`.
     first: Option<Position>,
 }
 
@@ -60,6 +61,7 @@ struct ErrorDetail<'a> {
     /// Always serialized as an empty list.
     details: [(); 0],
     #[serde(skip_serializing_if = "Option::is_none")]
+    /// `RestError::first`, as text.
     first: Option<String>,
 }
 
@@ -97,7 +99,8 @@ impl RestError {
             FilterErrorKind::MissingOperator { token_end } => {
                 format!("Syntax error at position {token_end} in '{quoted}'.")
             }
-            // Azure quotes only the mistyped part. We quote the whole filter, so a later part needs its position.
+            // Azure's message has no position, because it quotes only the operand of the wrong type. This
+            // message quotes the whole filter, so use Azure's wording only if that operand is at the start.
             FilterErrorKind::TypeMismatch { actual, expected } if error.position == 0 => {
                 format!("Type '{actual}', expect '{expected}'.")
             }
@@ -114,10 +117,12 @@ impl RestError {
         Self::new(StatusCode::NOT_FOUND, "Error.NotFound", "Request", "There is no such operation.")
     }
 
+    /// Creates the 404 response to a request for the API of Azure's chat service, which is not implemented.
     pub(super) fn no_chat_service() -> Self {
         Self { message: "Azure's chat service is not supported.".into(), ..Self::no_such_operation() }
     }
 
+    /// Creates a 405 response. `allowed` is the value of its `Allow` header.
     pub(super) fn method_not_allowed(allowed: &str) -> Self {
         let (status, message) = (StatusCode::METHOD_NOT_ALLOWED, "The method is not allowed here.");
         let header = HeaderValue::from_str(allowed).ok().map(|allowed| Box::new((ALLOW, allowed)));
@@ -177,8 +182,8 @@ impl RestError {
             .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
-    /// Creates the response to a publish that the backlog of `subscription` has refused. The name is `None`
-    /// if the subscription has been deleted since.
+    /// Creates the response to a publish that was refused because the backlog of `subscription` has reached
+    /// `limit`. `subscription` is `None` if its name is unknown, as when it has been deleted since.
     pub(super) fn backlog_full(limit: BacklogLimit, subscription: Option<SubscriptionName>) -> Self {
         let (status, code) = match limit {
             BacklogLimit::Messages => (StatusCode::TOO_MANY_REQUESTS, "Error.TooManyRequests"),
@@ -195,7 +200,8 @@ impl RestError {
         Self::new(StatusCode::NOT_FOUND, code, target, format!("{target} is not found."))
     }
 
-    /// Names the missing resource in the message of a [`Self::not_found`] error, as Azure does.
+    /// Adds the `name` of the missing resource to the message of a [`Self::not_found`] error, as Azure does.
+    /// Does nothing if `name` is `None`.
     pub(super) fn with_name(self, name: Option<&str>) -> Self {
         let Some(name) = name else { return self };
         Self { message: format!("{} `{name}` is not found.", self.target).into(), ..self }
@@ -242,7 +248,7 @@ fn to_sentence(error: &TokenError) -> String {
     if let Some(first_letter) = text.get_mut(..1) {
         first_letter.make_ascii_uppercase();
     }
-    // A full stop would look like part of the URL.
+    // Omit the full stop after a URL, where it would look like part of the URL.
     let ends_with_url = matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_));
     if ends_with_url { text } else { text + "." }
 }
@@ -418,8 +424,9 @@ impl IntoResponse for RestError {
     }
 }
 
-/// Builds the problem details (RFC 9457) with which Azure refuses a filter. Applications depend on the content
-/// type: the JavaScript SDK does not parse it, and so passes on the whole body as the error's `message`.
+/// Builds the problem details (RFC 9457) with which Azure refuses a filter. Applications depend on the
+/// content type, `application/problem+json`. The JavaScript SDK does not parse a body of that type, and so
+/// passes on the whole body as the error's `message`.
 fn validation_problem(status: StatusCode, code: &str, target: &str, message: &str) -> Response {
     let problem = json!({
         "code": code,

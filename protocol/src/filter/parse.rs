@@ -1,8 +1,8 @@
 //! Parses a filter into a type-checked expression.
 //!
 //! This is a recursive descent parser with one function per grammar rule, using winnow for the tokens. The
-//! grammar is in the parent module's documentation. Each rule returns the expression's type and position, so
-//! that its caller can report type errors.
+//! grammar is in the parent module's documentation. Each rule returns the expression with its type and byte
+//! offset, so that its caller can report type errors.
 
 use winnow::Parser;
 use winnow::ascii::digit1;
@@ -45,7 +45,7 @@ impl ParserError<Input<'_>> for ParseError {
     }
 }
 
-/// Parses a complete filter.
+/// Parses a complete filter. The positions in an error count characters, not bytes.
 pub fn parse(text: &str) -> Result<Expression, FilterError> {
     let to_filter_error = |ParseError { offset, mut kind }: ParseError| {
         let position_of = |offset: usize| text.get(..offset).map_or(0, |prefix: &str| prefix.chars().count());
@@ -61,6 +61,7 @@ pub fn parse(text: &str) -> Result<Expression, FilterError> {
     complete_filter(&mut input).map_err(to_filter_error)
 }
 
+/// Parses the whole input, which must be one boolean expression.
 fn complete_filter(input: &mut Input<'_>) -> ParseResult<Expression> {
     let filter = or_expression(input)?;
     if peek(input).is_some() {
@@ -104,7 +105,7 @@ fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> 
     let mut left = not_expression(input)?;
     while let Some(comparison) = Comparison::from_name(next_word(input)) {
         word(input)?;
-        // `a eq b eq c` parses as `(a eq b) eq c`, so each further comparison adds a level.
+        // `a eq b eq c` parses as `(a eq b) eq c`, so each comparison adds a nesting level.
         increase_depth(input)?;
         let right = not_expression(input)?;
         if comparison.is_ordering() {
@@ -204,7 +205,8 @@ fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Express
         "null" => (Expression::Null, Type::Null),
         name => match Identifier::from_name(name) {
             Some(identifier) => (Expression::Identifier(identifier), identifier.result_type()),
-            // Azure checks the syntax before the names, so two words in a row are a syntax error.
+            // The name is unknown. If another operand follows it, report the missing operator instead. This
+            // matches Azure, which checks the syntax before the names.
             None if is_operand_word(next_word(input)) => return Err(missing_operator_error(input)),
             None => return Err(error_at(offset, FilterErrorKind::Unsupported(truncate_name(name)))),
         },
@@ -267,6 +269,7 @@ fn nested<'s, T>(
     Ok(parsed)
 }
 
+/// Adds one to the nesting depth, or fails if it is already `FILTER_DEPTH_MAX`.
 fn increase_depth(input: &mut Input<'_>) -> ParseResult<()> {
     if input.state == FILTER_DEPTH_MAX {
         return Err(error_here(input, FilterErrorKind::TooDeep));
@@ -275,8 +278,9 @@ fn increase_depth(input: &mut Input<'_>) -> ParseResult<()> {
     Ok(())
 }
 
-// Tokens. Leading whitespace is skipped, except by `next_char`.
+// The functions below read tokens. All except `next_char` skip leading whitespace.
 
+/// Consumes a string literal in single quotes, and returns its value.
 fn string(input: &mut Input<'_>) -> ParseResult<String> {
     let offset = position(input)?;
     let mut text = String::new();
@@ -369,8 +373,8 @@ fn is_operand_word(word: &str) -> bool {
     !matches!(word, "" | "and" | "or" | "in") && Comparison::from_name(word).is_none()
 }
 
-/// Consumes the next token, which is where an operator should be, and returns the error for it. Its
-/// `token_end` is a byte offset, which [`parse`] converts.
+/// Returns the error for a token that stands where an operator should be, and consumes that token. The
+/// error's `token_end` is a byte offset, which `parse` converts to a number of characters.
 fn missing_operator_error(input: &mut Input<'_>) -> ParseError {
     let first_char = peek(input);
     let offset = input.current_token_start();
@@ -389,6 +393,7 @@ fn truncate_name(name: &str) -> String {
     name.chars().take(NAME_CHARS_MAX).collect()
 }
 
+/// Returns an error at the start of the next token.
 fn error_here(input: &mut Input<'_>, kind: FilterErrorKind) -> ParseError {
     let _ = skip_whitespace(input);
     error_at(input.current_token_start(), kind)

@@ -24,6 +24,7 @@ fn claim_values(claim: &RawValue) -> Vec<String> {
     }
 }
 
+/// Returns a JSON string without its quotes and escapes, and any other value as its JSON text.
 fn claim_text(value: &RawValue) -> String {
     serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned())
 }

@@ -1,7 +1,11 @@
 //! Access tokens for clients and applications: JWTs signed with an access key using HMAC-SHA256 (`HS256`).
 //!
-//! An *access key* is a secret that the gateway shares with the application. The errors here also cover
-//! tokens from an *issuer*, an external identity provider that signs with its own keys.
+//! A *client token* allows a client to connect to a hub. A *REST token* allows the application to call the
+//! REST API.
+//!
+//! An *access key* is a secret that the gateway shares with the application. There is a primary key and,
+//! while keys are being rotated, a secondary one. The errors here also cover tokens from an *issuer*, an
+//! external identity provider that signs with its own keys.
 
 mod all_claims;
 
@@ -85,13 +89,15 @@ pub enum TokenError {
     /// The issuer publishes the key that the token names, but the signature is wrong.
     #[error("the access token is not signed with a current key of its issuer: the signature is wrong")]
     BadIssuerSignature,
-    /// `aud` is absent, and the token's client is not among the `client_ids` configured for the issuer.
+    /// `aud` is absent, and the OAuth client to which the token was issued is not among the `client_ids`
+    /// configured for the issuer.
     #[error("the access token has no aud, and was not issued to one of client_ids")]
     NoAudience,
     /// `aud` is present, but only tokens without it are accepted from the issuer.
     #[error("the access token has an aud, as ID tokens do, but audiences is empty")]
     UnexpectedAudience,
-    /// One of the issuer's `required_claims` is absent or has another value. Contains the name of the claim.
+    /// One of the `required_claims` configured for the issuer is absent or has another value. Contains the
+    /// name of the claim.
     #[error("the access token lacks the required value in its claim {0}")]
     RequiredClaim(Box<str>),
     /// `aud` matches none of the audiences configured for the issuer.
@@ -119,7 +125,7 @@ pub struct ClientGrant<'a> {
     pub hub: &'a str,
     /// The user id, if any.
     pub user_id: Option<&'a str>,
-    /// The roles to grant.
+    /// The roles to grant. A role is a string that names a permission, such as `webpubsub.sendToGroup`.
     pub roles: &'a [String],
     /// The groups that the session joins when it opens.
     pub groups: &'a [String],
@@ -278,7 +284,7 @@ impl AccessKeys {
 }
 
 impl ClientGrant<'_> {
-    /// Returns the hub's client endpoint, which is also the token's audience.
+    /// Returns the URL at which clients connect to the hub, which is also the token's audience.
     fn client_endpoint(&self) -> Result<Url, SignError> {
         if !matches!(self.endpoint.scheme(), "http" | "https") {
             return Err(SignError::BadEndpoint);
@@ -294,7 +300,7 @@ pub(super) fn check_validity_period(
     nbf: Option<f64>,
     now_unix_seconds: u64,
 ) -> Result<(), TokenError> {
-    // Both claims may be fractional. The conversion is exact below 2^53.
+    // Both claims may be fractional. So compare as `f64`, which holds integers below 2^53 exactly.
     let now = now_unix_seconds as f64;
     let skew = CLOCK_SKEW_SECONDS as f64;
     match exp {
@@ -308,7 +314,8 @@ pub(super) fn check_validity_period(
     Ok(())
 }
 
-/// Returns the `exp` claim of a token that has been verified, in whole seconds since the Unix epoch.
+/// Returns the `exp` claim of a token that has been verified, in whole seconds since the Unix epoch. Returns
+/// `None` if the claim is missing or is not a number.
 pub fn expiry_of(verified_token: &str) -> Option<u64> {
     let claims: serde_json::Value = jwt::unverified_claims(verified_token)?;
     // The conversion rounds down and saturates.

@@ -1,4 +1,4 @@
-//! The audience of a client token: the endpoint at which the token may be used.
+//! The audience (`aud` claim) of a client's access token: the URL at which the token may be used.
 
 use url::Url;
 
@@ -22,8 +22,8 @@ impl ClientAudience<'_> {
     /// The audience must be the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, under
     /// one of the public URLs. `ws` and `wss` count as `http` and `https`. Without public URLs, the audience
     /// must name the host and port of the `Host` header, and have no prefix. All four schemes are then
-    /// accepted, because a proxy that terminates TLS hides the client's scheme. The audience's scheme then
-    /// only determines the default port.
+    /// accepted, because a proxy that terminates TLS hides the client's scheme. In that case, the audience's
+    /// scheme only determines the default port.
     ///
     /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
     /// ports and percent-encoding. This is necessary because SDKs write the audience differently: one

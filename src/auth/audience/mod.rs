@@ -13,7 +13,7 @@ pub use rest::RestAudience;
 pub(super) use url_parts::client_endpoint;
 pub use url_parts::url_from_authority;
 
-/// The length at which the text of an `ExpectedAudience` is truncated.
+/// The length, in characters, at which the text of an `ExpectedAudience` is truncated.
 const CHARS_MAX: usize = 512;
 
 /// The values accepted as a token's `aud`, usually URLs, joined with "or". The text is printable ASCII and
@@ -22,7 +22,8 @@ const CHARS_MAX: usize = 512;
 pub struct ExpectedAudience(Box<str>);
 
 impl ExpectedAudience {
-    /// Joins, escapes and truncates `urls`. They must not contain a query or credentials.
+    /// Joins, escapes and truncates `urls`. They must not contain a query or credentials, because the text is
+    /// shown in logs and error messages.
     pub(crate) fn one_of(urls: impl Iterator<Item = String>) -> Self {
         let mut text = String::new();
         for url in urls {

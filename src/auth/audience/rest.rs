@@ -15,8 +15,8 @@ pub struct RestAudience<'a> {
     pub host: Option<&'a str>,
     /// The request path as sent, without the public URL's prefix.
     pub path: &'a str,
-    /// Zero-based indexes of the path segments that name a group, a user, a connection or a producer. These
-    /// are case-sensitive.
+    /// Zero-based indexes of the segments of `path` that name a group, a user, a connection or a producer.
+    /// These are case-sensitive.
     pub name_indexes: &'a [usize],
 }
 
@@ -27,9 +27,9 @@ impl RestAudience<'_> {
     /// followed by the request path. Without public URLs, the `Host` header is used instead.
     ///
     /// SDKs and proxies differ in percent-encoding, case and default ports. The comparison therefore decodes
-    /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment. The
-    /// names in `name_indexes` are case-sensitive, because a token for group `A` must not grant access to
-    /// group `a`; other segments are not. The path is not normalised further, because a connection may be
+    /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment. It
+    /// also ignores case, except in the segments listed in `name_indexes`: a token for group `A` must not
+    /// grant access to group `a`. The segments `.` and `..` are not resolved, because a connection may be
     /// named `..`.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some((scheme, after_scheme)) = audience.split_once("://") else { return false };

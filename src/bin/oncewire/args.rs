@@ -14,7 +14,8 @@ use oncewire::config::{
 };
 use oncewire::telemetry::LogFormat;
 
-/// The variables with which a container image changes defaults. Every command that reads the keys takes them.
+/// The environment variables with which a container image changes the defaults of some settings. Every
+/// command that reads those settings includes these hidden flags.
 #[derive(Debug, Args)]
 pub struct DefaultArgs {
     /// Address and port for plain HTTP if nothing else sets one and TLS is off
@@ -35,7 +36,7 @@ pub struct DefaultArgs {
 }
 
 impl DefaultArgs {
-    /// Returns the settings that the configuration file overrides.
+    /// Returns the defaults, which apply only if neither a flag nor the configuration file sets a value.
     pub fn defaults(&self) -> Defaults {
         Defaults {
             listen: self.default_listen,

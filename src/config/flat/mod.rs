@@ -1,7 +1,8 @@
 //! The configuration as a flat list of keys and values, used to display it, compare it and find its secrets.
 //!
 //! The list is made from the serialized [`Config`], so a new key needs no code here. A secret is serialized
-//! as a `Masked` object, which has a digest and a text that is safe to display instead of the value.
+//! as a `Masked` object, which omits its value. The object has a digest of the value, for comparisons, and a
+//! text that is safe to display.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -64,8 +65,8 @@ impl FlatConfig {
         tree.into_iter().flat_map(|tree| Self::from_json(tree).0.into_keys()).collect()
     }
 
-    /// Iterates over the keys in alphabetical order, each with its value in TOML syntax if it is set. Secrets
-    /// are masked, as are the user, password and query of URLs.
+    /// Iterates over the keys in alphabetical order, each with its value in TOML syntax, or `None` if it is
+    /// unset. Secrets are masked, as are the user, password and query of URLs.
     pub fn display_entries(&self) -> impl Iterator<Item = (&str, Option<String>)> {
         self.0.iter().map(|(key, value)| (key.as_str(), (!value.is_null()).then(|| display_value(value))))
     }
@@ -109,7 +110,8 @@ impl FlatConfig {
         }
     }
 
-    /// Returns the keys whose values differ. An array of tables is reported as one key.
+    /// Returns the keys whose values differ between `self` and `other`. An array of tables is reported as one
+    /// key.
     pub(super) fn differing_keys(&self, other: &Self) -> Vec<String> {
         let differs = |key: &&String| self.non_null_value(key) != other.non_null_value(key);
         let keys = self.0.keys().chain(other.0.keys()).filter(differs);

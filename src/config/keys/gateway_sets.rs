@@ -20,7 +20,7 @@ table! {
     }
 }
 
-/// An error in `gateway_sets`.
+/// An error in the `[[gateway_sets]]` sections of the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GatewaySetError {
     /// No set has this gateway's `nats_prefix`.
@@ -29,13 +29,13 @@ pub enum GatewaySetError {
     /// Two sets have the same `nats_prefix`.
     #[error("two sets have the same nats_prefix")]
     RepeatedSet,
-    /// An entry of `hubs` can't match any hub.
+    /// This entry of `hubs` is neither a valid hub name nor the beginning of one followed by `*`.
     #[error("{0:?} is neither a hub's name nor the beginning of one followed by *")]
     BadPattern(String),
-    /// An entry of `hubs` occurs twice.
+    /// This entry of `hubs` occurs twice, in the same set or in different sets.
     #[error("{0:?} is listed twice")]
     RepeatedPattern(String),
-    /// Some hubs belong to no set.
+    /// No set has `*` in its `hubs`, so some hubs would belong to no set.
     #[error("one set must have \"*\" among its hubs, for the hubs that nothing else matches")]
     NoDefault,
 }
@@ -52,7 +52,8 @@ impl GatewaySet {
         sets.iter().max_by_key(|set| set.hubs.iter().filter_map(specificity).max())
     }
 
-    /// Checks that there are no sets, or that they include `own_prefix` and give each hub to exactly one set.
+    /// Checks that `sets` give each hub to exactly one set, and that one of them has `own_prefix`, which is
+    /// this gateway's `nats_prefix`. An empty list is valid.
     pub(in crate::config) fn check(sets: &[Self], own_prefix: &str) -> Result<(), GatewaySetError> {
         if sets.is_empty() {
             return Ok(());

@@ -14,14 +14,14 @@ pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
 /// for records that have not been trimmed yet, for checkpoints and for other hubs.
 pub const LOG_RETENTION_DIVISOR: u64 = 8;
 
-/// One history rule.
-// Not declared with `table!`, which needs a default for every key.
+/// A history rule: the groups that keep their last messages, and the limits on those messages.
+// The `table!` macro is not used here, because it needs a default for every key, and `groups` has none.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("x-order" = ["groups", "messages_max", "seconds", "rewind_on_join"]))]
 pub struct History {
-    /// The groups that keep history: a name, or a pattern as in roles. `?` matches one character and `*` any
-    /// number of characters, except dots. `**` matches dots too.
+    /// The groups that keep history: a name or a pattern. In a pattern, `?` matches one character and `*` any
+    /// number of characters, but neither matches a dot. `**` matches dots too.
     ///
     /// Danger: anyone who may join one of these groups can read what was published before.
     #[serde(deserialize_with = "deserialize_group_pattern")]
@@ -38,8 +38,9 @@ pub struct History {
     #[schemars(range(min = 1, max = KEEP_SECONDS_MAX))]
     pub seconds: u32,
 
-    /// The rewind of each join that does not ask for one: a number of messages such as `"20"`, or a time such
-    /// as `"90s"`, `"15m"` or `"2h"`. If unset, such a join gets no earlier messages.
+    /// The earlier messages that a client gets if it joins without asking for a rewind: a number of messages
+    /// such as `"20"`, or a time such as `"90s"`, `"15m"` or `"2h"`. If unset, such a join gets no earlier
+    /// messages.
     ///
     /// Danger: a client that starts a new session and joins again gets these messages a second time.
     #[serde(default, deserialize_with = "deserialize_default_rewind")]
@@ -48,8 +49,8 @@ pub struct History {
 }
 
 impl Config {
-    /// Returns the history rules that the file gives a hub: those in the hub's own section if that sets
-    /// `history`, else the top-level ones.
+    /// Returns the history rules that the configuration file gives a hub. These are the ones in its
+    /// `[hubs."name"]` section if that section sets `history`, and otherwise the top-level ones.
     pub(super) fn history_rules(&self, hub: &str) -> Vec<HistoryRule> {
         let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.history.as_ref());
         let to_rule = |History { groups, messages_max, seconds, rewind_on_join }| HistoryRule {
@@ -85,24 +86,27 @@ impl Config {
         history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX)) as u64
     }
 
-    /// Returns the memory that the history of all hubs can fill, in bytes. This is
-    /// `file_history_memory_bytes`, plus the history that `add_demo_rules` gives to the demo's hub and to
-    /// `history_and_presence_hubs`.
+    /// Returns the memory that history would use if every hub filled its history to the limit, in bytes.
+    /// `unnamed_hubs` is the assumed number of hubs that have no section in the configuration file.
+    ///
+    /// Unlike `file_history_memory_bytes`, this includes the hubs that get history without a rule in the
+    /// file: the demo page's hub and those of `oncewire dev --history`.
     pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let demo_bytes: u64 =
             self.hubs_with_demo_history().map(|hub| self.rules(hub).history_bytes_max).sum();
         self.file_history_memory_bytes(unnamed_hubs).saturating_add(demo_bytes * u64::from(self.hub_shards))
     }
 
-    /// Returns the memory that history can fill under the history rules of the configuration file, in bytes.
-    /// Counts the hubs that have their own section in the file, and `unnamed_hubs` further hubs that use the
-    /// top-level settings.
+    /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
+    /// hubs that have their own section in the file, and `unnamed_hubs` further hubs that use the top-level
+    /// settings. Each shard has its own copy of its hub's history.
     pub(super) fn file_history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,
             _ => self.hub(hub).history_bytes_max,
         };
         let named: u64 = self.hubs.keys().map(|hub| bytes(hub)).sum();
+        // No section has an empty name, so `bytes("")` is the limit of a hub without a section.
         bytes("").saturating_mul(unnamed_hubs).saturating_add(named).saturating_mul(self.hub_shards.into())
     }
 }

@@ -1,4 +1,8 @@
-//! The macros that turn key declarations into structs. The parent module describes the syntax.
+//! The macros that turn the declarations of configuration keys into structs.
+//!
+//! A key is declared as `name: Type = default, range: 1..=100, example: 50, reloadable: true;`. The parts
+//! after the default are optional. `range` gives the valid values, and `example` a value to show in the
+//! documentation. A `reloadable` key can change without a restart of the gateway.
 
 use schemars::Schema;
 use serde_json::Value;
@@ -9,7 +13,7 @@ pub(in crate::config) trait Table {
     fn copy_reloadable_keys(&mut self, source: &Self);
 }
 
-/// Defines the struct for one TOML table, with its defaults and its schema.
+/// Defines the struct for one TOML table, with its defaults and its JSON Schema.
 macro_rules! table {
     (
         $(#[$table_attribute:meta])*
@@ -26,7 +30,7 @@ macro_rules! table {
         pub struct $table {$(
             $(#[$attribute])*
             // The schema of an `Option` would allow null, which TOML does not have. `required` removes null
-            // from the schema. The key can still be omitted.
+            // from the schema. The key can still be omitted, because the struct has `serde(default)`.
             #[schemars(required)]
             $(#[schemars(range(min = *($range).start(), max = *($range).end()))])?
             $(#[schemars(extend("examples" = [$example]))])?
@@ -53,7 +57,7 @@ macro_rules! table {
 
 /// Defines three structs: `Config` for the top level of the file, `HubOverrides` for a `[hubs."name"]`
 /// section, and `HubSettings` for the values in effect for one hub. The keys in the `overridable` block can
-/// be set in both places, and are added to all three structs.
+/// be set both at the top level and in a hub's section, and are added to all three structs.
 macro_rules! config_tables {
     (
         $(#[$config_attribute:meta])*
@@ -92,7 +96,8 @@ macro_rules! config_tables {
         pub struct HubSettings {
             /// If true, clients may connect without an access token.
             pub anonymous: bool,
-            /// The effect on a session when its user event is not handled.
+            /// The effect on a session when its client sends an event that no event handler processes
+            /// successfully.
             pub on_event_failure: EventFailure,
             /// The durability of a message at the time it is acknowledged.
             pub durability: Durability,

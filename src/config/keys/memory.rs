@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 
 use super::MIB;
 
-/// The default budget is the memory that the process may use, divided by this number. The rest is left for
-/// event handlers, message ids, sockets, the store and the allocator.
+/// The default budget is the memory that the process may use, divided by this number. The rest of the memory
+/// is left for history, event handlers, message ids, sockets, the store and the allocator.
 const BUDGET_DIVISOR: u64 = 4;
 /// The budget on a system whose memory is unknown.
 const FALLBACK_BUDGET_BYTES: u64 = 512 * MIB;
@@ -26,19 +26,22 @@ pub(super) fn default_budget_bytes() -> u64 {
     budget_bytes(machine_memory_bytes())
 }
 
-/// Returns the default budget for a machine with this much memory, in whole MiB from 1 MiB to 1 TiB.
+/// Returns the default budget, in bytes, for a process that may use `memory_bytes` (`None` if unknown). The
+/// result is a multiple of 1 MiB, from 1 MiB to 1 TiB.
 fn budget_bytes(memory_bytes: Option<u64>) -> u64 {
     memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| (bytes / BUDGET_DIVISOR / MIB).clamp(1, 1 << 20) * MIB)
 }
 
-/// Computes the result of `machine_memory_bytes`. `read` returns the contents of a file.
+/// Computes the result of `machine_memory_bytes`. `read` returns the contents of a file, or `None` if the
+/// file can't be read.
 fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
     });
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    // An unlimited cgroup reports "max" in v2, which fails to parse and is skipped, and a huge number in v1.
+    // In v2, a cgroup without a limit reports "max", which fails to parse and is skipped. In v1, it reports a
+    // huge number, which is never the minimum.
     let limits = cgroups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
     limits.chain(physical).min()
 }

@@ -1,5 +1,10 @@
 //! The declarations of all configuration keys.
 //!
+//! A key at the top level of the file is called *general*. Some general keys can be overridden for one hub,
+//! in its `[hubs."name"]` section. A key that is a *hub rule* is stored in each hub's log, so that all
+//! gateways apply the same value. If a change of a hub rule would delete data, the operator must confirm it
+//! with `oncewire rules apply`.
+//!
 //! # Declaring a key
 //!
 //! ```text
@@ -10,12 +15,13 @@
 //! The parts after the default are optional, but must be in this order.
 //!
 //! - `range` is checked when the configuration is loaded.
-//! - `example` is for a key without a fixed default. The schema and the sample file show it instead.
+//! - `example` is for a key without a fixed default. The JSON Schema and the sample configuration file show
+//!   the example in place of a default.
 //! - `reloadable` lets the key change without a restart. Code must then read it from `ActiveConfig`.
 //!
-//! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. It takes only
-//! a `range` and `reloadable`. Read it with [`Config::hub`]. If the protocol crate needs it, map it in
-//! `engine::shard_config`, or in [`Config::rules`] if all gateways must apply the same value.
+//! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. Its
+//! declaration can't have an `example`. Read its value with [`Config::hub`]. If the protocol crate needs the
+//! value, pass it on in `engine::shard_config`, or in [`Config::rules`] if the key is a hub rule.
 //!
 //! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an
 //! enum's values, which the generated reference adds. After a change, run
@@ -77,8 +83,8 @@ config_tables! {
         default_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 7080).into();
 
         /// Address and port of a separate plain HTTP listener for `/api/health`, `/livez` and `/metrics`. It
-        /// keeps responding when the other listeners are overloaded. They still serve the two health checks,
-        /// but not the metrics. Port 0 picks a free port. Off if unset.
+        /// keeps responding when the other listeners are overloaded. The other listeners still serve
+        /// `/api/health` and `/livez`, but not the metrics. Port 0 picks a free port. Off if unset.
         ///
         /// Danger: these three paths are open to anyone who can reach the address.
         admin_listen: Option<SocketAddr> = None, example: "127.0.0.1:7081";
@@ -100,10 +106,11 @@ config_tables! {
         tls_key: Option<PathBuf> = None, example: "/etc/oncewire/tls-key.pem";
 
         /// Turns TLS on with a self-signed certificate for `localhost`, the loopback addresses and the hosts
-        /// of `public_urls`. The certificate is valid for a year. It is stored in `data_dir`: with its key in
-        /// `self-signed.pem`, and for clients to trust in `self-signed-certificate.pem`. The gateway replaces
-        /// it at startup if it expires within a month or the names have changed, and always with the memory
-        /// store.
+        /// of `public_urls`. The certificate is valid for a year. It is stored in `data_dir`.
+        /// `self-signed.pem` contains the certificate and its key, and `self-signed-certificate.pem` contains
+        /// only the certificate, for clients to trust. The gateway replaces the certificate at startup if it
+        /// expires within a month or the host names have changed. With the memory store, every start creates
+        /// a new one.
         ///
         /// Danger: clients that skip certificate checks can be intercepted.
         tls_self_signed: bool = false;
@@ -252,8 +259,8 @@ config_tables! {
         /// Danger: if it exceeds the retention, sessions expire before their clients move.
         isolation_close_seconds: Option<u64> = None, range: ISOLATION_CLOSE_SECONDS_MIN..=WEEK_SECONDS, example: 40;
 
-        /// The secret that signs reconnection and continuation tokens, at least 32 bytes. Defaults to a
-        /// random secret that is kept in the store.
+        /// The secret that signs reconnection tokens and the REST API's continuation tokens (for paging), at
+        /// least 32 bytes. Defaults to a random secret that is kept in the store.
         ///
         /// Danger: all gateways of a cluster need the same secret. One with a different secret resumes no
         /// session.
@@ -284,8 +291,8 @@ config_tables! {
 
         /// Maximum number of connections per listener that have not finished their request headers or their
         /// upgrade. A refused resume counts until its connection closes. At the limit, the gateway finds the
-        /// address with the most connections that are waiting for their client, and closes its oldest. If all
-        /// connections are waiting for the gateway, the new one waits.
+        /// client address with the most connections that are waiting for their client, and closes the oldest
+        /// of those connections. If all connections are waiting for the gateway, the new one waits.
         ///
         /// Cost: a read buffer of up to 64 KiB each.
         ///
@@ -344,8 +351,8 @@ config_tables! {
         http_body_bytes_max: usize = MIB as usize, range: 0..=64 * MIB;
 
         /// Maximum number of WebSocket connections. If unset, only the limit on open files applies. At the
-        /// limit, a new client replaces a socket of the user or address that has the most. If that is its own
-        /// user or address, it gets 503, unless it is resuming a session.
+        /// limit, a new client replaces a socket of the user or address that has the most sockets. If that is
+        /// the new client's own user or address, the client gets 503, unless it is resuming a session.
         connections_max: Option<usize> = None, range: 1..=10_000_000, example: 50_000;
 
         /// Maximum number of sessions, including those without a socket. Unlimited if unset. At the limit,
@@ -382,9 +389,9 @@ config_tables! {
         /// messages, and session state: groups, permissions and executed ack ids. Session state may exceed
         /// the limit by a quarter.
         ///
-        /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), their
-        /// responses a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at least 4
-        /// MiB), message ids and producers a quarter (at least 32 MiB), and history half.
+        /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), the
+        /// handlers' responses a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at
+        /// least 4 MiB), message ids and producers a quarter (at least 32 MiB), and history half.
         ///
         /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are
         /// ended.
@@ -487,16 +494,17 @@ config_tables! {
         /// Subscriptions need level 5.
         feature_level_max: Option<u8> = None, range: 2..=255, example: 3, reloadable: true;
 
-        /// The metadata key whose value is a message's id, in any case. A hub publishes a message only once
-        /// under its id, and refuses other content under that id. Off if unset or empty. This is a hub rule:
-        /// removing or changing it needs `oncewire rules apply`.
+        /// The metadata key whose value is a message's id. The key is case-insensitive. A hub publishes a
+        /// message only once under its id, and refuses other content under that id. Off if unset or empty.
+        /// This is a hub rule: removing or changing it needs `oncewire rules apply`.
         #[schemars(extend("x-hub-override" = true))]
         message_id_metadata: Option<String> = None, example: "message-id", reloadable: true;
 
         /// Maximum size of the log that a hub keeps for `log_retention_seconds`, in bytes. Defaults to 1 GiB,
         /// and to 32 MiB for a log in memory. The gateway uses at most an eighth of the disk's size, of
         /// `hub_log_bytes_max` and of NATS's storage limit. This is a hub rule: lowering it needs
-        /// `oncewire rules apply`. A durable subscription may keep twice as much, as of its last `PUT`.
+        /// `oncewire rules apply`. The backlog of a durable subscription may be twice the value that this
+        /// limit had when the subscription was created or last updated.
         ///
         /// Cost: a log in memory does not count against `message_memory_bytes_max`.
         #[schemars(extend("x-hub-override" = true))]
@@ -528,12 +536,13 @@ config_tables! {
         /// Rate limits for clients, all off by default. Requests above a rate are delayed and stay in order.
         /// `[hubs."name".rates]` overrides individual limits for one hub.
         ///
-        /// Danger: if a client gets too far ahead of its rate, its session is ended with close code 1008.
+        /// Danger: if a client exceeds its rate by so much that a request would wait more than 10 seconds, or
+        /// too many requests wait, its session is ended with close code 1008.
         #[schemars(extend("x-hub-override" = true))]
         rates: Rates = Rates::default(), reloadable: true;
 
         /// Settings for individual hubs, one `[hubs."name"]` section each. Hub names are case-insensitive.
-        // Loading converts the names to lower case.
+        // The map's keys are converted to lower case when the configuration is loaded.
         hubs: BTreeMap<String, HubOverrides> = BTreeMap::new();
     }
 
@@ -619,8 +628,8 @@ config_tables! {
         ///
         /// Cost: up to one WebSocket ping a second for each socket that publishes.
         ///
-        /// Danger: after a lost connection, a message that is meant to equal one from the last second or two
-        /// before the loss can be mistaken for a retry, and dropped.
+        /// Danger: after a resume, a new message can be mistaken for a retry, and dropped, if it equals one
+        /// that the client sent in the last second or two before it lost its connection.
         retry_guard_seconds: u32 = 0, range: 0..=3600, reloadable: true;
 
         /// Time for which a message id is remembered, in seconds. See `message_id_metadata`. This is a hub
@@ -659,7 +668,8 @@ config_tables! {
         /// Danger: anyone who can reach the gateway can connect to this hub.
         anonymous: bool = false, reloadable: true;
 
-        /// The effect on a session when its user event is not handled.
+        /// The effect on a session when its client sends an event that no event handler processes
+        /// successfully.
         ///
         /// Danger: with `close`, an event handler that is down ends the session of every client that sends an
         /// event.
@@ -724,7 +734,7 @@ impl Config {
     }
 }
 
-/// Returns the path of a key in a hub's section, for use in messages.
+/// Returns the path of a key in a hub's section, such as `hubs."chat".durability`, for errors and warnings.
 pub(super) fn hub_key(hub: &str, key: &str) -> String {
     format!("hubs.{hub:?}.{key}")
 }

@@ -15,7 +15,8 @@ table! {
     #[schemars(extend("required" = ["issuer"]))]
     pub struct Oidc {
         /// The provider's URL, exactly as in the `iss` claim of its tokens. Unless `discovery_url` or
-        /// `jwks_url` is set, the gateway finds the provider's keys under it.
+        /// `jwks_url` is set, the gateway finds the provider's keys through the discovery document under this
+        /// URL.
         issuer: String = String::new(), example: "https://login.example.com/realms/main";
 
         /// The URL of the provider's discovery document, if it is not under `issuer`. The document must still
@@ -43,11 +44,12 @@ table! {
 
         /// The OAuth clients whose tokens are accepted without an `aud` claim, as Amazon Cognito issues them.
         /// A token names its client in `client_id`, `azp` or `cid`. A token that has an `aud` must match
-        /// `audiences` instead. It needs `required_claims`.
+        /// `audiences` instead. If this key is set, `required_claims` must be set too.
         client_ids: Vec<String> = Vec::new();
 
-        /// Claims that every token must have, each with a value that it must equal or list. Use it to tell
-        /// access tokens from ID tokens. Write numbers and booleans in quotes.
+        /// Claims that every token must have, each with a required value. The claim must equal that value, or
+        /// be a list that contains it. Use this key to tell access tokens from ID tokens. Write numbers and
+        /// booleans in quotes.
         #[schemars(extend("examples" = [{"token_use": "access"}]))]
         required_claims: BTreeMap<String, String> = BTreeMap::new();
 
@@ -67,7 +69,7 @@ table! {
 
         /// The hubs that this provider's tokens are valid for. `*` matches all hubs.
         ///
-        /// Danger: with `*`, a client can create hubs, up to its share of `hubs_max`.
+        /// Danger: with `*`, any client can create hubs, and so use up most of `hubs_max`.
         hubs: Vec<String> = vec!["*".into()];
 
         /// The claim that restricts a token to some of `hubs`. `*` in the claim matches all of them, and a
@@ -132,8 +134,9 @@ impl KeySource {
 }
 
 impl Oidc {
-    /// Returns the source of the provider's keys. Returns `None` if that is `issuer`, and it is not a URL that
-    /// may be fetched, or has a query or a fragment.
+    /// Returns the source of the provider's keys: `jwks_url` if it is set, else `discovery_url`, else the
+    /// standard discovery document under `issuer`. In the last case, returns `None` if `issuer` is not a URL
+    /// that [`Oidc::may_fetch`] accepts, or if it has a query or a fragment.
     pub fn key_source(&self) -> Option<KeySource> {
         if let Some(url) = &self.jwks_url {
             return Some(KeySource::KeySet(url.clone()));
@@ -145,7 +148,8 @@ impl Oidc {
         self.discovery_url.clone().or_else(under_issuer).map(KeySource::Discovery)
     }
 
-    /// Returns true if `url` has no credentials, and uses `https`, or `http` where that is allowed.
+    /// Returns true if `url` has no user name or password, and uses `https`. Plain `http` is also accepted if
+    /// the host is loopback or `allow_insecure_http` is set.
     pub fn may_fetch(&self, url: &Url) -> bool {
         let allows_http = self.allow_insecure_http || is_loopback(url);
         !has_login(url) && (url.scheme() == "https" || (url.scheme() == "http" && allows_http))

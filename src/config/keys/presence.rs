@@ -11,14 +11,14 @@ use super::{Config, PresenceEvent};
 /// The maximum length of a companion group's suffix, in bytes.
 const SUFFIX_BYTES_MAX: usize = 64;
 
-/// One presence rule.
-// Not declared with `table!`, which needs a default for every key.
+/// A presence rule: the groups whose members are reported in a companion group.
+// The `table!` macro is not used here, because it needs a default for every key, and `groups` has none.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("x-order" = ["groups", "suffix", "members_max"]))]
 pub struct Presence {
-    /// The groups whose members are reported: a name, or a pattern as in roles. `?` matches one character and
-    /// `*` any number of characters, except dots. `**` matches dots too.
+    /// The groups whose members are reported: a name or a pattern. In a pattern, `?` matches one character
+    /// and `*` any number of characters, but neither matches a dot. `**` matches dots too.
     #[serde(deserialize_with = "deserialize_group_pattern")]
     #[schemars(example = &"room.**")]
     pub groups: String,
@@ -40,14 +40,15 @@ pub struct Presence {
 }
 
 impl Config {
-    /// Returns the presence rules that the file gives a hub.
+    /// Returns the presence rules that the configuration file gives a hub.
     pub(super) fn presence_rules(&self, hub: &str) -> Vec<PresenceRule> {
         let sections = self.hubs.get(&hub.to_ascii_lowercase()).into_iter().flat_map(|hub| &hub.presence);
         let to_rule = |Presence { groups, suffix, members_max }| PresenceRule { groups, suffix, members_max };
         sections.cloned().map(to_rule).collect()
     }
 
-    /// Returns the rules that make a hub store the presence events that its handlers ask for.
+    /// Returns one rule for each event handler of `hub` that asks for presence events. The rule tells the hub
+    /// which events (`joined`, `left`) to store for sending, and for which groups.
     pub(super) fn presence_event_rules(&self, hub: &str) -> Vec<PresenceEventRule> {
         let handlers =
             self.hubs.get(&hub.to_ascii_lowercase()).into_iter().flat_map(|hub| &hub.event_handlers);

@@ -18,8 +18,8 @@ table! {
         /// Maximum size of the requests that a session may send per second, in bytes. Unlimited if 0 or
         /// unset.
         ///
-        /// Danger: if one message uses up much more than 10 seconds of this rate, the next one ends the
-        /// session.
+        /// Danger: a request that would have to wait more than 10 seconds ends its session. This happens
+        /// after one message that is much larger than 10 times this value.
         session_bytes_per_second: Option<u64> = None, range: 0..=GIB, example: 0;
 
         /// Maximum number of groups that a session may join or leave per second. Unlimited if 0 or unset.

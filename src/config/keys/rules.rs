@@ -20,17 +20,17 @@ pub const DEMO_HUB: &str = "demo";
 /// is off in the first and on in the second, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
-/// The lower bound on the demo's `history_bytes_max`, in bytes.
+/// The smallest `history_bytes_max` that `add_demo_rules` gives a hub, however little memory is left.
 const DEMO_HISTORY_BYTES_MIN: u64 = 64 * 1024;
 
 impl Config {
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rules(&self, hub: &str) -> Rules {
         let settings = self.hub(hub);
-        let hub_key =
+        let hub_override =
             self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.message_id_metadata.as_ref());
-        let key = hub_key.or(self.message_id_metadata.as_ref()).filter(|key| !key.is_empty());
-        let message_ids = key.map(|key| MessageIdRules {
+        let metadata_key = hub_override.or(self.message_id_metadata.as_ref()).filter(|key| !key.is_empty());
+        let message_ids = metadata_key.map(|key| MessageIdRules {
             metadata_key: key.to_ascii_lowercase(),
             window_seconds: settings.message_id_window_seconds,
             messages_max: settings.message_id_messages_max,
@@ -56,30 +56,31 @@ impl Config {
         rules
     }
 
-    /// Returns the hubs that get history and presence without being configured for it (see `add_demo_rules`):
-    /// those of `oncewire dev --history`, and the demo's hub if the demo is on.
+    /// Returns the hubs that get the *demo rules*: history and presence in all groups, without a setting in
+    /// the configuration file. These are the hubs named by `oncewire dev --history`, and `DEMO_HUB` if the
+    /// demo is on.
     fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
         self.history_and_presence_hubs.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
     }
 
-    /// Returns those of `hubs_with_demo_rules` to which the file gives no history rule.
+    /// Returns those of `hubs_with_demo_rules` to which the configuration file gives no history rule.
     pub(super) fn hubs_with_demo_history(&self) -> impl Iterator<Item = &str> {
         self.hubs_with_demo_rules().filter(|hub| self.history_rules(hub).is_empty())
     }
 
     /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule.
     ///
-    /// The added history is limited to `history_bytes_max`. The limit is lower if the history rules of the
-    /// configuration file leave too little of the memory for history, so that the demo also starts on a small
-    /// machine.
+    /// The added history is limited to `history_bytes_max`. All hubs share one allowance of memory for
+    /// history. If the history rules of the configuration file leave too little of it, the limit is lowered
+    /// to fit, so that the demo also starts on a small machine.
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
             let shards = self.hubs_with_demo_history().count() as u64 * u64::from(self.hub_shards);
-            let left_bytes =
+            let spare_bytes =
                 self.history_memory_bytes_max().saturating_sub(self.file_history_memory_bytes(1));
             rules.history_bytes_max =
-                history_bytes_max.min(left_bytes / shards.max(1)).max(DEMO_HISTORY_BYTES_MIN);
+                history_bytes_max.min(spare_bytes / shards.max(1)).max(DEMO_HISTORY_BYTES_MIN);
             let (groups, rewind_on_join) = (groups.clone(), String::new());
             rules.history = vec![HistoryRule { groups, messages_max: 1000, seconds: 86_400, rewind_on_join }];
         }
@@ -127,8 +128,8 @@ pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
     Vec::from_iter(changes).join(", ")
 }
 
-/// Converts `rules` back to configuration keys with their values. The keys of a feature that is off are left
-/// out, except for `retry_guard_seconds`.
+/// Converts `rules` back to configuration keys with their values. Keys are left out if what they configure is
+/// off, except that `retry_guard_seconds` is always included.
 fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
     let Rules {
         retry_guard_seconds,

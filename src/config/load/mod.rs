@@ -1,4 +1,8 @@
 //! Loads the configuration from a file and from *overrides*: the settings in flags and environment variables.
+//!
+//! A secret may be configured as a reference to a file or an environment variable, so reading it can fail.
+//! The gateway needs all secrets. The `load_for_*` functions are for command-line tools, which need only
+//! some.
 
 mod overrides;
 mod parse;
@@ -47,7 +51,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Loads the configuration for inspecting a cluster. Only the NATS secrets must be readable.
+    /// Loads the configuration for a command-line tool that inspects a cluster. Only the secrets for NATS
+    /// need to be readable.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed, or the cluster settings are invalid.
@@ -63,7 +68,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns the data directory of the gateway that `file` configures, if it uses the disk store.
+    /// Returns the data directory of the gateway that `file` configures, or `None` if that gateway does not
+    /// use the disk store. `defaults` has the values for keys that the file does not set.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
@@ -72,7 +78,8 @@ impl Config {
         Ok((config.store == super::Store::Disk).then_some(config.data_dir))
     }
 
-    /// Returns the address of the admin listener, if there is one. No secret needs to be readable.
+    /// Returns the address of the admin listener, if there is one. `defaults` has the values for keys that
+    /// the file does not set. No secret needs to be readable.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
@@ -120,13 +127,15 @@ impl Config {
         let flat = config.flatten()?;
         flat.check_secrets(|_| true)?;
         config.check()?;
-        // Credentials embedded in the values of `nats_*` keys are harmless with a store other than NATS:
-        // those keys are then unused, and `config show` masks credentials.
+        // Refuse values that contain credentials, such as a URL with a password, because they could be
+        // logged. With a store other than NATS, the `nats_*` keys are exempt: the gateway does not use them,
+        // and `oncewire config show` masks credentials.
         flat.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
         Ok(config)
     }
 }
 
+/// Returns the contents of `file`, or an empty string if it is `None`.
 fn read_optional_file(file: Option<&Path>) -> Result<String, ConfigError> {
     file.map_or(Ok(String::new()), Config::read_file)
 }

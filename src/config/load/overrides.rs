@@ -7,7 +7,8 @@ use url::Url;
 
 use crate::config::{AllowedOrigin, Config, Durability, Secret, Store};
 
-/// Settings from the command line and the environment. They take precedence over the file.
+/// Settings from the command line and the environment. They take precedence over the configuration file. A
+/// field that is `None` or empty overrides nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overrides {
     /// See [`Config::listen`].
@@ -56,8 +57,9 @@ pub struct Overrides {
     pub cluster: ClusterOverrides,
 }
 
-/// Replacements for built-in defaults, with which a container image fits its environment. Unlike overrides, they
-/// yield to the file.
+/// Replacements for some built-in defaults. A container image uses them, for example to listen on all
+/// interfaces. Unlike overrides, they apply only to keys that the configuration file does not set. A field
+/// that is `None` keeps the built-in default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Defaults {
     /// See [`Config::default_listen`].
@@ -71,7 +73,8 @@ pub struct Defaults {
 }
 
 impl Defaults {
-    /// Sets the keys of `config` that are missing from `text`, the file that it was parsed from.
+    /// Applies these defaults to `config`, except for the keys that the configuration file sets. `text` is
+    /// the contents of that file.
     fn apply(self, config: &mut Config, text: &str) {
         let file: toml::Table = text.parse().unwrap_or_default();
         let lacks = |key: &str| !file.contains_key(key);
@@ -119,7 +122,8 @@ pub struct ClusterOverrides {
 }
 
 impl Overrides {
-    /// Rereads the secrets that come from files, and returns the updated overrides.
+    /// Rereads the secrets that were given as references, such as `{file:PATH}`, and returns the updated
+    /// overrides.
     pub fn with_reloaded_secrets(mut self) -> Self {
         let secrets = [
             &mut self.access_key,
@@ -132,8 +136,8 @@ impl Overrides {
         self
     }
 
-    /// Replaces the values in `config` with the overrides that are set. `text` is the file that `config`
-    /// was parsed from.
+    /// Replaces the values in `config` with the overrides that are set. `text` is the contents of the file
+    /// that `config` was parsed from.
     pub(super) fn apply(self, config: &mut Config, text: &str) {
         self.defaults.apply(config, text);
         replace(&mut config.listen, self.listen);
@@ -174,12 +178,14 @@ impl Overrides {
     }
 }
 
+/// Overwrites `setting` if `new_value` is `Some`.
 fn replace<T>(setting: &mut T, new_value: Option<impl Into<T>>) {
     if let Some(value) = new_value {
         *setting = value.into();
     }
 }
 
+/// Overwrites `setting` unless `new_list` is empty.
 fn replace_list<T>(setting: &mut Vec<T>, new_list: Vec<T>) {
     if !new_list.is_empty() {
         *setting = new_list;

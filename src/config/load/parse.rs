@@ -4,16 +4,19 @@ use super::unknown_key::advice;
 use crate::config::secrets::{has_credentials, mask_value, redacted};
 use crate::config::{Config, ConfigError};
 
-/// Parses the file and fills in the defaults, without validating the result.
+/// Parses the contents of the configuration file and fills in the defaults, without validating the result.
 pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
     let document = toml::Deserializer::parse(text).map_err(|error| to_config_error(&error, "", text))?;
     serde_path_to_error::deserialize(document)
         .map_err(|error| to_config_error(error.inner(), &error.path().to_string(), text))
 }
 
-/// Converts a TOML error into a `ConfigError` with only the message, key path and line number. The library's
-/// own formatting quotes the line, which may contain an access key. Values from the file are masked in the
-/// message.
+/// Converts a TOML error into a `ConfigError` with only the message, key path and line number. The `toml`
+/// crate's own formatting quotes the line, which may contain an access key. Values from the file are replaced
+/// by `***` in the message.
+///
+/// `key` is the path of the key that has the error, or `""` or `"."` if the error belongs to no key. `text`
+/// is the contents of the file.
 fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     let start = error.span().map_or(0, |span| span.start);
     let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
@@ -46,7 +49,7 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
 }
 
 /// Collects the strings in `value` that an error message might quote: string values at any depth, and table
-/// keys that contain credentials.
+/// keys that look like a secret. Appends them to `strings`.
 fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
     match value {
         Some(toml::Value::String(text)) => strings.push(text),
@@ -65,8 +68,9 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
     }
 }
 
-/// Rewrites serde's "invalid ..., expected ..." messages in the user's terms. Omits the value, which may be a
-/// secret. Other messages are returned unchanged.
+/// Rewrites serde's "invalid ..., expected ..." messages in terms of TOML instead of Rust types. Omits the
+/// rejected value, which may be a secret. Other messages are returned unchanged. `key` is the path of the key
+/// that has the error.
 fn simplify_message(key: &str, message: &str) -> String {
     let Some((actual, expected)) =
         message.strip_prefix("invalid ").and_then(|details| details.rsplit_once(", expected "))

@@ -2,7 +2,8 @@
 
 use crate::config::Config;
 
-/// Maps keys of Azure's portal, resource templates and emulator to their Oncewire equivalents.
+/// Pairs of an Azure Web PubSub setting and the equivalent Oncewire key. The settings are named as in Azure's
+/// portal, resource templates and emulator.
 const AZURE_EQUIVALENTS: &[(&str, &str)] = &[
     ("handlers", "event_handlers"),
     ("anonymousConnectPolicy", "anonymous"),
@@ -38,8 +39,8 @@ const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 /// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
 const SIMILARITY_MIN: f64 = 0.6;
 
-/// Returns advice for the key `unknown_name`, if there is any. `message` is the deserializer's error, which
-/// lists the keys that are valid in that table.
+/// Returns advice for the key `unknown_name`, if there is any. `message` is serde's "unknown field" error,
+/// which lists the valid keys of the TOML table that contains `unknown_name`.
 pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     // The message has each name in backticks. Skip the first, which is the unknown key itself.
     let known_names: Vec<&str> = message.split('`').skip(1).step_by(2).skip(1).collect();
@@ -68,19 +69,20 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     if let Some((_, hint)) = AZURE_KEY_ADVICE.iter().find(matches_azure_key) {
         return Some((*hint).to_owned());
     }
-    let extends_key =
+    let starts_with_name =
         |key: &&&str| key.strip_prefix(&*snake_key).is_some_and(|suffix| suffix.starts_with('_'));
     let suggestion =
-        most_similar(&snake_key, &known_names).or_else(|| known_names.iter().find(extends_key).copied());
+        most_similar(&snake_key, &known_names).or_else(|| known_names.iter().find(starts_with_name).copied());
     suggestion.map(|suggestion| format!("did you mean {suggestion}?"))
 }
 
-/// The variable that gives this project's tests the path of nats-server. Gateways started by the tests
-/// inherit it, and must not report it as a misspelling.
+/// The environment variable that tells this project's tests where the `nats-server` program is. Gateways
+/// started by the tests inherit it, and must not report it as a misspelling.
 const NATS_SERVER_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
 
-/// Returns the known variable that `unknown_name` is probably a misspelling of. Only unknown names that start
-/// with `ONCEWIRE_` get a suggestion.
+/// Returns the environment variable in `known_names` that `unknown_name` is probably a misspelling of.
+/// Returns `None` if `unknown_name` is in `known_names`, does not start with `ONCEWIRE_`, or resembles none
+/// of them.
 pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     if known_names.contains(&unknown_name)
         || unknown_name == NATS_SERVER_VARIABLE
@@ -94,7 +96,8 @@ pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Optio
     known_names.iter().find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(suggestion)).copied()
 }
 
-/// Returns the known name that is most similar to `unknown_name`, if it reaches `SIMILARITY_MIN`.
+/// Returns the known name that is most similar to `unknown_name`, or `None` if its similarity is below
+/// `SIMILARITY_MIN`.
 fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     let similarity = |key: &str| strsim::normalized_damerau_levenshtein(key, unknown_name);
     let suggestion = known_names.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
@@ -104,12 +107,12 @@ fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a s
 /// Converts `userEventPattern` or `user-event-pattern` to `user_event_pattern`.
 fn snake_case(key: &str) -> String {
     let mut snake = String::with_capacity(key.len() + 4);
-    let mut was_lower = false;
+    let mut follows_lowercase_or_digit = false;
     for character in key.chars() {
-        if character.is_ascii_uppercase() && was_lower {
+        if character.is_ascii_uppercase() && follows_lowercase_or_digit {
             snake.push('_');
         }
-        was_lower = character.is_ascii_lowercase() || character.is_ascii_digit();
+        follows_lowercase_or_digit = character.is_ascii_lowercase() || character.is_ascii_digit();
         snake.push(if character == '-' { '_' } else { character.to_ascii_lowercase() });
     }
     snake

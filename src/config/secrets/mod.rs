@@ -29,7 +29,8 @@ pub struct Secret {
     /// The value, or the error from reading it. The error is deferred so that commands that don't need this
     /// secret still work.
     text: Result<String, BadSecret>,
-    /// The reference that the secret was read from, and the reference's text as it was configured.
+    /// The reference that the secret was read from, and the reference's text as it was configured. `None` for
+    /// a literal secret or a misspelt reference.
     source: Option<(SecretReference, String)>,
 }
 
@@ -74,8 +75,9 @@ impl Secret {
     }
 }
 
-/// Returns true if `config_value` is probably a misspelt reference. Without this check,
-/// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
+/// Returns true if `config_value` is probably a misspelt reference, or is the bare path of an existing file.
+/// Without this check, `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that
+/// anybody can guess.
 fn looks_like_reference(config_value: &str) -> bool {
     let is_path = config_value.starts_with('/') && Path::new(config_value).is_file();
     if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| config_value.starts_with(start)) {
@@ -89,7 +91,7 @@ fn looks_like_reference(config_value: &str) -> bool {
 /// The serialized form of a value that contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Masked {
-    /// The text that is safe to display.
+    /// The text to display instead of the value, such as `***` or `{file:PATH}`. It contains no secret.
     pub display_text: String,
     /// SHA-256 of the value, to detect changes. Never displayed, because a weak password could be guessed
     /// from it.

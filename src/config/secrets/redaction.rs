@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 
 use super::MASK;
 
-/// Substrings, in lower case, that identify a value as a connection string, a PEM file (also in base64) or a
-/// JSON Web Token.
+/// Substrings, in lower case, that identify a value as a secret. In order, they come from a Web PubSub
+/// connection string, a PEM file, a base64-encoded PEM file, and two common beginnings of a JSON Web Token.
 const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
 /// The length of a NATS seed, which is the private key in a NATS credentials file.
 const NATS_SEED_BYTES: usize = 58;
@@ -28,8 +28,8 @@ const UNQUOTED_BYTES_MIN: usize = 12;
 /// with a part that can hold a secret: `user:password@`, a query or a fragment. The URL need not be valid.
 pub fn has_credentials(value: &str) -> bool {
     let text_after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, tail)| tail);
-    // Look for `user:password@`, without matching `ann@example.com`, `/run/oncewire@1` or
-    // `https://example.com/@app`.
+    // `user:password@` has an `@` after a colon. Requiring the colon and ignoring `/@` avoids matching
+    // `ann@example.com`, `/run/oncewire@1` or `https://example.com/@app`.
     let has_user = text_after(":").replace("/@", "").contains('@');
     let has_query = text_after("://").contains(['?', '#']) || text_after("?").contains('=');
     let is_seed = value.len() == NATS_SEED_BYTES
@@ -39,8 +39,9 @@ pub fn has_credentials(value: &str) -> bool {
     has_user || has_query || is_seed || SECRET_MARKERS.iter().any(|marker| lower.contains(marker))
 }
 
-/// Masks `value` in an error message. A plain address, such as `example.com:80`, is not masked, because the
-/// message may explain how to correct it. A short value is masked only inside quotes or after `://`.
+/// Replaces `value` with `***` in an error message. A plain address, such as `example.com:80`, is not masked,
+/// because the message may explain how to correct it. A value shorter than 12 bytes is masked only inside
+/// quotes or after `://`.
 pub fn mask_value(message: &str, value: &str) -> String {
     if value.is_empty() || is_address(value) {
         return message.to_owned();
@@ -56,7 +57,7 @@ pub fn mask_value(message: &str, value: &str) -> String {
     }
 }
 
-/// Returns `text`, or a mask if it has credentials.
+/// Returns `***` if `text` looks like credentials (see `has_credentials`), and otherwise `text` itself.
 pub fn redacted(text: &str) -> &str {
     if has_credentials(text) { MASK } else { text }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// The maximum size of a secret file, in bytes.
 pub const SECRET_BYTES_MAX: usize = 16 * 1024;
 
-/// systemd names the directory of a service's credentials in this variable.
+/// The environment variable that systemd sets to the directory of a service's credentials.
 const CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 
 /// The location of a secret.
@@ -31,7 +31,7 @@ pub enum BadSecret {
     /// The environment variable with this name is unset, empty or not UTF-8.
     #[error("the environment variable {0} is not set or is empty")]
     NoVariable(String),
-    /// A systemd credential is referenced, but `CREDENTIALS_DIRECTORY` is not set.
+    /// The systemd credential with this name is referenced, but `CREDENTIALS_DIRECTORY` is not set.
     #[error(
         "{CREDENTIALS_VARIABLE} is not set: add LoadCredential={0}:PATH to the systemd unit, or set the variable to \
          the directory that holds {0}"
@@ -48,7 +48,8 @@ pub enum BadSecret {
 }
 
 impl SecretReference {
-    /// Parses the text between the braces of a reference.
+    /// Parses the text between the braces of a reference, such as `env:NAME`. Returns `None` if it is not a
+    /// valid reference.
     pub fn parse(placeholder: &str) -> Option<Self> {
         let (kind, name) = placeholder.split_once(':')?;
         if name.is_empty() || name.contains(['{', '}']) {
@@ -62,7 +63,8 @@ impl SecretReference {
         }
     }
 
-    /// Returns the path of the file that contains the secret, if it is stored in a file.
+    /// Returns the path of the file that contains the secret. Returns `None` for an environment variable, and
+    /// for a systemd credential if `CREDENTIALS_DIRECTORY` is not set.
     pub fn file(&self) -> Option<PathBuf> {
         match self {
             Self::File(path) => Some(path.clone()),
@@ -90,7 +92,7 @@ impl SecretReference {
 /// bytes.
 pub fn read_secret_file(path: &Path) -> Result<String, BadSecret> {
     let read = || {
-        // A pipe would block, and can't be read twice.
+        // Refuse pipes: reading one may block, and a configuration reload could not read it a second time.
         if !path.metadata()?.is_file() {
             return Err(io::Error::other("it is not a regular file"));
         }

@@ -1,4 +1,4 @@
-//! Validation of [`Config::admin_key`].
+//! Validation of [`Config::admin_key`], the secret that grants access to the admin page and its API.
 
 use crate::config::Config;
 
@@ -19,11 +19,11 @@ pub enum AdminKeyError {
          with openssl rand -base64 48"
     )]
     Malformed,
-    /// The admin key equals an access key. Admin requests carry the key unencrypted, so anyone who
-    /// intercepted one could sign access tokens.
+    /// The admin key equals an access key. Admin requests carry the admin key unencrypted, so anyone who
+    /// intercepted such a request would have the access key too, and could sign access tokens.
     #[error("admin_key is the same as an access key: generate a separate one with openssl rand -base64 48")]
     IsAccessKey,
-    /// `admin_listen` is not set, so the key would be unused.
+    /// `admin_listen`, the address of the admin API, is not set, so the key would be unused.
     #[error(
         "admin_key is set but admin_listen is not: the admin page needs both (--admin-listen 127.0.0.1:7081)"
     )]

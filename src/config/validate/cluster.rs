@@ -14,7 +14,7 @@ const PREFIX_BYTES_MAX: usize = 32;
 /// An error in the cluster settings. Messages never quote a URL, because it may contain a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterConfigError {
-    /// `nats_urls` is empty.
+    /// The store is `nats`, but `nats_urls` is empty.
     #[error("the nats store needs nats_urls (--nats-url), such as nats://n1:4222: list every server")]
     NoServers,
     /// `nats_urls` is set, but the store is not `nats`.
@@ -38,7 +38,7 @@ pub enum ClusterConfigError {
     /// Only one of `nats_tls_cert` and `nats_tls_key` is set.
     #[error("a client certificate for NATS needs both nats_tls_cert and nats_tls_key")]
     IncompleteCertificate,
-    /// `nats_replicas` is not 1, 3 or 5.
+    /// `nats_replicas`, the number of NATS servers that store each log, is not 1, 3 or 5.
     #[error("nats_replicas must be 3 or 5, or 1 with allow_single_replica")]
     BadReplicas,
     /// `nats_replicas` is 1 without `allow_single_replica`.
@@ -69,13 +69,13 @@ pub enum ClusterConfigError {
     /// `node_name`, or the host name that is its default, is invalid.
     #[error("node_name (--node-name, by default the host name): {0}")]
     BadNodeName(#[from] NodeNameError),
-    /// `durability` is set, which the NATS store does not support. Contains the path of the configuration
-    /// key.
+    /// `durability` is set, which the NATS store does not support. The field is the path of the key, such as
+    /// `hubs."chat".durability`.
     #[error(
         "{0} is not supported by the nats store, where a majority of the servers syncs every record: remove it"
     )]
     DurabilityNotSupported(String),
-    /// `reconnection_secret` is too short.
+    /// `reconnection_secret`, which signs reconnection tokens, is too short.
     #[error(
         "reconnection_secret must have at least {RECONNECTION_SECRET_BYTES_MIN} bytes: generate one with openssl rand -base64 48"
     )]
@@ -109,11 +109,12 @@ impl Config {
         for (name, hub) in &self.hubs {
             require(hub.durability.is_none(), Error::DurabilityNotSupported(hub_key(name, "durability")))?;
         }
-        let is_checked = self.nats_monitor_urls.len() >= self.nats_urls.len();
-        require(is_checked || self.allow_unchecked_sync, Error::UncheckedSync)
+        let monitors_every_server = self.nats_monitor_urls.len() >= self.nats_urls.len();
+        require(monitors_every_server || self.allow_unchecked_sync, Error::UncheckedSync)
     }
 }
 
+/// Returns true if each of `urls` uses one of `schemes`, has a host, and has no user name or password.
 fn are_server_urls(urls: &[String], schemes: &[&str]) -> bool {
     let is_server_url = |url: Url| schemes.contains(&url.scheme()) && url.has_host() && !has_login(&url);
     urls.iter().all(|text| Url::parse(text).is_ok_and(is_server_url))

@@ -9,24 +9,25 @@ use crate::config::{ClientCertificates, Config, Oidc};
 /// An error in the settings for identity providers or client certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityConfigError {
-    /// A key in an `[[oidc]]` section is invalid.
+    /// A key in an `[[oidc]]` section, which configures an OpenID Connect provider, is invalid.
     #[error("oidc[{index}].{key} {problem}")]
     Oidc {
         /// The index of the section, starting at 0.
         index: usize,
-        /// The key.
+        /// The name of the invalid configuration key.
         key: &'static str,
         /// A description of the problem.
         problem: &'static str,
     },
-    /// No token would be accepted. `local_auth = false` refuses those signed with an access key, and no
-    /// `[[oidc]]` section names an OpenID Connect provider.
+    /// No access token would be accepted: `local_auth = false` refuses tokens that are signed with an access
+    /// key, and no `[[oidc]]` section names an OpenID Connect provider.
     #[error("local_auth = false needs an [[oidc]] section: without one, no token is accepted")]
     NoIssuer,
     /// Client certificates are enabled without TLS.
     #[error("tls_client_certificates needs TLS: set tls_cert and tls_key, or tls_self_signed")]
     NoTls,
-    /// Client certificates are required without `tls_client_ca`, so any certificate would be accepted.
+    /// Client certificates are required, but `tls_client_ca` names no certificate authority to verify them,
+    /// so any certificate would be accepted.
     #[error(
         "tls_client_certificates = \"required\" needs tls_client_ca: without it, any certificate would be accepted"
     )]
@@ -56,8 +57,11 @@ impl Config {
     }
 }
 
-/// Returns the first invalid key of an `[[oidc]]` section and a description of the problem.
-/// `earlier_sections` are the sections before it in the file, which it must not duplicate.
+/// Returns the first invalid key of an `[[oidc]]` section and a description of the problem. Returns `None` if
+/// the section is valid.
+///
+/// `earlier_sections` are the sections before it in the file. Two sections may have the same issuer only if
+/// one is for the REST API and the other for WebSocket clients.
 fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static str, &'static str)> {
     let Oidc { issuer, audiences, client_ids, required_claims, r#for: uses, hubs, .. } = section;
     let overlaps =

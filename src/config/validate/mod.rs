@@ -23,7 +23,8 @@ impl Config {
     }
 
     /// Returns the first error in the configuration, if any. It does not look for secrets that cannot be read
-    /// or that were put in the wrong key: `FlatConfig` checks for those.
+    /// or that were put in the wrong key. `FlatConfig::check_secrets` and `FlatConfig::check_credentials` do
+    /// that.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         self.check_public_urls()?;
         match (&self.tls_cert, &self.tls_key) {
@@ -50,6 +51,7 @@ impl Config {
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
         self.check_message_id_keys()?;
+        // The number of hubs without their own section in the file is unknown, so assume one.
         let (needed_bytes, bytes_max) = (self.history_memory_bytes(1), self.history_memory_bytes_max());
         if needed_bytes > bytes_max {
             return Err(ConfigError::HistoryMemory { needed_bytes, bytes_max });
@@ -57,7 +59,8 @@ impl Config {
         self.check_ack_windows()
     }
 
-    /// Checks that `message_id_metadata` is a valid metadata key for every hub.
+    /// Checks every hub's `message_id_metadata`, which names the metadata entry that holds a message's id. It
+    /// must be valid as a key of a message's metadata.
     fn check_message_id_keys(&self) -> Result<(), ConfigError> {
         const KEY: &str = "message_id_metadata";
         for (hub, rules) in self.distinct_rules() {
@@ -82,8 +85,11 @@ impl Config {
     }
 
     /// Checks that `ack_window_ids`, the number of executed ack ids that a session remembers, is at least
-    /// `pending_requests_max` for every hub. A request and its duplicate can be up to that many requests
-    /// apart while both wait for the log. With a smaller window, the ack id could be forgotten in between.
+    /// `pending_requests_max` for every hub.
+    ///
+    /// Up to `pending_requests_max` requests of a socket can wait to be appended, so a request and its
+    /// duplicate can be that many requests apart. A session that remembers fewer ack ids could forget the
+    /// first request before it gets to the duplicate, and execute both.
     fn check_ack_windows(&self) -> Result<(), ConfigError> {
         const KEY: &str = "ack_window_ids";
         let maximum = Self::schema()["properties"][KEY]["maximum"].as_u64().unwrap_or(u64::MAX);
@@ -93,8 +99,8 @@ impl Config {
     }
 }
 
-/// Checks each number and the length of each list in `value` against the limits in `schema`. `key` is the
-/// path of `value` in the file.
+/// Checks each number and the length of each list in `value` against the limits in `schema`, the JSON Schema
+/// of `value`. `key` is the path of `value` in the configuration file, and is empty for the top level.
 fn check_against_schema(key: &str, value: &Value, schema: &Value) -> Result<(), ConfigError> {
     let limit = |keyword: &str| schema[keyword].as_u64();
     match value {

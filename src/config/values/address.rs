@@ -6,8 +6,8 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use url::{Host, Url};
 
-/// Returns the address for reaching a listener on `ip` from this machine: loopback if `ip` is a wildcard, or
-/// else `ip` itself.
+/// Returns the address for reaching a listener on `ip` from this machine: loopback if `ip` is a wildcard
+/// (`0.0.0.0` or `::`), or else `ip` itself.
 pub fn reachable_ip(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(wildcard) if wildcard.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -70,8 +70,8 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> 
     resolved.ok_or_else(|| BadListenAddress::UnresolvedHost(name.to_owned()))
 }
 
-/// Parses a public URL and checks its scheme. A user, query or fragment is refused later, when the whole
-/// configuration is validated.
+/// Parses a public URL and checks its scheme. A URL with a user name, query or fragment is accepted here. It
+/// is refused later, when the whole configuration is validated.
 ///
 /// # Errors
 /// Fails if the string is not an `http` or `https` URL.
@@ -79,7 +79,8 @@ pub fn parse_public_url(text: &str) -> Result<Url, BadPublicUrl> {
     match Url::parse(text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => return Ok(url),
         Ok(url) if matches!(url.scheme(), "ws" | "wss") => return Err(BadPublicUrl::WebSocketScheme),
-        // `chat.example.com:8443` parses as a URL with the scheme `chat.example.com`.
+        // Any other scheme may really be a host: `chat.example.com:8443` parses as a URL with the scheme
+        // `chat.example.com`. So check below whether the text is a host that only lacks a scheme.
         Ok(_) | Err(_) => {}
     }
     let with_scheme = Url::parse(&format!("https://{text}"));

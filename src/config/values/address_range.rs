@@ -22,7 +22,7 @@ pub struct AddressRange(IpNet);
 pub struct BadAddressRange;
 
 impl AddressRange {
-    /// Returns true if the range contains every address of its family.
+    /// Returns true if the range contains every IPv4 address, or every IPv6 address.
     pub fn contains_all(&self) -> bool {
         self.0.prefix_len() == 0
     }
@@ -49,7 +49,7 @@ impl FromStr for AddressRange {
     }
 }
 
-/// Returns the IPv4 network that an IPv4-mapped IPv6 network stands for.
+/// Returns the IPv4 network that an IPv4-mapped IPv6 network stands for, or `None` for any other network.
 fn unmap_ipv4(network: IpNet) -> Option<Ipv4Net> {
     let IpNet::V6(network) = network else { return None };
     let prefix_bits = network.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_BITS)?;

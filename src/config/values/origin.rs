@@ -1,4 +1,5 @@
-//! Parsing and matching of the entries of `allowed_origins`.
+//! Parsing and matching of the entries of the `allowed_origins` setting, which lists the web pages that may
+//! use the gateway.
 
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -36,14 +37,14 @@ pub enum AllowedOrigin {
 )]
 pub struct BadOrigin;
 
-/// Schemes that never appear in a page's origin. Pages that use `ws` or `wss` have an `http` or `https`
-/// origin.
+/// Schemes that never appear in a page's origin. A page that opens a `ws` or `wss` connection still has an
+/// `http` or `https` origin, and a `file` page has the origin `null`.
 const NON_PAGE_SCHEMES: [&str; 4] = ["ws", "wss", "ftp", "file"];
 const NULL_ORIGIN: &str = "null";
 const WILDCARD_PREFIX: &str = "*.";
 
 impl AllowedOrigin {
-    /// Returns true if `origin` matches this pattern.
+    /// Returns true if `origin`, the value of a request's `Origin` header, matches this pattern.
     pub fn matches(&self, origin: &str) -> bool {
         match self {
             Self::Any => true,

@@ -14,7 +14,8 @@ use crate::config::secrets::{BadSecret, MASK, Masked, SecretReference};
 /// An absolute `http` or `https` URL with placeholders.
 ///
 /// `{hub}` stands for the hub name and `{event}` for the event name. `{file:PATH}`, `{env:NAME}` and
-/// `{credential:NAME}` stand for secrets, which are read when the template is parsed.
+/// `{credential:NAME}` are *secret references*. Each stands for a secret in a file, an environment variable
+/// or a systemd credential, which is read when the template is parsed.
 ///
 /// `Display`, `Debug` and `Serialize` show neither the secrets nor the query. `Display` and `Debug` are for
 /// logs, and also mask the literal path segments, since many webhook URLs have a token there.
@@ -44,8 +45,8 @@ enum Part {
 /// An error from parsing a URL template. It never contains the template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadUrlTemplate {
-    /// The text is not an absolute `http` or `https` URL, or has a user or fragment. Or a `..` segment
-    /// cancels the event name, as in `/{event}/../x`.
+    /// The text is not an absolute `http` or `https` URL, has a user name or a fragment, or has a `..`
+    /// segment that removes the event name, as in `/{event}/../x`.
     #[error(
         "must be an absolute http or https URL without a user or fragment, such as http://127.0.0.1:3000/eventhandler"
     )]
@@ -115,8 +116,8 @@ impl UrlTemplate {
             self.parts.iter().any(|part| matches!(part, Part::Text(text) if text.contains(name)))
                 || hub.contains(name)
         };
-        // The event name is not known yet. Put a marker that occurs nowhere else in its place, parse the URL
-        // to normalize it, and then split it at the marker.
+        // The event name is not known yet. Use a marker instead: a string that occurs nowhere else in the
+        // URL. Parse the URL to normalize it, and then split the result at the marker.
         let mut marker = "event".to_owned();
         while occurs_in_url(&marker) {
             marker.push('x');
@@ -137,7 +138,7 @@ impl UrlTemplate {
         url.scheme() == "http" && !is_loopback(&url)
     }
 
-    /// Fills in both names, and checks that the result is a valid handler URL.
+    /// Fills in the hub name and the event name, and checks that the result is a valid handler URL.
     fn url(&self, hub: &str, event: &str) -> Result<Url, BadUrlTemplate> {
         let mut text = String::new();
         for part in &self.parts {

@@ -5,8 +5,8 @@
 //! request (validation) ---+                                    +--> 101 --> start the socket's tasks
 //!                         +--> resume -------------------------+
 //! ```
-//! The session is opened or resumed in the engine before the response is sent, so any step before the 101
-//! response can still fail with an HTTP error status, a [`Refusal`].
+//! The 101 response is sent only after the engine has opened or resumed the session. Until then, any step can
+//! still refuse the upgrade with an HTTP error status (a [`Refusal`]).
 
 mod connect_event;
 mod new_session;
@@ -63,8 +63,8 @@ pub(super) fn router(shared: &Arc<Shared>) -> Router {
         .with_state(Arc::clone(shared))
 }
 
-/// Middleware that refuses clients of an unsupported protocol, for paths outside the client endpoint and the
-/// REST API.
+/// Middleware that refuses clients of an unsupported protocol, such as Socket.IO or MQTT. It is used for
+/// paths outside the client endpoint and the REST API.
 pub(super) async fn refuse_unsupported(
     State(shared): State<Arc<Shared>>,
     request: Request,
@@ -78,7 +78,8 @@ pub(super) async fn refuse_unsupported(
     refusal.into_response()
 }
 
-/// Responds to an upgrade request. `path_hub` is the hub name from the path, if the route has one.
+/// Responds to an upgrade request. `path_hub` is the hub name from the path. It is empty if the path lacks
+/// the name, and `None` on the routes that take the name from the query string.
 async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
     let request_info = RequestInfo::from_request(&request, path_hub);
     let (mut head, _) = request.into_parts();
@@ -106,6 +107,7 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
 
 /// The result of an accepted upgrade.
 enum Outcome {
+    /// A session has been opened or resumed for the client.
     Attached(Box<AttachedClient>),
     /// The session can't be resumed. The socket is upgraded and then closed with 1008 (R10).
     ResumeRefused,
@@ -115,6 +117,7 @@ enum Outcome {
 struct AttachedClient {
     hub: HubName,
     connection_id: ConnectionId,
+    /// The WebSocket subprotocol that was chosen for the client.
     selection: SubprotocolSelection,
     /// The group that the client's frames are published to, if it is a raw client that connected with
     /// `webpubsub_mode=sendToGroup`.
@@ -129,12 +132,14 @@ struct Handshake {
     shared: Arc<Shared>,
     /// The active configuration at the time of the request.
     config: Arc<Config>,
+    /// The details of the request that are logged if it is refused, such as the client's address.
     request_info: RequestInfo,
     /// The time at which the handshake times out.
     deadline: Instant,
-    /// Counts the TCP connection against the listener's limit on *pending handshakes*, the connections that
-    /// have yet to complete their upgrade. `None` after `without_limits`, or if the connection has served
-    /// earlier requests and so counts against the limit on HTTP connections instead.
+    /// The TCP connection's slot in the listener's limited pool of *pending handshakes*, the connections that
+    /// have yet to complete their upgrade. `None` once the slot has been given up to wait for the `connect`
+    /// handler. Also `None` if the connection has served earlier requests, and so counts against the limit on
+    /// HTTP connections instead.
     pool_slot: Option<Arc<UpgradingGuard>>,
     /// Keeps the TCP connection counted against the limits on file descriptors and on connections per
     /// address. It is handed on to the socket.
@@ -164,7 +169,7 @@ impl Handshake {
         let outcome = match kind {
             UpgradeKind::NewSession(params) => {
                 let client = self.open_session(&head, params, selection).await?;
-                // The `connect` handler may have chosen another subprotocol.
+                // The application's `connect` event handler may have chosen another subprotocol.
                 selection = client.selection.clone();
                 Outcome::Attached(Box::new(client))
             }
@@ -180,7 +185,7 @@ impl Handshake {
         Ok((switching_protocols(&websocket_key, selection.offered_name.as_deref()), on_upgrade, outcome))
     }
 
-    /// Opens a new session, after asking the hub's `connect` handler if there is one.
+    /// Opens a new session, after calling the application's `connect` event handler, if the hub has one.
     async fn open_session(
         &mut self,
         head: &Parts,
@@ -193,13 +198,14 @@ impl Handshake {
         if session.has_connect_handler() {
             session = self.without_limits(session.call_connect_handler(head)).await?;
         }
-        // This comes after the `connect` handler, which may choose `mqtt` as a custom subprotocol.
+        // Refuse an MQTT client only now, because the `connect` handler may accept `mqtt` as a custom
+        // subprotocol.
         if !session.has_subprotocol() && offers_mqtt(&head.headers) {
             return Err(Refusal::Unsupported(UnsupportedProtocol::Mqtt));
         }
-        // A reload may have disabled anonymous access since the request was validated. It may also have
-        // removed the `connect` handler, so that nothing has checked this client. Refuse, so that the client
-        // retries under the new configuration.
+        // A configuration reload may have disabled anonymous access since the request was validated. It may
+        // also have removed the `connect` handler, so that nothing has checked this client. Refuse, so that
+        // the client retries under the new configuration.
         let is_anonymous = |config: &Config| config.hub(hub.as_str()).anonymous;
         if is_anonymous(&self.config) && !is_anonymous(&self.shared.edge.engine.current_config().get()) {
             return Err(Refusal::Unavailable);
@@ -223,7 +229,8 @@ impl Handshake {
 
     /// Waits for the upgraded connection and starts the socket's tasks on it, or closes it with 1008 if the
     /// resume was refused. On any failure the engine's `AttachedSocket` is dropped, which counts as a lost
-    /// socket. `_fault_guard` makes injected faults wait for this socket.
+    /// socket. `_fault_guard` is `Some` if fault injection, a testing feature, is enabled. While the guard is
+    /// held, a request to inject a fault waits, so that it does not miss this socket.
     async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome, _fault_guard: Option<TaskTrackerToken>) {
         let Self { shared, config, request_info: RequestInfo { peer, .. }, deadline, pool_slot, permit } =
             self;
@@ -261,8 +268,8 @@ impl Handshake {
     }
 }
 
-/// Returns the underlying stream, its handle in the pool of connections that are not yet WebSockets, and the
-/// bytes that were received after the upgrade request. Returns `None` if the stream has an unexpected type.
+/// Returns the underlying stream, its entry in the listener's pool of open HTTP connections, and the bytes
+/// that were received after the upgrade request. Returns `None` if the stream has an unexpected type.
 fn unwrap_upgraded(upgraded: Upgraded) -> Option<(socket::Stream, Arc<PoolHandle>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<TimeoutStream<TcpStream>>>() {
         Ok(plain) => {

@@ -1,7 +1,8 @@
 //! Caches and refreshes the public keys of one issuer, an OpenID Connect provider.
 //!
-//! A single background loop does all fetching, so dropping a request never cancels a fetch. Requests are
-//! handled as follows:
+//! A *request* is a client's or REST caller's request whose token must be verified. A single background loop
+//! does all fetching, so dropping a request never cancels a fetch. A request is handled according to whether
+//! the key that signed its token is in the cache:
 //!
 //! | Token's key | Last fetch | Request |
 //! |---|---|---|
@@ -10,8 +11,9 @@
 //! | unknown | succeeded | triggers a fetch, or joins the pending one, and waits for it |
 //! | unknown | succeeded, and a request triggered a fetch within the cooldown | is refused at once |
 //!
-//! The *cooldown* is the setting `keys_cooldown_seconds`. A key counts as unknown once it is older than
-//! `KEYS_AGE_MAX`. A request for an unknown key also fails as "unavailable" if too many are already waiting.
+//! The *cooldown* is the setting `keys_cooldown_seconds`. A key counts as unknown if it was last fetched more
+//! than `KEYS_AGE_MAX` ago. A request for an unknown key also fails as "unavailable" if too many requests are
+//! already waiting.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -26,7 +28,7 @@ use crate::telemetry::{Counters, KeyFetchResult};
 /// Maximum age of cached keys while fetches fail. Without it, an attacker who blocks access to the issuer
 /// could keep a stolen key valid indefinitely.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Initial delay after a failed fetch. It doubles up to the cooldown.
+/// Initial delay after a failed fetch. It doubles with each further failure, up to the cooldown.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The cached public keys of one issuer.
@@ -41,7 +43,7 @@ pub(super) struct KeyCache {
 }
 
 struct State {
-    /// The keys, and the time at which they were fetched.
+    /// The keys, and the time at which they were fetched. `None` until a fetch has succeeded.
     keys: Option<(PublicKeys, Instant)>,
     fetch_status: FetchStatus,
     /// The last time that a request triggered a fetch.
@@ -67,7 +69,8 @@ impl State {
 }
 
 impl KeyCache {
-    /// Creates an empty cache. Up to `waiters_max` requests may wait for a fetch, including the first fetch.
+    /// Creates an empty cache. Up to `waiters_max` requests may wait for a fetch at a time. The status starts
+    /// as `Pending`, so early requests wait for the first fetch.
     pub(super) fn new(settings: &Oidc, waiters_max: usize) -> Self {
         let state = State { keys: None, fetch_status: FetchStatus::Pending, triggered_at: None };
         Self {
@@ -102,7 +105,7 @@ impl KeyCache {
         })
     }
 
-    /// Runs the fetch loop until dropped. `fetch` must enforce its own timeout.
+    /// Runs the fetch loop until the future is dropped. `fetch` must enforce its own timeout.
     pub(super) async fn refresh_loop<F, E>(&self, fetch: impl Fn() -> F, counters: &Counters)
     where
         F: Future<Output = Result<PublicKeys, E>>,
@@ -141,8 +144,9 @@ impl KeyCache {
             self.state.borrow().keys.as_ref().is_some_and(|(old_keys, _)| old_keys.ids() == ids);
         self.state.send_modify(|state| {
             state.keys = Some((keys, Instant::now()));
-            // If the status changed during this fetch, a request set it to `Pending` and may need a newer
-            // key. Leave that status in place, so that the loop fetches again.
+            // If the status changed during this fetch, a request has set it to `Pending`. That request may
+            // need a key that was published after this fetch began. Leave the status as it is, so that the
+            // loop fetches again.
             if state.fetch_status == previous_status {
                 state.fetch_status = FetchStatus::Done;
             }
@@ -158,7 +162,7 @@ impl KeyCache {
     }
 
     /// Sets the status to `Failed`, which fails the waiting requests, and logs the error. Only the first of
-    /// consecutive failures is a warning.
+    /// consecutive failures is logged as a warning. `previous_status` is the status from before the fetch.
     fn record_failure(&self, error: &dyn Display, previous_status: FetchStatus) {
         self.state.send_modify(|state| state.fetch_status = FetchStatus::Failed);
         let issuer = &self.issuer;

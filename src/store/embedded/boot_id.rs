@@ -12,7 +12,7 @@ pub fn kernel_boot_id() -> Option<String> {
 
 fn read() -> Option<String> {
     if cfg!(target_os = "macos") {
-        // The system call would need unsafe code.
+        // Run the `sysctl` program, because calling `sysctlbyname` directly would need unsafe code.
         let output = Command::new("/usr/sbin/sysctl").args(["-n", "kern.bootsessionuuid"]).output().ok()?;
         String::from_utf8(output.stdout).ok().filter(|_| output.status.success())
     } else {

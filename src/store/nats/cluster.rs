@@ -40,7 +40,9 @@ pub struct NatsCluster {
 }
 
 impl NatsCluster {
-    /// Answers probes addressed to `boot` or to any gateway, until the heartbeat log is closed.
+    /// Starts to answer the probes addressed to `boot` or to any gateway, until the heartbeat log is closed.
+    /// They are answered on the main connection to NATS and on the *standbys*, the idle connections to each
+    /// configured server.
     pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
         self.answer_probes_on(&self.connection.client, boot).await?;
         for standby in &self.connection.standbys {
@@ -124,7 +126,7 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     let hubs = Stream::hubs(&connection).await?;
     let server = connection.client.server_info();
     let describe = |error: StoreError| match error.cause {
-        // Omit the "NATS is not available" prefix, because only one server is affected.
+        // Omit the error's usual prefix, "NATS is not available", because only one server is affected.
         StoreErrorCause::Unreachable(detail) => detail,
         other => other.to_string(),
     };

@@ -24,8 +24,8 @@ use crate::store::error::Result;
 
 /// The interval at which a log's high-water mark is updated while the log grows.
 const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of stream leaders that are asked for a missing secret before it is considered lost. Each one
-/// that lacks it is made to step down, so that another replica answers next.
+/// The number of successive leaders that are asked for a missing reconnection secret before it is considered
+/// lost. A leader that lacks the secret is made to step down, so that another replica answers next.
 const SECRET_LEADERS_MAX: usize = 3;
 
 /// A handle to the key-value stream.
@@ -104,7 +104,8 @@ impl KeyValueStore {
         self.stream.purge(Some(&self.subject(key)), None).await
     }
 
-    /// Returns a log's epoch and a sequence that its stream has reached.
+    /// Returns a log's high-water mark, if it has one: the log's epoch and a sequence that its stream has
+    /// reached.
     pub async fn high_water_mark(&self, kind: &StreamKind) -> Result<Option<(LogEpoch, u64)>> {
         let key = high_water_key(kind);
         let Some(mut bytes) = self.get(&key).await? else { return Ok(None) };
@@ -113,7 +114,7 @@ impl KeyValueStore {
             .ok_or_else(|| damaged(&self.stream.name, format!("the high-water mark {key} is too short")))
     }
 
-    /// Sets a log's high-water mark to the last sequence that `fetcher` has accepted. A *fetcher* is the task
+    /// Sets a log's high-water mark to the last sequence that `fetcher` has read. A *fetcher* is the task
     /// that reads a log's stream. Does not retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;

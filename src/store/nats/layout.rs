@@ -22,13 +22,15 @@ const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.
 const UNLIMITED: i64 = -1;
 const MIB: u64 = 1 << 20;
-/// The number of bytes by which essential records, such as those that move or end sessions, may exceed the
-/// size limit of a log or of the append queue. The records of subscription workers may exceed it by half as
-/// much.
+/// The size of a log's reserve: the number of bytes by which *essential* records, such as those that move or
+/// end sessions, may exceed the log's size limit. The queue of appends that wait to be sent to NATS has the
+/// same reserve. The records of subscription workers may use half of it.
 pub const RESERVE_BYTES: u64 = 64 * MIB;
-/// The storage that is divided among the streams if NATS states no limit, in bytes.
+/// The storage that is divided among the streams if each needs a size limit (`max_bytes`), but the total
+/// storage of NATS is unknown or unlimited. In bytes.
 const ASSUMED_CAPACITY_BYTES: u64 = 8192 * MIB;
-/// While NATS can't reserve a new stream's `max_bytes`, that is halved, but not below this.
+/// If NATS has too little storage to reserve a new stream's `max_bytes`, the creation is retried with half
+/// that size, but never with less than this many bytes.
 const STREAM_BYTES_MIN: i64 = 2 << 20;
 
 /// The size limit of a hub's log.
@@ -41,8 +43,11 @@ pub struct LogLimit {
 }
 
 impl LogLimit {
-    /// Returns the limit for a stream whose `max_bytes` is given, or negative if it has none. Twice the reserve
-    /// stays free in such a stream, because gateways can't see each other's writes in flight.
+    /// Returns the limit of a log. `hub_log_bytes_max` is the configured limit. `max_bytes` is the limit that
+    /// NATS enforces on the log's stream, and is negative if there is none.
+    ///
+    /// The result stays below `max_bytes` by twice the reserve: once for essential records, and once for
+    /// other gateways' writes in flight, which this gateway can't see.
     pub fn new(hub_log_bytes_max: u64, max_bytes: i64) -> Self {
         let max_bytes = u64::try_from(max_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
         let reserve_bytes = RESERVE_BYTES.min(max_bytes.div_ceil(4));
@@ -59,8 +64,8 @@ pub enum StreamKind {
     Heartbeats,
     /// The checkpoints of all logs.
     Checkpoints,
-    /// The key-value stream for the reconnection secret, high-water marks and the entries that mark hubs as
-    /// lost.
+    /// The key-value stream for the secret that signs reconnection tokens, high-water marks and the entries
+    /// that mark hubs as lost.
     Keys,
 }
 
@@ -89,8 +94,8 @@ impl StreamKind {
         })
     }
 
-    /// Returns the stream's configuration. It has no `max_bytes`, because NATS would reserve that much disk
-    /// space for each hub. `create` adds one if the account requires it.
+    /// Returns the stream's configuration. It sets no `max_bytes`, because NATS would reserve that much disk
+    /// space for each hub. `create` sets one if the NATS account requires it.
     fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Config {
         let subject = self.subject(settings, epoch);
         let destination = live_subject(settings, epoch);
@@ -161,12 +166,13 @@ impl StreamKind {
         space.measure_account().await;
         let Some(budget) = space.stream_budget() else { return stream.create(config).await };
         config.max_bytes = match self {
-            Self::Hub(_) => hub_max_bytes(settings, budget),
-            Self::Heartbeats => share(budget, 16, 2 * MIB, 256 * MIB),
-            Self::Checkpoints => share(budget, 4, 4 * MIB, 16_384 * MIB),
-            Self::Keys => share(budget, 256, MIB, 16 * MIB),
+            Self::Hub(_) => hub_stream_size(settings, budget),
+            Self::Heartbeats => storage_fraction(budget, 16, 2 * MIB, 256 * MIB),
+            Self::Checkpoints => storage_fraction(budget, 4, 4 * MIB, 16_384 * MIB),
+            Self::Keys => storage_fraction(budget, 256, MIB, 16 * MIB),
         };
-        // Heartbeats expire anyway, and refusing new ones would isolate every gateway.
+        // Make a full stream refuse new messages instead of deleting old ones. The heartbeat stream is the
+        // exception: old heartbeats expire anyway, and refusing new ones would isolate every gateway.
         if !matches!(self, Self::Heartbeats) {
             config.discard = DiscardPolicy::New;
         }
@@ -180,8 +186,8 @@ impl StreamKind {
         }
     }
 
-    /// Checks that a stream has the settings that no operator may change, and at least the configured number
-    /// of replicas.
+    /// Checks that a stream's *fixed settings*, those that operators must not change, have their expected
+    /// values. Also checks that it has at least the configured number of replicas.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
         let (name, actual, expected) = (self.name(settings), info.config.num_replicas, settings.replicas);
@@ -198,7 +204,8 @@ impl StreamKind {
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         let (mut config, actual_settings) =
             (self.config(settings, epoch_of(info)?), fixed_settings(&info.config));
-        // A size limit is safe unless NATS deletes old messages to keep it.
+        // Accept any `max_bytes` if the full stream refuses new messages instead of deleting old ones. The
+        // heartbeat stream may do either, because old heartbeats are not needed.
         if info.config.discard == DiscardPolicy::New || matches!(self, Self::Heartbeats) {
             config.max_bytes = info.config.max_bytes;
         }
@@ -216,25 +223,26 @@ impl StreamKind {
     }
 }
 
-/// Returns a `max_bytes` of 1/`divisor` of the budget, but between `bytes_min` and `bytes_max`, and no more than
-/// the account allows.
-fn share(budget: StreamBudget, divisor: u64, bytes_min: u64, bytes_max: u64) -> i64 {
+/// Returns a stream's `max_bytes`: 1/`divisor` of the total storage in `budget`, clamped between `bytes_min`
+/// and `bytes_max`, and no more than the NATS account allows for one stream.
+fn storage_fraction(budget: StreamBudget, divisor: u64, bytes_min: u64, bytes_max: u64) -> i64 {
     let bytes = budget.capacity.unwrap_or(ASSUMED_CAPACITY_BYTES) / divisor;
     bytes.max(bytes_min).min(bytes_max).min(budget.stream_bytes_max).cast_signed()
 }
 
-/// Returns the `max_bytes` of a new hub's stream.
-fn hub_max_bytes(settings: &NatsSettings, budget: StreamBudget) -> i64 {
+/// Returns the `max_bytes` of a new hub's stream, the size limit that NATS enforces.
+fn hub_stream_size(settings: &NatsSettings, budget: StreamBudget) -> i64 {
     let log_bytes = settings.hub_log_bytes_max;
-    share(budget, 32, 8 * MIB, log_bytes + log_bytes.min(2 * RESERVE_BYTES))
+    storage_fraction(budget, 32, 8 * MIB, log_bytes + log_bytes.min(2 * RESERVE_BYTES))
 }
 
-/// Returns the size in bytes at which a new hub's log counts as full.
+/// Returns the size in bytes at which a new hub's log counts as full, if the NATS account requires a
+/// `max_bytes` on each stream.
 pub fn hub_bytes_max(settings: &NatsSettings, budget: StreamBudget) -> u64 {
-    LogLimit::new(settings.hub_log_bytes_max, hub_max_bytes(settings, budget)).bytes_max
+    LogLimit::new(settings.hub_log_bytes_max, hub_stream_size(settings, budget)).bytes_max
 }
 
-/// Returns the settings that no operator may change, under their names in the JetStream API.
+/// Returns the settings that operators must not change, under their names in the JetStream API.
 fn fixed_settings(config: &Config) -> Value {
     json!({
         "name": config.name,

@@ -1,4 +1,4 @@
-//! A [`Log`] on a JetStream stream: a batcher that writes it, a fetcher that reads it, and the task that runs
+//! A [`Log`] on a JetStream stream. A *batcher* writes the stream, a *fetcher* reads it, and one task runs
 //! both. A *batch* is the records in one NATS message, and a *sequence* is the number of a message in the
 //! stream. The stream's *leader* is the NATS server that accepts its writes.
 
@@ -58,7 +58,8 @@ impl NatsLog {
         }
         let fetcher_task = run_fetcher(Arc::clone(&fetcher), subscription, kind.clone(), Arc::clone(losses));
         // Run the fetcher and the batcher in one task. The batcher sends a batch only after the fetcher has
-        // seen the previous one. In the same task it can do so at once, before the shards' tasks run.
+        // seen the previous one. Sharing a task lets the batcher send at once, without waiting for the
+        // shards' tasks that the fetcher has woken.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
         let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
         let checkpoint_sets =
@@ -81,7 +82,8 @@ impl NatsLog {
     }
 }
 
-/// Runs a fetcher, then fails the log with its error. If the error is lost history, a gateway tries to record
+/// Runs a fetcher until it stops, then fails the log with the fetcher's error. `subscription` receives the
+/// copy that NATS sends of each newly stored message. If the error is lost history, a gateway tries to record
 /// that in NATS before it fails the log. A loss that callers have seen is then still known after a restart.
 async fn run_fetcher(
     fetcher: Arc<Fetcher>,
@@ -168,7 +170,8 @@ impl Log for NatsLog {
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         let fetcher = Arc::clone(&self.fetcher);
         async move {
-            // Fails if the stream has been replaced by another with the same name.
+            // Check with the leader first. This fails if the stream has been replaced by another with the
+            // same name, which must not be trimmed.
             last_sequence(&fetcher).await?;
             // Keep the last message, because the log's end offset is derived from it.
             let before = sequence_of(before).min(fetcher.state.lock().last_sequence);
@@ -183,8 +186,8 @@ impl Log for NatsLog {
         if let Some(failure) = self.fetcher.state.lock().failure.clone() {
             return ready(Err(failure)).boxed();
         }
-        // Spawn a task, so that a busy shard does not hold the lock on checkpoint writes and block other
-        // shards.
+        // Checkpoint writes take a lock. Spawn a task, so that a shard that is too busy to poll this future
+        // does not keep the lock and block other shards.
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
         let task = tokio::spawn(async move { checkpoint_sets.write(term, changes).await });
         async move { task.await.map_err(|error| in_doubt(transient(error)))? }.boxed()

@@ -1,6 +1,9 @@
-//! Records lost history in NATS, so that a hub stays out of service on all gateways until an operator removes
-//! it. A *loss* is the disappearance or change of records that a log had stored. A *fetcher* is the task that
-//! reads a log's stream; stopping it makes the log fail.
+//! Keeps a record in NATS of the hubs that have lost history, so that such a hub stays out of service on all
+//! gateways until an operator removes it. A *loss* is the disappearance or change of records that a log had
+//! stored. A *fetcher* is the task that reads a log's stream; stopping it makes the log fail. The
+//! *generation* is a cluster-wide number that each hub's stream records when it is created. Raising it marks
+//! all existing hubs as lost. The entries below are kept in the key-value stream, where `ow` stands for the
+//! configured `nats_prefix`.
 //!
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|
@@ -135,8 +138,8 @@ impl LossTracker {
         }
     }
 
-    /// Returns the current generation, which new hubs are created in. A gateway also restores it in NATS if
-    /// it was rolled back.
+    /// Returns the current generation, which new hubs are created in. If NATS holds a lower value than this
+    /// process has seen, a gateway also writes the higher one back.
     pub async fn generation(&self) -> Result<u64> {
         let stored_generation = self.stored_generation().await?;
         let known_generation = self.generation.fetch_max(stored_generation, Ordering::Relaxed);
@@ -170,8 +173,9 @@ impl LossTracker {
         Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
     }
 
-    /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, and marks its
-    /// epochs as retired. `deleted_epoch` is the epoch that the stream had.
+    /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, and marks the
+    /// hub's epochs as retired. `deleted_epoch` is the epoch that the stream had, or `None` if that is
+    /// unknown.
     pub async fn retire(&self, hub: &HubName, deleted_epoch: Option<LogEpoch>) -> Result<()> {
         let kind = StreamKind::Hub(hub.clone());
         let mark_epoch = self.keys.high_water_mark(&kind).await?.map(|(epoch, _)| epoch);
@@ -231,8 +235,9 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Compares a stream with its high-water mark. The inner error is a loss, with the epoch that it happened
-    /// in.
+    /// Compares a stream with its high-water mark. Returns the stream's state if it is intact, or `None` if
+    /// it does not exist and that is no loss. The inner error is a loss, with the epoch that it happened in.
+    /// The outer error means that the check itself failed.
     async fn check_high_water_mark(
         &self,
         kind: &StreamKind,
@@ -278,8 +283,8 @@ impl LossTracker {
             tracing::warn!(%error, "a loss is not recorded in NATS yet: keep this gateway running");
             sleep(SYNC_INTERVAL).await;
         }
-        // Wait until each hub has recorded its own loss too. The rollback may have removed the hub's stream,
-        // and with it the generation that would mark the hub as lost.
+        // Wait until each hub has recorded its own loss too. Raising the generation marks a hub as lost only
+        // while its stream exists, and the rollback may have removed that stream.
         join_all(fetchers.iter().map(|(_, fetcher, _)| fetcher.stopped())).await;
     }
 

@@ -11,9 +11,10 @@
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
 //! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
 //!
-//! `OW` and `ow` stand for the configured `nats_prefix`. NATS republishes each new message of a log to
-//! `ow.live.<epoch>`. A *probe*, a request that asks a gateway if it is still running, goes to
-//! `ow.node.<boot>`.
+//! `OW` and `ow` stand for the configured `nats_prefix`. A *record batch* is the records in one NATS message,
+//! and the *reconnection secret* is the key that signs reconnection tokens. After storing a message of a log,
+//! NATS sends a copy to the subscribers of `ow.live.<epoch>`. A *probe*, a request that asks a gateway if it
+//! is still running, goes to `ow.node.<boot>`.
 
 mod checkpoints;
 mod client;
@@ -70,7 +71,8 @@ pub struct NatsStore {
     is_gateway: bool,
     /// The open logs, or `None` once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
-    /// Held while hubs are counted and one is created.
+    /// Held from counting the hubs until a new hub's stream is created, so that concurrent calls can't exceed
+    /// `hubs_max`.
     create_lock: tokio::sync::Mutex<()>,
     /// Limits concurrent calls of `exists` to `LOOKUPS_MAX`.
     lookup_permits: tokio::sync::Semaphore,
@@ -126,7 +128,7 @@ impl NatsStore {
         connection.unless_denied(Self::join(Arc::clone(&connection), boot)).await
     }
 
-    /// Does the part of [`NatsStore::connect`] that follows the login.
+    /// Does the part of [`NatsStore::connect`] that follows the login to NATS.
     async fn join(connection: Arc<Connection>, boot: BootId) -> Result<Self> {
         connection.with_retries(|| validation::check_servers(&connection)).await?;
         tokio::try_join!(
@@ -183,8 +185,9 @@ impl NatsStore {
         self.with_logs(|logs| Arc::clone(logs.entry(hub).or_insert(log)))
     }
 
-    /// Makes one attempt to open a hub's log. Fails if the hub is lost. A gateway creates a missing stream,
-    /// checks its settings, and starts to maintain its high-water mark.
+    /// Makes one attempt to open a hub's log. Fails if the hub is lost. A gateway, unlike a command-line
+    /// tool, also creates the stream if it is missing, checks the stream's settings, and starts to maintain
+    /// its high-water mark.
     async fn try_open(&self, hub: &HubName) -> Result<Arc<NatsLog>> {
         let kind = StreamKind::Hub(hub.clone());
         let info = match self.losses.check_hub(hub).await? {
@@ -207,9 +210,9 @@ impl NatsStore {
         Ok(log)
     }
 
-    /// Creates a hub's stream, unless the cluster has reached `hubs_max`. The stream is stamped with the
-    /// number of the current *generation*, which a rollback of the heartbeat log raises to mark all existing
-    /// hubs as lost.
+    /// Creates a hub's stream, unless the cluster has reached `hubs_max`. The stream's metadata records the
+    /// current *generation*, a cluster-wide number that is raised after a rollback of the heartbeat log. Hubs
+    /// whose streams have a lower generation count as lost.
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
         placement::check_new_hub(&self.connection, hub).await?;
         let _guard = self.create_lock.lock().await;
@@ -309,7 +312,8 @@ impl Store for NatsStore {
 
     fn capacity_bytes(&self) -> u64 {
         let Connection { space, settings, .. } = &*self.connection;
-        // What a hub may retain must also fit its own stream.
+        // If the NATS account requires a size limit on each stream, a hub can't store more than its stream
+        // allows.
         let hub_bytes_max = space.stream_budget().map(|budget| layout::hub_bytes_max(settings, budget));
         space.capacity().min(hub_bytes_max.unwrap_or(u64::MAX))
     }
@@ -332,8 +336,8 @@ impl Store for NatsStore {
             });
             // Ignore a failed update: the previous high-water mark is still a valid lower bound.
             let (results, _) = tokio::join!(close_logs, OptionFuture::from(refresh_mark));
-            // Close the heartbeat log last, because that also stops answering probes. A heartbeat in flight
-            // no longer matters.
+            // Close the heartbeat log last, because the gateway stops answering probes when that log closes.
+            // There is no need to wait for a heartbeat that is still being appended.
             self.cluster.heartbeats.abort();
             results.into_iter().collect()
         }

@@ -1,11 +1,12 @@
-//! Keeps each hub in one *set* of gateways, where several sets share a NATS cluster under different prefixes.
+//! Keeps each hub in one *set* of gateways, where several sets share a NATS cluster and each has its own
+//! `nats_prefix`.
 //!
 //! Two copies of a hub would each acknowledge messages that the other's sessions never get. So a hub belongs
 //! to the set that has its stream, and the configuration decides only where a new hub is created.
 //!
-//! Sets whose configurations differ may still create the same hub at the same time. Therefore a gateway looks
-//! for other streams again once its own exists, and before it uses it. At least one of the two sets then sees
-//! the other's stream, and refuses the hub.
+//! Sets whose configurations differ may still create the same hub at the same time. So after creating a hub's
+//! stream, and before using it, a gateway checks again that no other set has a stream for that hub. At least
+//! one of the two sets then sees the other's stream, and refuses the hub.
 
 use oncewire_protocol::wire::HubName;
 
@@ -17,7 +18,8 @@ use crate::config::GatewaySet;
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 
-/// Checks that a hub which this set does not store is this set's to create. Fails with `OtherSet` if not.
+/// Checks that this set may create `hub`, for which it has no stream yet. Fails with `OtherSet` if another
+/// set has a stream for the hub, or if the configuration assigns the hub to another set.
 pub async fn check_new_hub(connection: &Connection, hub: &HubName) -> Result<()> {
     let settings = &connection.settings;
     let configured = || GatewaySet::for_new_hub(&settings.gateway_sets, hub);

@@ -10,8 +10,8 @@ use crate::config::Secret;
 
 /// The number of bytes by which a log record may be larger than the published message that it contains.
 pub const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
-/// The punctuation allowed in hub names, and its replacement in NATS names. Each replacement is one
-/// character, so that the longest hub name still fits in a stream name.
+/// The punctuation characters allowed in hub names, each with its replacement in subjects and stream names.
+/// Each replacement is one character, so that the longest hub name still fits in a stream name.
 const PUNCTUATION: [(char, char); 5] = [('.', '-'), ('`', '~'), (',', '+'), ('[', '('), (']', ')')];
 
 /// The settings of the NATS store. The type has no `Debug`, because it holds a password.
@@ -19,7 +19,7 @@ const PUNCTUATION: [(char, char); 5] = [('.', '-'), ('`', '~'), (',', '+'), ('['
 pub struct NatsSettings {
     /// The URLs of the servers. Other servers that they advertise are ignored.
     pub urls: Vec<String>,
-    /// A credentials file with a user's JWT and seed.
+    /// A NATS credentials file, with a user's JWT and private key (*seed*).
     pub credentials: Option<PathBuf>,
     /// A user name and password.
     pub user_and_password: Option<(String, Secret)>,
@@ -33,7 +33,7 @@ pub struct NatsSettings {
     pub allow_single_replica: bool,
     /// The prefix of all subjects and, in upper case, of all stream names.
     pub prefix: String,
-    /// The sets of gateways that divide the hubs among them, or none if this cluster serves all hubs.
+    /// The sets of gateways that divide the hubs among them, or empty if the hubs are not divided.
     pub gateway_sets: Vec<crate::config::GatewaySet>,
     /// The URLs of the servers' monitoring ports, used to check their free storage and that they sync every
     /// write.
@@ -54,12 +54,12 @@ impl NatsSettings {
         self.tls_ca.is_some() || self.tls_cert_and_key.is_some() || self.urls.iter().any(is_tls)
     }
 
-    /// Lists the servers for a message.
+    /// Returns the servers' URLs, without credentials, as one string for an error message.
     pub(super) fn server_names(&self) -> String {
         Vec::from_iter(self.urls.iter().map(|url| server_name(url))).join(", ")
     }
 
-    /// Returns the smallest `max_payload` of NATS that fits every record, in bytes.
+    /// Returns the smallest message size limit of NATS (`max_payload`) that allows every record, in bytes.
     pub(super) fn max_payload_min(&self) -> usize {
         self.message_bytes_max + RECORD_OVERHEAD_BYTES
     }
@@ -94,7 +94,7 @@ pub fn server_name(url: &str) -> String {
     Url::parse(url).map(name).unwrap_or_default()
 }
 
-/// Returns the name of a hub's stream in the cluster with this prefix.
+/// Returns the name of a hub's stream for the gateways whose `nats_prefix` is `prefix`.
 pub fn hub_stream_of(prefix: &str, hub: &HubName) -> String {
     format!("{}_H_{}", prefix.to_ascii_uppercase(), hub_token(hub))
 }

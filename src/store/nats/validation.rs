@@ -53,7 +53,9 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
     let monitored_results =
         join_all(settings.monitor_urls.iter().map(|url| check_monitored_server(connection, url))).await;
-    // The greeting of the connected server may hold the account's `max_payload`, so don't blame the server for it.
+    // The `max_payload` (message size limit) of this connection may be the NATS account's rather than the
+    // server's. So pass `usize::MAX` to skip the check whose error would blame the server, and check the
+    // limit separately.
     let connected_result = check_server(settings, &server.server_name, &server.version, usize::MAX)
         .and_then(|()| check_max_payload(connection));
     // The connected server is usually monitored too. Report its problem only once.
@@ -63,8 +65,9 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     connected_result.into_iter().chain(monitored_results).filter_map(Result::err).collect()
 }
 
-/// Checks that the `max_payload` in effect, which the account or the user may lower, fits the largest record.
-/// NATS sends that limit after the login, so it is certain to be known only once a request has been answered.
+/// Checks that the largest record fits the connection's `max_payload`, which may be set for the NATS server,
+/// account or user. NATS sends that limit after the login, so it is certain to be known only once a request
+/// has been answered.
 pub fn check_max_payload(connection: &Connection) -> Result<()> {
     let (max_payload, required_bytes) =
         (connection.client.max_payload(), connection.settings.max_payload_min());
@@ -78,7 +81,7 @@ pub fn check_max_payload(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Checks a server's version, and that its `max_payload` fits the largest record.
+/// Checks a server's version, and that the largest record fits its `max_payload`.
 pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payload: usize) -> Result<()> {
     if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(NATS_VERSION_MIN) {
         let [major, minor] = NATS_VERSION_MIN;

@@ -1,9 +1,14 @@
 //! The groups that the application has joined, and how far it has read each. After a session is lost, the
 //! next session joins them again (a *rejoin*), and gets the missed messages from their history.
 //!
-//! How far a group was read is kept only in memory. A position in the client's store could be older than what
-//! the application had committed before a crash, and rewinding from there would repeat messages. So a process
-//! rewinds only from a message or a join that it has seen itself.
+//! A session can also start as a member of some groups, for example those in its access token. These are its
+//! *initial groups*. The client's URL can ask for a rewind of them, which each new session then gets.
+//! Messages that such a rewind repeats are dropped here.
+//!
+//! The client can save its state in a *store*, from which a later process continues the session. But how far
+//! a group was read is kept only in memory. A saved position could be older than what the application had
+//! committed before a crash, and rewinding from there would repeat messages. So a process rewinds only from a
+//! message or a join that it has seen itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +19,8 @@ use crate::command::Ack;
 use crate::error::Error;
 use crate::event::Event;
 
-/// The rewind that asks for no earlier messages. A join that names no rewind would get the group's
-/// `rewind_on_join`, which could repeat messages.
+/// The rewind that asks for no earlier messages. A join that names no rewind would get the gateway's default
+/// for the group (the setting `rewind_on_join`), which could repeat messages.
 const NO_MESSAGES: &str = "0";
 
 /// How far the client has read a group: the revision of the last message received, or of the join if no
@@ -25,15 +30,15 @@ struct Cursor {
     /// The checksums of the received messages that have this revision. The messages of a transaction share
     /// one revision, so a session can be lost after only some of them have arrived.
     checksums: Vec<u32>,
-    /// True if `checksums` lists all messages of this revision that the session has received, so that none of
-    /// them went to an earlier process. That is known if this process has seen an earlier revision, or if the
-    /// revision is that of the join.
+    /// True if `checksums` is known to list every message of this revision that the session has received.
+    /// Otherwise, an earlier process may have received some of them. It is known if this process has seen an
+    /// earlier revision, or if the revision is that of the join.
     is_exact: bool,
 }
 
 /// A message that the lost session has already delivered, and that the rewind of the rejoin will deliver
 /// again. It is recognised by its checksum. Skipping a fixed number of messages would not work, because a
-/// rewind omits expired messages, and includes the client's own `no_echo` messages.
+/// rewind omits expired messages, and includes the messages that this client has published with `no_echo`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Repeat {
     #[prost(uint64, tag = 1)]
@@ -61,11 +66,13 @@ pub(super) struct Group {
     /// application again.
     #[prost(message, repeated, tag = 8)]
     repeats: Vec<Repeat>,
-    /// The first revision that earlier sessions have not delivered in full. A session that starts in the group,
-    /// such as by its token, may get older ones through `rewind_on_join` or its URL.
+    /// Messages with a lower revision are dropped as repeats, because they precede the point where the lost
+    /// session stopped. A rewind of a new session's initial groups can deliver such messages. Zero drops
+    /// none.
     #[prost(uint64, tag = 9)]
-    floor: u64,
-    /// True if the application has not asked to join. The group is tracked only to drop repeats.
+    first_new_revision: u64,
+    /// True if the session is in the group although the application has not asked to join it, as with an
+    /// initial group. Such a group is tracked only to drop repeated messages.
     #[prost(bool, tag = 10)]
     is_implicit: bool,
 }
@@ -86,13 +93,15 @@ fn checksum(data: &[u8]) -> u32 {
 pub(super) struct Arrival {
     /// The message's position (`EPOCH.REVISION`), if the group's epoch is known.
     pub position: Option<String>,
-    /// True if the previous session has delivered the message.
+    /// True if the message repeats one from a lost session, and must not reach the application.
     pub is_repeat: bool,
 }
 
+/// Tracks the client's groups, rejoins them in a new session, and detects repeated messages.
 pub(super) struct Groups {
-    /// The groups that the application has joined or is joining.
+    /// The groups that the application has joined or is joining, and those with `is_implicit` set.
     groups: BTreeMap<GroupName, Group>,
+    /// How far each group has been read. A group has no entry while this process does not know that.
     cursors: BTreeMap<GroupName, Cursor>,
     /// The groups whose rejoin rewinds to exactly where the lost session stopped, so that the rewind can
     /// supply every message that was missed.
@@ -104,6 +113,7 @@ pub(super) struct Groups {
 }
 
 impl Groups {
+    /// Creates the tracker. `groups` is what an earlier process has saved in the store, if anything.
     pub fn new(groups: BTreeMap<GroupName, Group>) -> Self {
         let joining = groups.iter().filter(|(_, group)| !group.is_joined && !group.is_implicit);
         let restored_joins = joining.map(|(name, _)| name.clone()).collect();
@@ -116,14 +126,14 @@ impl Groups {
         }
     }
 
-    /// Returns the groups to save in the client's store. `has_orphans` is true if the application has yet to
-    /// process messages of a lost session. The next process would not get those, so each joined group is
-    /// saved as needing a rejoin. That rejoin's `Event::Rejoined` tells the application that messages may be
-    /// missing.
-    pub fn stored(&self, has_orphans: bool) -> BTreeMap<GroupName, Group> {
+    /// Returns the groups to save in the client's store. `has_unprocessed_messages` is true if the
+    /// application has yet to process messages of a lost session. The next process would not get those, so
+    /// each joined group is saved as needing a rejoin. That rejoin's `Event::Rejoined` tells the application
+    /// that messages may be missing.
+    pub fn stored(&self, has_unprocessed_messages: bool) -> BTreeMap<GroupName, Group> {
         let mut groups = self.groups.clone();
         for group in groups.values_mut() {
-            group.needs_rejoin |= has_orphans && group.is_joined;
+            group.needs_rejoin |= has_unprocessed_messages && group.is_joined;
         }
         groups
     }
@@ -156,7 +166,7 @@ impl Groups {
                 let is_first = !group.is_joined;
                 if ack.rewind.is_some_and(|rewind| rewind.rewound > 0) {
                     // The application has asked for these messages.
-                    group.floor = 0;
+                    group.first_new_revision = 0;
                     group.repeats.clear();
                 }
                 if is_first {
@@ -168,8 +178,9 @@ impl Groups {
         }
     }
 
-    /// Prepares to drop what the rewind of a new session's initial groups repeats. `position` is from its
-    /// `connected` message. Revisions of another epoch can't be compared.
+    /// Prepares to drop the messages that the rewind of a new session's initial groups will repeat.
+    /// `position` is the log position in the session's `connected` message. Nothing is dropped in a group
+    /// that was read in another epoch, because revisions of different epochs can't be compared.
     pub fn on_initial_rewind(&mut self, position: &str) {
         self.initial_epoch = parse_position(position).map(|(epoch, _)| epoch.to_owned());
         for (name, group) in &mut self.groups {
@@ -180,12 +191,15 @@ impl Groups {
                     self.cursors.remove(name);
                 }
             } else if let Some(cursor) = self.cursors.get(name) {
-                group.floor = cursor.revision.saturating_add(group.repeats.is_empty().into());
+                // If `repeats` lists the received messages of the cursor's revision, the others of that
+                // revision are still new. Otherwise, the whole revision counts as received.
+                group.first_new_revision = cursor.revision.saturating_add(group.repeats.is_empty().into());
             }
         }
     }
 
-    /// Advances a group's cursor. Returns `None` if the group is not tracked.
+    /// Checks whether a received message is a repeat. If it is not, advances its group's cursor. Returns
+    /// `None` if the group is not tracked.
     pub fn on_message(
         &mut self,
         name: &GroupName,
@@ -200,7 +214,7 @@ impl Groups {
         let (group, checksum) = (self.groups.get_mut(name)?, checksum(data));
         let position =
             group.epoch.as_ref().filter(|_| !group.is_implicit).map(|epoch| format!("{epoch}.{revision}"));
-        if revision < group.floor {
+        if revision < group.first_new_revision {
             return Some(Arrival { position, is_repeat: true });
         }
         if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
@@ -228,13 +242,13 @@ impl Groups {
         self.initial_epoch = None;
         self.groups.retain(|name, group| !group.is_implicit || self.cursors.contains_key(name));
         for (name, group) in &mut self.groups {
-            group.floor = 0;
+            group.first_new_revision = 0;
             group.repeats.clear();
             if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
                 let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
                 group.repeats.extend(checksums.iter().map(repeat));
                 // If the previous rejoin was never answered, its rewind may have been incomplete. Messages
-                // before the cursor may then be missing, so the next rejoin is not exact.
+                // before the cursor may then be missing, so the group does not belong in `exact_rejoins`.
                 if group.is_joined && !group.needs_rejoin && group.epoch.is_some() {
                     self.exact_rejoins.insert(name.clone());
                 }
@@ -290,10 +304,13 @@ impl Groups {
                 group.repeats.clear();
                 self.cursors.remove(name);
                 // A `Compacted` refusal names the oldest position that the history still has. Rewind from
-                // there only after an exact rejoin, and so only once, because a busy group may prune that
-                // position before each rejoin arrives. Don't use the position if its epoch differs: the log
-                // may then be a restored backup, whose messages the application has already seen. The
-                // fallback is `NO_MESSAGES`, and if that was refused too, a join without a rewind.
+                // there only if the refused rejoin was in `exact_rejoins`. It has now been removed from that
+                // set, so this is tried only once. More tries might never end, because a busy group may prune
+                // its oldest message before each rejoin arrives.
+                //
+                // Don't use the position if its epoch differs: the log may then be a restored backup, whose
+                // messages the application has already seen. The fallback is `NO_MESSAGES`, and if that was
+                // refused too, a join without a rewind.
                 let oldest = position.as_deref().filter(|position| {
                     is_exact && parse_position(position).map(|(epoch, _)| epoch) == group.epoch.as_deref()
                 });
@@ -335,6 +352,8 @@ impl Groups {
     }
 }
 
+/// Submits a rejoin. `rewind` is the position after which to get the group's messages, or `NO_MESSAGES`. With
+/// `None`, the gateway's default for the group applies.
 fn submit_rejoin(session: &mut Session, name: &GroupName, rewind: Option<&str>) {
     let rewind = rewind.map(Into::into);
     session.submit(Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind }, Origin::Rejoin);

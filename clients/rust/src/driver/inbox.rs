@@ -40,12 +40,12 @@ pub(super) struct Inbox {
     /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes` falls below a quarter of
     /// `bytes_max`.
     has_warned: bool,
-    /// The unprocessed messages of the last lost session, called *orphans* here (unrelated to orphaned
-    /// sessions). The gateway won't send them again, so they exist only in this process.
-    orphans: HashSet<Watermark>,
-    /// True if another session was lost while an earlier one still had orphans. To bound the memory, those
-    /// earlier orphans are no longer tracked.
-    has_untracked_orphans: bool,
+    /// The unprocessed messages of the last lost session, called *leftovers* here. The gateway won't send them
+    /// again, so they exist only in this process.
+    leftovers: HashSet<Watermark>,
+    /// True if another session was lost while an earlier one still had leftovers. To bound the memory, those
+    /// earlier leftovers are no longer tracked.
+    has_untracked_leftovers: bool,
     /// The current session's messages up to and including this sequence id are all processed.
     pub processed: SequenceId,
     /// The application's own latest state, which is saved in the client's store.
@@ -67,16 +67,16 @@ impl Inbox {
             entries,
             entry_bytes: 0,
             has_warned: false,
-            orphans: HashSet::new(),
-            has_untracked_orphans: false,
+            leftovers: HashSet::new(),
+            has_untracked_leftovers: false,
             processed,
             state,
         }
     }
 
     /// Returns true if messages of a lost session may be unprocessed.
-    pub fn has_orphans(&self) -> bool {
-        self.has_untracked_orphans || !self.orphans.is_empty()
+    pub fn has_unprocessed_messages(&self) -> bool {
+        self.has_untracked_leftovers || !self.leftovers.is_empty()
     }
 
     /// Returns true if the messages that the application has not taken exceed `bytes_max`.
@@ -116,7 +116,7 @@ impl Inbox {
     /// the next write.
     pub fn mark_processed(&mut self, session: &mut Session, message: &Watermark, state: Option<Bytes>) {
         let Ok(index) = self.find(session, message) else {
-            session.is_dirty |= self.orphans.remove(message) && self.orphans.is_empty();
+            session.is_dirty |= self.leftovers.remove(message) && self.leftovers.is_empty();
             return self.set_state(session, state);
         };
         let entry = &mut self.entries[index];
@@ -170,10 +170,10 @@ impl Inbox {
     }
 
     /// Notes which messages of a lost session are unprocessed. Call it before [`Inbox::on_session_lost`].
-    pub fn track_orphans(&mut self, connection_id: &ConnectionId) {
-        self.has_untracked_orphans = self.has_orphans();
+    pub fn track_leftovers(&mut self, connection_id: &ConnectionId) {
+        self.has_untracked_leftovers = self.has_unprocessed_messages();
         let unprocessed = self.entries.iter().filter(|entry| !entry.is_processed);
-        self.orphans = unprocessed
+        self.leftovers = unprocessed
             .map(|entry| Watermark { connection_id: connection_id.clone(), sequence_id: entry.sequence_id })
             .collect();
     }

@@ -266,7 +266,7 @@ impl Driver {
         let snapshot = Snapshot {
             protocol: self.settings.protocol,
             session: self.session.saved_state(self.inbox.processed),
-            groups: self.groups.stored(self.inbox.has_orphans()),
+            groups: self.groups.stored(self.inbox.has_unprocessed_messages()),
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
             state: self.inbox.state.clone(),

@@ -184,7 +184,7 @@ impl Driver {
         let mut unknown = std::mem::take(&mut self.unknown);
         unknown.extend(self.invocations.on_session_lost(session, &error));
         self.streams.on_session_lost(session, &error);
-        self.inbox.track_orphans(&connection_id);
+        self.inbox.track_leftovers(&connection_id);
         self.inbox.on_session_lost(session, &error);
         self.groups.on_session_lost();
         self.watchers.on_session_lost();

@@ -1,4 +1,5 @@
-//! Records that start and end sessions, and change their groups and permissions.
+//! Records that start and end sessions, and change their groups and permissions. Also their conversions to
+//! and from the `stored` types, which are the Protobuf messages that are written to the log.
 
 use std::num::NonZeroU64;
 
@@ -15,7 +16,7 @@ pub struct Opened {
     /// The session's identity.
     pub identity: SessionIdentity,
     /// The *roles*, strings that grant permissions, as written in the access token or returned by the
-    /// `connect` handler.
+    /// application's `connect` event handler.
     pub roles: Box<[String]>,
     /// The session's initial groups.
     pub groups: Vec<GroupName>,
@@ -25,18 +26,21 @@ pub struct Opened {
     pub retention_seconds: u32,
     /// The connection state set by the application's `connect` handler.
     pub state: Option<HandlerState>,
-    /// Selects the messages from the initial groups' history that the session receives as it opens.
+    /// Selects the messages from the initial groups' history that the session receives as it opens. `None` if
+    /// it receives none.
     pub rewind: Option<Box<RewindPlan>>,
     /// Set if the session must end when its access token expires.
     pub token_expiry: Option<TokenExpiry>,
 }
 
-/// The hub time at which a session's access token expires. An `Option` of it takes only 8 bytes.
+/// The time at which a session's access token expires, by the hub's clock. It is never zero, so that
+/// `Option<TokenExpiry>` takes only 8 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenExpiry(NonZeroU64);
 
 impl TokenExpiry {
-    /// Returns `None` for time 0, which is stored for a session that may outlive its token.
+    /// Creates an expiry at `time`. Returns `None` for time 0, which is the stored value for a session that
+    /// may outlive its token.
     pub fn new(time: Time) -> Option<Self> {
         NonZeroU64::new(time.0).map(Self)
     }
@@ -68,8 +72,9 @@ pub enum EndReason {
     ProtocolViolation,
     /// The outbox exceeded its limits.
     OutboxFull,
-    /// The client did not resume within the retention period, or the session had no socket and was ended
-    /// early to make room for a new session of the same user, or its [`TokenExpiry`] has passed.
+    /// The client did not resume within the retention period, or the session's [`TokenExpiry`] has passed.
+    /// Also used when a session without a socket is ended early, to make room for a new session of the same
+    /// user.
     Expired,
     /// The session was evicted because the process was over its memory budget (R9).
     Evicted,
@@ -86,6 +91,7 @@ stored_enum!(
 );
 
 impl Opened {
+    /// Returns the size of the record's variable-length fields.
     pub(super) fn size(&self) -> Size {
         let SessionIdentity { connection_id, user_id, custom_subprotocol, .. } = &self.identity;
         let size = Size::of(connection_id.as_str())

@@ -18,7 +18,9 @@ use crate::process::block_on;
 /// Limits for the health request. The timeout is below the 30 s that Docker allows a health check by default.
 /// The body limit fits the largest response, which names 100 damaged hubs.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
+/// The time limit for each trial connection in `reachable_address`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The port to check if no address is given or configured.
 const DEFAULT_PORT: u16 = 7081;
 
 /// Arguments of `health`.
@@ -54,8 +56,11 @@ pub fn run(args: &HealthArgs) -> Result<(), Failure> {
     print(state)
 }
 
-/// Returns the address at which to reach a listener. For a wildcard address that is loopback, in the family that
-/// accepts a connection: a container may have only one, and its health check can't see the gateway's flags.
+/// Returns the address at which to reach a listener that is bound to `listen`.
+///
+/// A wildcard address is replaced by IPv4 loopback, or by IPv6 loopback if only that accepts a connection.
+/// Both are tried because a container may have only one IP version, and the gateway may have got its actual
+/// address from a flag, which the health check can't see.
 async fn reachable_address(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
@@ -67,6 +72,8 @@ async fn reachable_address(listen: SocketAddr) -> SocketAddr {
     if !accepts(ipv4).await && accepts(ipv6).await { ipv6 } else { ipv4 }
 }
 
+/// Requests `path` from the listener that is bound to `listen`. Fails unless the response has a success
+/// status.
 async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<()> {
     let address = reachable_address(listen).await;
     let url = format!("http://{address}{path}").parse()?;

@@ -1,9 +1,11 @@
 //! Finds the ack to drop for the `lose-next-ack` *fault*, a simulated network failure. That fault lets the
 //! client's next request execute, and then breaks the connection instead of sending the ack.
 //!
-//! The inbound stream is scanned for requests that start after the fault was injected, and the outbound
-//! stream for their acks. Frame boundaries are tracked from the start of the socket, so that scanning can
-//! start at any time, but payloads are decoded only while the fault is pending.
+//! The fault is *pending* from its injection until an ack is dropped. During that time, the bytes from the
+//! client are scanned for new requests, and the bytes to the client for the acks of those requests. Scanning
+//! must begin at the start of a WebSocket message, and a fault can be injected at any time. So message
+//! boundaries are tracked for the socket's whole life, but payloads are decoded only while the fault is
+//! pending.
 
 use std::io::{Cursor, ErrorKind};
 
@@ -26,8 +28,8 @@ const READ_BUFFER_BYTES: usize = 1024;
 #[derive(Default)]
 pub(super) struct UnackedRequests {
     ack_ids: Vec<AckId>,
-    /// The error acks that the current write contains for these requests: the byte offset of each in the
-    /// write, and its ack id. These ids have been taken out of `ack_ids`.
+    /// The acks in the buffer being written that report an error for one of these requests. Each entry is the
+    /// ack's byte offset in that buffer, and its ack id. These ids have been taken out of `ack_ids`.
     error_acks: Vec<(usize, AckId)>,
 }
 
@@ -41,17 +43,20 @@ impl UnackedRequests {
 
 /// Scans the client's bytes for requests.
 pub(super) struct RequestScanner {
+    /// Tracks whether the bytes read so far end between two WebSocket messages.
     boundary: BoundaryTracker,
     /// The parser for the client's frames, created when scanning starts.
     reader: Option<Box<WebSocket<InboundBuffer>>>,
-    /// Set once the client has closed or violated the protocol. Later bytes are not parsed as frames.
+    /// Set once the client has sent a close frame or violated the WebSocket protocol. Later bytes are not
+    /// parsed as frames.
     has_ended: bool,
     encoding: Encoding,
     message_bytes_max: usize,
 }
 
 impl RequestScanner {
-    /// Creates a scanner. `read_ahead` contains the bytes that were already received.
+    /// Creates a scanner. `read_ahead` contains the WebSocket bytes that were received together with the
+    /// upgrade request. `message_bytes_max` is the maximum size of a client message.
     pub(super) fn new(read_ahead: &[u8], encoding: Encoding, message_bytes_max: usize) -> Self {
         let mut boundary = BoundaryTracker::default();
         boundary.advance(read_ahead);
@@ -59,12 +64,13 @@ impl RequestScanner {
     }
 
     /// Advances over the next bytes from the client. `unacked` is `Some` while the fault is pending. In that
-    /// case, adds to it the ack id of each request that these bytes complete.
+    /// case, the ack id of each request that ends in `bytes` is added to `unacked`.
     pub(super) fn advance(&mut self, mut bytes: &[u8], unacked: Option<&mut UnackedRequests>) {
         if self.has_ended {
             return;
         }
         let Some(unacked) = unacked else { return self.boundary.advance(bytes) };
+        // Skip the rest of a message that began before the fault was injected.
         while self.reader.is_none() && !self.boundary.is_at_boundary() {
             let Some((first, remainder)) = bytes.split_first() else { return };
             self.boundary.advance(std::slice::from_ref(first));
@@ -95,9 +101,11 @@ impl RequestScanner {
     }
 }
 
-/// Scans the gateway's output for acks. It relies on the socket's writer task to pass whole frames to
-/// `poll_write`, and to pass a frame again in full if none of it was written.
+/// Scans the gateway's output for acks. It parses only buffers that start at a message boundary, and can't
+/// find an ack that is split over two buffers. So the socket's writer task must pass whole frames to
+/// `poll_write`, and must pass a frame again in full if none of it was written.
 pub(super) struct AckScanner {
+    /// Tracks whether the bytes written so far end between two WebSocket messages.
     boundary: BoundaryTracker,
     encoding: Encoding,
 }
@@ -108,8 +116,11 @@ impl AckScanner {
     }
 
     /// Returns the number of bytes that may be written before the ack to drop, which is the first success ack
-    /// for a request in `unacked`. Returns the length of `bytes` if they contain no such ack. An error ack on
-    /// the way is not dropped: its id moves to `unacked.error_acks`.
+    /// for a request in `unacked`. Returns the length of `bytes` if they contain no such ack. `unacked` is
+    /// `Some` while the fault is pending.
+    ///
+    /// An ack that reports an error is not dropped, because its request was not executed. Its id moves from
+    /// `unacked.ack_ids` to `unacked.error_acks`.
     ///
     /// # Errors
     /// If `bytes` starts with the ack to drop, returns its id. The caller must then break the connection.
@@ -130,12 +141,13 @@ impl AckScanner {
                 && unacked.remove(ack_id)
             {
                 if is_executed {
+                    // Put the id back, so that this ack is found again once the bytes before it are written.
                     unacked.ack_ids.push(ack_id);
                     return if offset == 0 { Err(ack_id) } else { Ok(offset) };
                 }
                 unacked.error_acks.push((offset, ack_id));
             }
-            offset += frame.bytes;
+            offset += frame.length;
         }
         Ok(bytes.len())
     }
@@ -162,7 +174,7 @@ impl AckScanner {
 /// A complete WebSocket frame.
 struct Frame<'a> {
     /// The length in bytes, including the header.
-    bytes: usize,
+    length: usize,
     /// The kind and payload, or `None` for a control or continuation frame.
     message: Option<(FrameKind, &'a [u8])>,
 }
@@ -179,7 +191,7 @@ fn first_frame(bytes: &[u8]) -> Option<Frame<'_>> {
         OpCode::Data(Data::Binary) => Some(FrameKind::Binary),
         _ => None,
     };
-    Some(Frame { bytes: end, message: kind.map(|kind| (kind, payload)) })
+    Some(Frame { length: end, message: kind.map(|kind| (kind, payload)) })
 }
 
 #[cfg(test)]

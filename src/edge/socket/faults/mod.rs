@@ -1,6 +1,8 @@
-//! Fault injection on the sockets of some hubs, to demonstrate and test how clients recover.
+//! Injects *faults*, which are simulated network failures, into the sockets of selected hubs. The demo page
+//! and tests use them to show how clients recover.
 //!
-//! Unless the gateway is given a [`FaultInjector`], no socket is registered and no fault can be injected.
+//! Each socket of those hubs *registers* with the gateway's [`FaultInjector`], so that the injector can find
+//! it. A gateway without an injector can't inject faults.
 
 mod lost_ack;
 mod stream;
@@ -31,7 +33,7 @@ pub enum Fault {
     LoseNextAck,
 }
 
-/// Selects the sockets that match all of its fields that are set.
+/// A filter that selects sockets. A socket must match every field that is `Some`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct SocketFilter {
@@ -41,11 +43,11 @@ pub struct SocketFilter {
     pub connection_id: Option<String>,
 }
 
-/// The fault injector for the sockets of some hubs.
+/// Keeps track of the sockets of selected hubs, and injects faults into them.
 pub struct FaultInjector {
     /// The names of the hubs whose sockets accept faults. `None` stands for all hubs.
     hubs: Option<&'static [&'static str]>,
-    /// The accepted upgrades whose sockets are not registered yet.
+    /// Counts the accepted WebSocket upgrades whose sockets are not registered yet.
     upgrades: TaskTracker,
     /// The newest socket of each session.
     sockets: Mutex<HashMap<ConnectionId, RegisteredSocket>>,
@@ -69,23 +71,30 @@ impl FaultInjector {
         Arc::new(Self { hubs: None, upgrades: TaskTracker::new(), sockets: Mutex::default() })
     }
 
-    /// Injects a fault into every intact socket that matches `filter`. Returns false if there is none.
+    /// Injects a fault into every socket that matches `filter` and has not been dropped by an earlier fault.
+    /// [`Fault::LoseNextAck`] skips raw clients, which get no acks. Returns false if no socket got the fault.
     pub fn inject_matching(&self, filter: &SocketFilter, fault: Fault) -> bool {
         let targets = self.targets();
         targets.iter().filter(|target| target.matches(filter, fault) && target.inject(fault)).count() > 0
     }
 
-    /// Returns true while a client may see its socket as open, although a fault would miss that socket, or
-    /// would keep the client from learning how to resume.
+    /// Returns true if some socket is not ready for faults yet, although its client may already see it as
+    /// open. There are two such cases:
+    ///
+    /// - The socket is not registered yet, so a fault would miss it.
+    /// - The socket has not sent its `connected` message, which has the reconnection token. After a fault,
+    ///   its client could not resume.
     pub fn has_opening_sockets(&self) -> bool {
         !self.upgrades.is_empty() || self.targets().iter().any(|target| target.is_opening())
     }
 
+    /// Returns the fault state of every registered socket.
     fn targets(&self) -> Vec<Arc<FaultTarget>> {
         self.sockets.lock().values().map(|socket| Arc::clone(&socket.target)).collect()
     }
 
-    /// Returns a guard to hold from before an upgrade's response is sent until its socket is registered.
+    /// Returns a guard that makes `has_opening_sockets` return true. Take it before the response to a
+    /// WebSocket upgrade is sent, and drop it once the socket is registered.
     pub(in crate::edge) fn track_upgrade(&self) -> TaskTrackerToken {
         self.upgrades.token()
     }
@@ -129,7 +138,7 @@ impl FaultInjector {
 struct Registration {
     injector: Arc<FaultInjector>,
     connection_id: ConnectionId,
-    /// The id of the socket's attachment.
+    /// Tells this guard's socket apart from the session's other sockets.
     attach_id: AttachId,
 }
 

@@ -1,7 +1,8 @@
-//! Read and write halves that inject faults into a connection.
+//! Wrappers for the read half and the write half of a connection that inject *faults*: simulated network
+//! failures.
 //!
-//! They wrap the real connection, so the socket's tasks just see a broken or blocked stream. Only the sockets
-//! of a hub with fault injection use them.
+//! The tasks that read and write the socket know nothing about faults, and just see a broken or blocked
+//! connection. Only the sockets of hubs with fault injection are wrapped. There are three faults:
 //!
 //! - `cut` breaks the connection, and is logged at once.
 //! - `stall` blocks reads and writes for its duration, and is logged when it ends. As on a dead network, a
@@ -33,13 +34,14 @@ type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
 
 /// The details of a socket that fault injection needs.
 pub struct FaultSocket {
-    /// The id by which fault requests address the socket.
+    /// The session's id, by which the fault injector selects the socket.
     pub connection_id: ConnectionId,
-    /// The session's user, by which fault requests can also address the socket.
+    /// The session's user, if it has one. The fault injector can also select sockets by user.
     pub user_id: Option<UserId>,
     /// The session's outbox, used to log the number of unacknowledged messages.
     pub outbox: SharedOutbox,
-    /// The state shared by the socket's tasks, used to prevent a ping timeout during a stall.
+    /// The state that the socket's reader and writer tasks share. A stall records client activity in it, so
+    /// that the gateway does not close the socket for unanswered pings.
     pub link: Link,
     /// The encoding of the socket's messages.
     pub encoding: Encoding,
@@ -49,8 +51,8 @@ pub struct FaultSocket {
 
 impl FaultSocket {
     /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
-    /// that were already read after the upgrade request. The injector uses `attach_id` to recognize a
-    /// session's newest socket.
+    /// that were already read after the upgrade request. `attach_id` is higher for each later socket of a
+    /// session, so the injector can tell which one is the newest.
     pub fn wrap_halves(
         self,
         read_half: ReadHalf,
@@ -81,10 +83,13 @@ pub(super) struct FaultTarget {
 #[derive(Default)]
 struct State {
     cut: CutState,
+    /// The current stall, if any.
     stall: Option<Stall>,
     /// The requests whose ack may be dropped. `Some` while a `lose-next-ack` fault is pending.
     unacked: Option<UnackedRequests>,
+    /// Wakes the task that last polled the read half, so that it notices a new fault.
     reader_waker: Option<Waker>,
+    /// Wakes the task that last polled the write half, so that it notices a new fault.
     writer_waker: Option<Waker>,
     /// Set by the first write, which carries the `connected` message if the client has a subprotocol.
     has_written: bool,
@@ -92,13 +97,15 @@ struct State {
     has_ended: bool,
 }
 
-/// The progress of a `cut` fault. The next read or write carries out a requested cut. Dropping an ack also
-/// sets `Done`.
+/// Whether a fault has broken the connection.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum CutState {
+    /// No fault has broken the connection.
     #[default]
     Intact,
+    /// A `cut` was injected. The next read or write carries it out.
     Requested,
+    /// A `cut` or a `lose-next-ack` has broken the connection. All reads and writes fail.
     Done,
 }
 
@@ -108,11 +115,12 @@ struct Stall {
     ends_at: Instant,
 }
 
-/// The timer that wakes a half at the end of a stall.
+/// The timer that wakes the reader or writer task at the end of a stall. `None` outside a stall.
 type StallTimer = Option<Pin<Box<Sleep>>>;
 
 impl FaultTarget {
-    /// Returns true if `filter` selects this socket, and `fault` can have an effect on it.
+    /// Returns true if `filter` selects this socket, and `fault` can have an effect on it. No fault affects a
+    /// socket that is already cut, and a raw client gets no acks that could be lost.
     pub(super) fn matches(&self, filter: &SocketFilter, fault: Fault) -> bool {
         let FaultSocket { connection_id, user_id, encoding, .. } = &self.socket;
         filter.connection_id.as_deref().is_none_or(|id| id == connection_id.as_str())
@@ -124,7 +132,8 @@ impl FaultTarget {
             && self.state.lock().cut == CutState::Intact
     }
 
-    /// Returns true until the `connected` message is written. Without it, a client can't resume.
+    /// Returns true until the `connected` message is written. That message has the token that a client needs
+    /// to resume. A raw client gets no such message, so the result is always false for its socket.
     pub(super) fn is_opening(&self) -> bool {
         self.socket.encoding != Encoding::Raw && !self.state.lock().has_written
     }
@@ -170,7 +179,8 @@ impl FaultTarget {
             *stall_timer = None;
             return Poll::Ready(Ok(()));
         };
-        // The gateway causes the silence, so it must not count towards the client's ping timeout.
+        // During a stall, the client's answers to pings are not read. Record activity, so that the gateway
+        // does not take the client for dead.
         self.socket.link.record_activity();
         let timer = stall_timer.get_or_insert_with(|| Box::pin(sleep_until(stall.ends_at)));
         if timer.deadline() != stall.ends_at {
@@ -183,7 +193,8 @@ impl FaultTarget {
         Poll::Ready(Ok(()))
     }
 
-    /// Logs a fault and its effect. `unacknowledged` is the number of messages in the session's outbox.
+    /// Logs a fault and its effect. `unacknowledged` is the number of messages in the session's outbox, or
+    /// `None` if the socket has ended.
     fn log_fault(&self, fault: &str, effect: &str, unacknowledged: Option<usize>) {
         let connection_id = &self.socket.connection_id;
         tracing::info!(fault, %connection_id, effect, unacknowledged, "fault injected");

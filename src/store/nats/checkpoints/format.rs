@@ -1,6 +1,6 @@
-//! The format of a *checkpoint set*, the keyed entries that together hold a hub's state. A set is stored as
-//! numbered *writes* on one NATS subject. Each write is a list of changes, split into *pieces* that fit in
-//! one NATS message. This module does no I/O. All integers are little-endian.
+//! The format of a *checkpoint set*, the keyed entries (*parts*) that together hold a hub's state. A set is
+//! stored as numbered *writes* on one NATS subject. Each write is a list of changes, split into *pieces* that
+//! fit in one NATS message. This module does no I/O. All integers are little-endian.
 //!
 //! A piece has this layout:
 //!
@@ -37,7 +37,7 @@ use crate::store::{Checkpoint, CheckpointChange};
 /// The maximum size of a piece without its header, in bytes.
 pub const PIECE_BYTES: usize = 512 << 10;
 pub const PIECE_HEADER_BYTES: usize = 24;
-/// The encoded size of a *part*, one keyed entry of the set, without its key and content, in bytes.
+/// The encoded size of a saved part, without its key and content, in bytes.
 pub const PART_HEADER_BYTES: usize = 17;
 
 /// Encodes a write and splits it into pieces, one per NATS message. Each piece has a header and at most
@@ -61,11 +61,12 @@ pub fn encode_pieces(
     split(write_number, &write, piece_bytes)
 }
 
-/// Splits the write in `pieces` again, into pieces of another size. It also appends a change without effect.
-/// That gives the write another hash, so that readers don't mix its old and new pieces.
+/// Reassembles a write from its `pieces`, and splits it into pieces that hold at most `piece_bytes` of it. A
+/// change that has no effect is appended first. That gives the write another hash, so that readers don't mix
+/// its old and new pieces.
 pub fn split_again(write_number: u64, pieces: &[Bytes], piece_bytes: usize) -> Vec<Bytes> {
     let mut write = Vec::from_iter(pieces.iter().map(|piece| &piece[PIECE_HEADER_BYTES..])).concat();
-    // Delete the empty key, which no part has.
+    // Append a delete of the empty key. It has no effect, because no part has that key.
     put_length_prefixed(&mut write, b"");
     write.put_u8(0);
     split(write_number, &write, piece_bytes)

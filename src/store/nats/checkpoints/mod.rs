@@ -4,8 +4,8 @@
 //!
 //! A set's *live size* is the size of the parts that are not replaced or deleted. When the stored size
 //! exceeds twice the live size plus some slack, the writer *compacts* the set: it stores all parts in one
-//! write, called a *base*, and purges the earlier messages. Like loading at startup, this briefly needs twice
-//! the set's size in memory.
+//! write, called a *base*, and purges the earlier messages. A compaction briefly needs twice the set's size
+//! in memory, as does loading the set at startup.
 
 pub mod format;
 
@@ -27,8 +27,8 @@ use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, 
 /// The upper limit of the *compaction slack*, the number of bytes by which a set's stored size may exceed
 /// twice its live size before a compaction is due.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
-/// The compaction slack is at most the smallest storage limit of NATS divided by this, so that the sets of
-/// many hubs can't use up a small limit.
+/// The compaction slack is also at most the storage capacity of NATS divided by this number, so that the
+/// slack of many hubs can't fill a small store.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
 /// A write that copies at most this many bytes of sessions' unacknowledged messages (R13) gets
 /// `Priority::Checkpoint`. Larger copies get `Priority::MessageCopy`, which is refused sooner when space is
@@ -47,6 +47,7 @@ pub struct CheckpointSets {
     stream: Stream,
     /// A set's subject is `<subject_prefix>.<term>`.
     subject_prefix: String,
+    /// The writer of the set that this process wrote to last, or `None` before the first write.
     writer: Mutex<Option<SetWriter>>,
 }
 
@@ -132,8 +133,9 @@ impl CheckpointSets {
         self.finish_write(writer).await.map_err(in_doubt)?;
         space.record_stored(priority, bytes);
         drop(claim);
-        // The caller trims the log after a complete checkpoint, and the trimmed records can't replace a lost
-        // write. So check that NATS still has the set's earlier writes.
+        // The hub part completes a checkpoint, and the caller then trims the log. After that, a lost write
+        // could no longer be rebuilt from the log's records. So check now that NATS still has all of the
+        // set's writes.
         if completes_set && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.piece_count) {
             return Err(in_doubt(self.damaged_error()));
         }
@@ -208,7 +210,8 @@ impl CheckpointSets {
         let (connection, subject) = (&self.stream.connection, self.subject_of(writer.term));
         let piece_bytes = self.piece_bytes();
         if writer.unsent_pieces.first().is_some_and(|piece| piece.len() > PIECE_HEADER_BYTES + piece_bytes) {
-            // `max_payload` has been lowered.
+            // The pieces no longer fit, because the message size limit of NATS (`max_payload`) has been
+            // lowered.
             let pieces = split_again(writer.write_number, &writer.unsent_pieces, piece_bytes);
             writer.piece_count = writer.piece_count - writer.unsent_pieces.len() as u64 + pieces.len() as u64;
             writer.unsent_pieces = pieces;

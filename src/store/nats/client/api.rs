@@ -97,7 +97,7 @@ impl From<RawMessageError> for ApiError {
 impl From<ApiError> for StoreError {
     /// Classifies an error as definite (the request had no effect) only if it has a code that NATS returns
     /// before it starts to replicate the message. Other codes, and failures without a response, are
-    /// indefinite.
+    /// indefinite: the request may have taken effect.
     fn from(ApiError { code, text }: ApiError) -> Self {
         let needs_change = |advice| misconfigured(format!("{text}: {advice}"));
         let is_unreservable = code == Some(ErrorCode::STORAGE_RESOURCES_EXCEEDED)
@@ -108,7 +108,8 @@ impl From<ApiError> for StoreError {
             ErrorCode::ACCOUNT_RESOURCES_EXCEEDED | ErrorCode::INSUFFICIENT_RESOURCES => {
                 definite(StoreErrorCause::Full(format!("{text}: give JetStream more file storage")))
             }
-            // A stream with `discard: new` checks its size before it replicates a message.
+            // This failure is definite: a stream that refuses messages when full (`discard: new`) checks its
+            // size before it replicates a message.
             ErrorCode::STREAM_STORE_FAILED if text.contains("maximum bytes exceeded") => {
                 definite(StoreErrorCause::Full(format!(
                     "{text}: raise the stream's max_bytes with `nats stream edit`"
@@ -118,7 +119,8 @@ impl From<ApiError> for StoreError {
                 "{text}: NATS can't reserve a new stream's max_bytes. Give the account or the servers more \
                  file storage, or remove a hub"
             ))),
-            // The next attempt knows the account's limits.
+            // The NATS account requires a `max_bytes` on each stream. A retry can succeed, because it queries
+            // the account's limits again and then sets one.
             ErrorCode::STREAM_MAX_BYTES_REQUIRED => transient(text),
             ErrorCode::NO_LIMITS => needs_change("set nats_replicas to a tier that the NATS account has"),
             ErrorCode::CLUSTER_NO_PEERS => {

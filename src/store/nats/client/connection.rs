@@ -1,7 +1,7 @@
 //! The main connection to NATS. It sends requests and classifies their failures as *definite* (nothing was
 //! stored) or *indefinite* (the request may have taken effect). It is not tied to any stream. In this file, a
 //! *leader* is the NATS server that leads a stream. The *failover task* (`failover.rs`) moves the main
-//! connection to another server if the current one can't reach a leader. It finds such a server through the
+//! connection to another server if the current one can't reach a leader. It finds a better server through the
 //! *standbys*, idle connections to each configured URL.
 
 use std::sync::Arc;
@@ -65,8 +65,8 @@ impl NextServer {
         *self.0.lock() = Some(address);
     }
 
-    /// Makes the client that `options` creates dial this server when it next reconnects, and log why
-    /// its attempts fail.
+    /// Adds a reconnect callback to `options`. The callback selects the server that was passed to `set`, if
+    /// any, and logs why earlier connection attempts failed.
     fn install(&self, options: ConnectOptions) -> ConnectOptions {
         let (next, throttle) = (self.clone(), KeyedLogThrottle::new(RECONNECT_FAILURE));
         options.reconnect_to_server_callback(move |pool, _| {
@@ -104,14 +104,15 @@ pub struct Connection {
     pub space: Arc<SpaceTracker>,
     /// The server that the failover task has chosen for the next reconnect, if any.
     pub next_server: NextServer,
-    /// Notifies the failover task of the transient failures passed to `report_failure`. The value is the name
-    /// of the stream that the latest such request concerned, if any.
+    /// Notifies the failover task of requests that failed with a transient error. The value is the name of
+    /// the stream that the latest failed request concerned, if any.
     pub leader_failures: watch::Sender<Option<String>>,
     /// Creates the options for further connections.
     pub login: Login,
-    /// Set by [`Connection::too_large`], and cleared by the task in `payload_limit.rs`.
+    /// Set when a message is refused because it exceeds `max_payload`. A background task (`payload_limit.rs`)
+    /// clears the flag, and checks whether the limit has been raised.
     pub has_refused_payload: AtomicBool,
-    /// The latest operation that the user's permissions did not allow.
+    /// The error for the latest operation that the NATS user's permissions did not allow, if any.
     denial: watch::Receiver<Option<StoreError>>,
 }
 
@@ -150,8 +151,9 @@ impl Connection {
         })
     }
 
-    /// Runs `operation`, but fails with advice as soon as the user's permissions deny something. NATS does not
-    /// answer a denied request, so the operation itself could only time out.
+    /// Runs `operation`, but fails as soon as NATS reports a permissions violation on this connection. The
+    /// error names the permissions that the NATS user needs. NATS does not answer a denied request, so the
+    /// operation itself could only time out.
     pub async fn unless_denied<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
         let mut denial = self.denial.clone();
         let denied = async { denial.wait_for(Option::is_some).await.ok()?.clone() };
@@ -162,7 +164,8 @@ impl Connection {
         }
     }
 
-    /// Returns the error for a message of `bytes` that exceeds `max_payload`, and has that limit checked again.
+    /// Returns the error for a message of `bytes` that exceeds `max_payload`. Also asks the background task
+    /// to check whether that limit has been raised.
     pub fn too_large(&self, bytes: usize) -> StoreError {
         self.has_refused_payload.store(true, Ordering::Relaxed);
         definite(StoreErrorCause::TooLarge { bytes })
@@ -208,7 +211,7 @@ impl Connection {
     ) -> Result<Option<Message>> {
         self.check_connected()?;
         let bytes = request.payload.as_ref().map_or(0, Bytes::len);
-        // The client's own timeout does not cover waiting for space in its queue.
+        // The NATS client's own timeout does not cover waiting for space in its send queue.
         match timeout(time_limit, self.client.send_request(subject.to_owned(), request.timeout(None))).await {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(error)) => match error.kind() {
@@ -221,8 +224,8 @@ impl Connection {
     }
 
     /// Runs one JetStream API `request` under the request timeout. `stream` is the stream that it concerns,
-    /// if any. Returns `None` if the response has the error code `tolerated_code`. Transient failures are
-    /// reported to the failover task.
+    /// if any. Returns `None` if the response has the error code `tolerated_code`, such as "stream not
+    /// found". Transient failures are reported to the failover task.
     pub async fn call<T>(
         &self,
         stream: Option<&str>,
@@ -231,7 +234,7 @@ impl Connection {
     ) -> Result<Option<T>> {
         let attempt = async {
             self.check_connected()?;
-            // The library's own timeout does not cover waiting for space in its queue.
+            // The NATS client's own timeout does not cover waiting for space in its send queue.
             match timeout(REQUEST_TIMEOUT, request).await {
                 Ok(Ok(response)) => Ok(Some(response)),
                 Ok(Err(error)) if error.code == Some(tolerated_code) => Ok(None),
@@ -243,7 +246,7 @@ impl Connection {
         attempt.await.inspect_err(|error| self.report_failure(stream, error))
     }
 
-    /// Sends a JetStream API request that the library has no suitable method for. Pass the future to
+    /// Sends a JetStream API request that `async_nats` has no suitable method for. Pass the future to
     /// [`Connection::call`]. `subject` is relative to `$JS.API`.
     pub async fn api_request<T: DeserializeOwned>(
         &self,
@@ -257,14 +260,14 @@ impl Connection {
         }
     }
 
-    /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
-    /// A success, or a rejection for lack of space, is also recorded in the space tracker.
+    /// Makes one attempt to store a message, and returns its sequence number in the stream. A definite
+    /// failure has stored nothing. A success, or a rejection for lack of space, is also recorded in
+    /// `self.space`.
     ///
-    /// This sends a plain NATS request instead of calling `Context::publish`, so that each attempt can have
-    /// its own time limit. `Context::publish` uses the same limit for every attempt. It also limits the
-    /// attempts in flight, and keeps counting those that the caller has abandoned. That would matter here,
-    /// because most attempts are abandoned: an append stops waiting for the response once its message is read
-    /// back.
+    /// This sends a plain NATS request, because `jetstream::Context::publish` has two drawbacks. It uses the
+    /// same time limit for every attempt. And it limits the number of attempts in flight, including those
+    /// that the caller has abandoned. Most attempts are abandoned here: an append stops waiting for the
+    /// response once its message has been read back from the stream.
     pub async fn publish(
         &self,
         subject: &str,
@@ -322,7 +325,7 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     }
 }
 
-/// Starts to connect to each URL in the background, unless there is one URL and one replica.
+/// Starts to connect a standby to each URL in the background, unless there is one URL and one replica.
 async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
     let mut standbys = Vec::new();
     if settings.replicas == 1 && settings.urls.len() == 1 {
@@ -345,8 +348,10 @@ async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
 
 /// Makes one attempt to open the main connection. Returns it with the login that worked.
 ///
-/// With TLS, tries to start with the handshake first. A server that does not expect that sends its greeting,
-/// which fails the attempt at once. The other order would have to wait for a timeout.
+/// A NATS server with TLS either sends a plaintext greeting before the TLS handshake, or expects the
+/// handshake first. This tries the handshake first, and then the other order. If the first guess is wrong,
+/// the server's greeting makes it fail at once, whereas waiting for a greeting that never comes would take a
+/// timeout.
 async fn dial(settings: &NatsSettings, next_server: &NextServer, events: &Events) -> Result<(Client, Login)> {
     let mut login = Login::new(settings)?;
     login.is_tls_first = settings.requires_tls();
@@ -368,11 +373,13 @@ async fn dial(settings: &NatsSettings, next_server: &NextServer, events: &Events
     }
 }
 
-/// Logs the events of the main connection, and passes them on.
+/// Logs the events of the main connection, and passes connects, disconnects and permission errors on to the
+/// [`Connection`].
 #[derive(Clone)]
 struct Events {
     state_changes: watch::Sender<()>,
     denial: watch::Sender<Option<StoreError>>,
+    /// The configured `nats_prefix`, for error messages.
     prefix: String,
     error_throttle: Arc<KeyedLogThrottle<String>>,
 }
@@ -389,7 +396,8 @@ impl Events {
     }
 
     fn report_error(&self, mut error: String) {
-        // Throttle without the quoted subject, because each request may have its own inbox.
+        // Throttle by the text before the quoted subject. The subject may be a reply subject that differs for
+        // each request, which would make every error look new.
         let kind = error.split('"').next().unwrap_or_default().to_owned();
         if kind.to_ascii_lowercase().contains("permissions violation") {
             let prefix = &self.prefix;

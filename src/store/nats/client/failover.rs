@@ -1,10 +1,12 @@
-//! Moves the connection away from a NATS server that accepts clients but is cut off from the other servers.
+//! Moves the gateway's *main connection*, which carries all reads and writes, away from a NATS server that
+//! accepts clients but is cut off from the other servers.
 //!
-//! Through a single connection, such a server looks the same as a stream that is electing a leader. So a
-//! process keeps an idle *standby* connection to each URL. When a stream's leader can't be reached, the
-//! process queries the stream through every standby, and moves only to a server that does reach the leader.
-//! Other gateways send *probes*, requests that check if this gateway is still running. This gateway answers
-//! them on its standbys too, so that it is not declared gone while its main connection is cut off.
+//! Through a single connection, such a server looks the same as a stream that is electing its *leader*, the
+//! server that accepts its writes. So a process keeps an idle *standby* connection to each URL. When a
+//! stream's leader can't be reached, the process queries the stream through every standby, and moves only to
+//! a server that does reach the leader. Other gateways send *probes*, requests that check if this gateway is
+//! still running. This gateway answers them on its standbys too, so that it is not declared gone while its
+//! main connection is cut off.
 
 use std::time::{Duration, Instant};
 
@@ -45,14 +47,17 @@ pub fn spawn(connection: &Connection, heartbeat_stream: String) {
 /// afterwards, as a single failure.
 struct Failover {
     main_client: Client,
+    /// Tells the main connection which server to dial when it reconnects.
     next_server: NextServer,
     standbys: Vec<Standby>,
-    /// The stream of heartbeats. It is part of every comparison, because a gateway that can't reach it is
-    /// declared gone.
+    /// The name of the stream of heartbeats. It is part of every comparison, because a gateway that can't
+    /// reach it is declared gone.
     heartbeat_stream: String,
 }
 
 impl Failover {
+    /// Runs the comparisons for each reported failure. `failures` holds the name of the stream that the
+    /// latest failed request concerned, if any.
     async fn run(self, mut failures: watch::Receiver<Option<String>>) {
         while failures.changed().await.is_ok() {
             let failed_at = Instant::now();
@@ -127,7 +132,7 @@ impl Failover {
 }
 
 /// Counts the streams whose leader responds through `client` and has recently heard from a majority of the
-/// stream's replicas: within `max_age` or `LEADER_LEASE`, whichever is shorter.
+/// stream's replicas: within `max_age` or 3 s (`LEADER_LEASE` in `stream.rs`), whichever is shorter.
 async fn count_reachable_leaders(client: &Client, streams: &[String], max_age: Duration) -> usize {
     let query_info =
         |name| query::<StreamInfo>(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT);

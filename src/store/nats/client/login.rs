@@ -18,7 +18,7 @@ use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::nats::settings::NatsSettings;
 use crate::telemetry::LogThrottle;
 
-/// The client disconnects from a server that is silent for three ping intervals.
+/// The interval between pings. The NATS client disconnects from a server that is silent for three intervals.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,10 +28,12 @@ const UNREADABLE: &str = "the login for NATS can't be read, so the previous one 
 #[derive(Clone)]
 pub struct Login {
     settings: NatsSettings,
-    /// The last credentials that could be read. They stand in for a file that is being replaced.
+    /// The last credentials that could be read. They are used while the file is unreadable, as when it is
+    /// being replaced.
     credentials: Arc<Mutex<Credentials>>,
+    /// Limits how often the warning about unreadable credentials is logged.
     unreadable_throttle: LogThrottle,
-    /// True if the TLS handshake precedes the server's greeting (`handshake_first` in NATS).
+    /// True if the TLS handshake precedes the server's first message, `INFO` (`handshake_first` in NATS).
     pub is_tls_first: bool,
 }
 
@@ -64,7 +66,7 @@ impl Login {
                 .connection_timeout(CONNECT_TIMEOUT)
                 .require_tls(self.settings.requires_tls())
                 .max_reconnects(None);
-        // The library reads these files at each handshake.
+        // `async_nats` reads these files again at each TLS handshake.
         if let Some(path) = self.settings.tls_ca.clone() {
             options = options.add_root_certificates(path);
         }
@@ -143,8 +145,8 @@ impl Credentials {
         }
     }
 
-    /// Reads a credentials file, in which the JWT and then the seed each stand between two lines of dashes.
-    /// The seed has a checksum, so a file that is cut short fails.
+    /// Reads a NATS credentials file. It holds the user's JWT and then the user's *seed* (private key), each
+    /// on the line after a `-----BEGIN` line. The seed has a checksum, so a truncated file is detected.
     fn read_file(path: &Path) -> io::Result<Self> {
         let text = std::fs::read_to_string(path)?;
         let lines = Vec::from_iter(text.lines().map(str::trim));

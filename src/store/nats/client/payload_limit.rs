@@ -1,7 +1,10 @@
-//! Watches a `max_payload` that has become too small while the gateway runs.
+//! Recovers from a message size limit of NATS (`max_payload`) that has become too small while the gateway
+//! runs.
 //!
-//! NATS states the limit only to a new connection. A client learns of a lower one when the server closes its
-//! connection over a large message. It would never learn of a higher one, so this module asks for it.
+//! NATS reports the limit only when a client connects. If the limit is lowered, the server disconnects a
+//! client that exceeds it, and the client learns the new limit as it reconnects. If the limit is raised,
+//! nothing tells the client. So while the limit is too small, this module reads it through a temporary
+//! connection, and reconnects the gateway's main connection once it has risen.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -14,7 +17,7 @@ use super::api::query;
 use super::connection::{Connection, REQUEST_TIMEOUT};
 use crate::telemetry::LogThrottle;
 
-/// The interval at which the limit is asked for while it is too small.
+/// The interval between two checks of the limit.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const TOO_SMALL: &str = "the max_payload of NATS is too small";
 
@@ -29,7 +32,9 @@ async fn run(connection: Weak<Connection>) {
         sleep(CHECK_INTERVAL).await;
         let Some(connection) = connection.upgrade() else { return };
         let max_payload = connection.client.max_payload();
-        // A subscription's backlog can hold messages from before the gateway's own limits were lowered.
+        // A limit that fits the configured message size may still be too small: a subscription's backlog can
+        // hold larger messages, from before that size was lowered. So also react to a message that was
+        // refused as too large.
         let has_refused = connection.has_refused_payload.swap(false, Ordering::Relaxed);
         if !has_refused && max_payload >= connection.settings.max_payload_min() {
             continue;
@@ -52,7 +57,8 @@ async fn run(connection: Weak<Connection>) {
 async fn current_limit(connection: &Connection) -> Option<usize> {
     let options = connection.login.options().name("oncewire limit check");
     let client = options.connect(&connection.settings.urls).await.ok()?;
-    // The account's limit arrives after the login, but before any response.
+    // The NATS account may have a lower limit than the server. NATS sends that limit after the login, but
+    // before any response, so wait for the response to an arbitrary request.
     query::<IgnoredAny>(&client, "$JS.API.INFO".to_owned(), REQUEST_TIMEOUT).await?;
     Some(client.max_payload())
 }

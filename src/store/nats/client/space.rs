@@ -1,14 +1,15 @@
 //! Tracks the free file storage of NATS, and refuses writes before it runs out.
 //!
 //! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, even the
-//! purges that would free space. An account at its limit rejects the checkpoint that would allow a trim. So
-//! the last part of each limit is a reserve, and a write's [`Priority`] decides how much of it the write may
-//! use. Heartbeats, and the records of a gateway's start or end, are never refused here.
+//! purges that would free space. A NATS account at its storage limit rejects the checkpoint that would allow
+//! a log to be trimmed. So the last part of each limit is a reserve, and a write's [`Priority`] decides how
+//! much of it the write may use. Heartbeats, and the records of a gateway's start or end, are never refused
+//! here.
 //!
 //! The limits and their usage come from the JetStream API (`$JS.API.INFO`) for the NATS account, and from
-//! each server's monitoring page `/jsz`. A `max_bytes` on the checkpoint stream is a limit too.
-//! Between two measurements, this gateway adds the writes that it sees.
-//! All sizes are in bytes of one replica.
+//! each server's monitoring page `/jsz`. A `max_bytes` on the checkpoint stream is a limit too. Each query of
+//! these sources is a *measurement*. Between two measurements, this gateway estimates the usage by adding the
+//! writes that it sees. All sizes are in bytes of one replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,10 +69,11 @@ pub enum Priority {
     Checkpoint,
 }
 
-/// The storage from which streams get their `max_bytes`, if the account requires one.
+/// The storage to divide among the streams, if the NATS account requires a size limit (`max_bytes`) on each
+/// stream.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamBudget {
-    /// The smallest known limit of the account and the servers, in bytes.
+    /// The smallest storage limit of the account and the servers, in bytes. `None` if no limit is known.
     pub capacity: Option<u64>,
     /// The largest `max_bytes` that the account allows for a stream.
     pub stream_bytes_max: u64,
@@ -83,6 +85,7 @@ pub struct SpaceTracker {
     monitor: Monitor,
     monitor_urls: Vec<String>,
     replicas: u8,
+    /// The name of the stream that stores the checkpoints.
     checkpoint_stream: String,
     state: Mutex<State>,
     /// Held by the task that waits for a measurement in `measure_if_due`, so that other tasks share that
@@ -122,14 +125,15 @@ struct Usage {
 
 /// One storage limit and its estimated usage.
 struct Limit {
+    /// The result of the last measurement.
     reported_usage: Usage,
     measured_at: Instant,
-    /// Stored bytes that `reported_usage` may not include yet.
+    /// Stored bytes that `reported_usage` may not include yet. The estimated usage is the sum of the two.
     unreported_bytes: u64,
     /// The bytes stored in the current period and in the previous one. A period lasts at least `REPORT_LAG`,
     /// so NATS has reported all writes from before these two periods. Their sum therefore caps
-    /// `unreported_bytes`. Without the cap, a lower measurement after a trim would look like unreported
-    /// writes, and the estimate would never fall.
+    /// `unreported_bytes`. The cap is needed because any excess of the estimate over a new measurement is
+    /// taken for unreported writes. Without it, the estimate would never fall, even after a trim.
     recent_bytes: [u64; 2],
     /// The start of the current period of `recent_bytes`.
     rotated_at: Instant,
@@ -241,7 +245,7 @@ impl SpaceTracker {
         self.state.lock().is_rejecting = is_rejecting;
     }
 
-    /// Returns the size of the smallest storage limit, used or free, or `u64::MAX` if no limit is known.
+    /// Returns the total size of the smallest storage limit, or `u64::MAX` if no limit is known.
     pub fn capacity(&self) -> u64 {
         self.state.lock().limits.values().map(|limit| limit.reported_usage.capacity).min().unwrap_or(u64::MAX)
     }
@@ -360,8 +364,8 @@ impl Limit {
         let required_bytes = match priority {
             // A publish is admitted only while the whole reserve is free, but may then use up to half of it.
             // Requiring its size on top of the reserve would refuse large publishes before `pressure` reports
-            // `Full`. They could then stay refused, because only that report makes the gateway that leads a
-            // hub trim its log at once.
+            // `Full`. They could then stay refused for long, because a hub's log is trimmed immediately only
+            // when `Full` is reported.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
             // messages, because the log can't be trimmed without those copies.

@@ -34,8 +34,9 @@ pub const READ_BYTES: usize = 2 << 20;
 /// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
 const READ_ATTEMPT_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
-/// The *lease*: a stream's leader is trusted only if it has heard from a majority within this time. No other
-/// leader can exist yet, because an election starts only after 4 s of silence.
+/// The *leader's lease*: a stream's leader is trusted only if it has heard from a majority of the stream's
+/// replicas within this time. No other leader can exist yet, because an election starts only after 4 s of
+/// silence.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
 /// The time to wait for a new leader after asking the current one to step down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
@@ -62,19 +63,19 @@ impl StoredMessage {
     }
 }
 
-/// A server's response to `STREAM.INFO`. It replaces the library's `Info`, which omits the server's clock and
-/// hides the message counts of subjects.
+/// A server's response to `STREAM.INFO`. It replaces the `Info` type of `async_nats`, which omits the
+/// server's clock and hides the message counts of subjects.
 #[derive(Deserialize)]
 pub struct StreamInfo {
     pub config: Config,
     pub state: StreamState,
     #[serde(default)]
     pub cluster: ClusterInfo,
-    /// The server's clock when it responded.
+    /// The server's clock when it responded, as an RFC 3339 timestamp.
     #[serde(default)]
     ts: String,
     /// The minimum amount by which this machine's clock is ahead of the server's, in milliseconds. Negative
-    /// if it is behind.
+    /// if it is behind. `None` if it was not measured, or the server's timestamp is invalid.
     #[serde(skip)]
     pub clock_skew_ms: Option<i64>,
 }
@@ -87,7 +88,7 @@ pub struct StreamState {
     pub bytes: u64,
     pub first_seq: u64,
     pub last_seq: u64,
-    /// Messages that are missing between the first and the last.
+    /// The number of messages that are missing between the first and the last.
     pub num_deleted: u64,
     /// The message count of each subject, if requested.
     subjects: BTreeMap<String, u64>,
@@ -103,8 +104,9 @@ fn is_active_within(replica: &PeerInfo, period: Duration) -> bool {
     (replica.current || !replica.active.is_zero()) && replica.active < period.min(LEADER_LEASE)
 }
 
-/// Returns how far the server's timestamp lies outside `requested_at..=responded_at`, in milliseconds. The
-/// result is positive if the local clock is ahead.
+/// Returns how far `server_time` lies outside `requested_at..=responded_at`, the local times of a request and
+/// its response, in milliseconds. The result is positive if the local clock is ahead, and `None` if
+/// `server_time` is not an RFC 3339 timestamp.
 pub fn clock_skew_ms(
     requested_at: OffsetDateTime,
     server_time: &str,
@@ -181,7 +183,7 @@ impl Stream {
     }
 
     /// Requests the stream's state and measures the clock skew. Unless the response is from a leader with a
-    /// valid lease, fails and reports that to the connection, which may then move to another server.
+    /// valid lease, fails and reports the failure, so that the connection may be moved to another server.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
         let Some(info) = self.request_info(query).await? else { return Ok(None) };
@@ -297,7 +299,8 @@ impl Stream {
         Ok((responses.next().await, responses))
     }
 
-    /// Reads the message that `select` specifies from the stream's leader.
+    /// Reads one message from the stream's leader. `select` specifies which. Returns `None` if there is no
+    /// such message.
     async fn get(
         &self,
         select: impl FnOnce(RawMessageBuilder) -> RawMessageBuilder,

@@ -8,9 +8,11 @@
 //! * NATS refuses the batch. The batcher forms a new one from the appends that are still queued.
 //! * The outcome is unknown. The batcher resends the same bytes, without a time limit.
 //!
-//! If `max_payload` is lowered, a batch with an unknown outcome may no longer fit. The batcher then *withdraws*
-//! it: it publishes a *placeholder* under the same message id, and NATS stores only the first of the two. The
-//! placeholder is a copy of an earlier batch, which readers ignore like any other duplicate.
+//! If the message size limit of NATS (`max_payload`) is lowered, a batch with an unknown outcome may be too
+//! large to resend. The batcher then *withdraws* the batch by publishing a small *placeholder* with the same
+//! `Nats-Msg-Id` header. NATS deduplicates by that header, so it stores either the batch or the placeholder,
+//! and the fetcher sees which. The placeholder is a copy of an earlier batch, which readers ignore like any
+//! other duplicate.
 //!
 //! An append fails only if no part of it can have been stored, unless the log itself is closed or fails.
 
@@ -39,13 +41,15 @@ use crate::store::{StoreError, StoreErrorCause};
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a record batch, in bytes. A larger record is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// A larger record batch can be withdrawn. A NATS server with a lower `max_payload` is of no use anyway.
+/// Only a record batch larger than this many bytes gets a `Nats-Msg-Id` header, and so can be withdrawn.
+/// Smaller batches need none, because they fit any `max_payload` with which a gateway can work.
 const WITHDRAWABLE_BYTES_MIN: usize = 32 << 10;
-/// The size limit of the stored batch that is kept as a placeholder, in bytes.
+/// The batcher keeps its latest stored batch of at most this many bytes, for use as a placeholder.
 const PLACEHOLDER_BYTES_MAX: usize = 4 << 10;
 
-/// A subscription copies a message into a new record, for a worker or as a dead letter. That record is at
-/// most this many bytes larger than the one that published the message.
+/// The maximum number of bytes by which a subscription's copy of a message is larger than the record that
+/// published it. A subscription makes such a copy, in a new record, to deliver the message to a worker or to
+/// publish it as a dead letter.
 pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 
 /// Returns how many bytes a record must stay below the size limit of a NATS message. The margin ensures that
@@ -54,13 +58,15 @@ pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 fn copy_overhead(body: &Body) -> usize {
     match body {
         Body::Published(_) | Body::Sent(_) => COPY_OVERHEAD_BYTES,
-        // A transaction with `advanced` publishes dead letters, which are such copies already.
+        // `advanced` is set only in a transaction that publishes dead letters. Those are copies already, so
+        // they need no margin.
         Body::Transaction(transaction) if transaction.advanced.is_none() => COPY_OVERHEAD_BYTES,
         _ => 0,
     }
 }
 
-/// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
+/// Returns true if a log or the append queue still accepts this record when it is `excess` bytes over its
+/// size limit. The record's class decides how much of the reserve beyond that limit it may use.
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
         ReserveClass::Ordinary => false,
@@ -73,7 +79,8 @@ pub fn fits_reserve(body: &Body, excess: u64) -> bool {
 /// Queues the appends to one log, and sends them as record batches.
 pub struct Batcher {
     fetcher: Arc<Fetcher>,
-    /// The size in bytes at which the stream counts as full.
+    /// The configured size in bytes at which the stream counts as full. `None` for the heartbeat log, which
+    /// has no limit.
     bytes_max: Option<u64>,
     queue: Mutex<Queue>,
     /// Notified when an append is queued or the batcher is closed.
@@ -83,6 +90,7 @@ pub struct Batcher {
 #[derive(Default)]
 struct Queue {
     appends: VecDeque<Append>,
+    /// The memory that `appends` use, in bytes.
     bytes: usize,
     /// The error for new appends, once the batcher is closed or has failed.
     refusal: Option<StoreError>,
@@ -120,7 +128,7 @@ impl Append {
     }
 
     /// Fails if NATS has too little space for this append. Never fails for an append that is partly sent, or
-    /// that has only `ReserveClass::Unconditional` records.
+    /// whose records are all exempt from size limits (`ReserveClass::Unconditional`).
     fn check_space(&self, space: &SpaceTracker) -> Result<()> {
         let priority = match ReserveClass::of_all(&self.records) {
             _ if !self.is_unsent() => return Ok(()),
@@ -134,8 +142,8 @@ impl Append {
 }
 
 impl Queue {
-    /// Builds the next record batch. Returns its records and its encoded message, or `None` if no records are
-    /// queued.
+    /// Builds the next record batch, of at most `bytes_max` bytes unless its first record is larger. Returns
+    /// its records and its encoded message, or `None` if no records are queued.
     fn build_batch(&mut self, header: BatchHeader, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
         let (mut records, mut slices, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
         for Append { records: append_records, encoded, stored_end, sent_end, .. } in &mut self.appends {
@@ -332,7 +340,8 @@ impl Batcher {
             queue.fail(&error, |append| append.check_space(space).is_err());
         }
         let Some(excess) = self.fetcher.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
-        // A smaller reserve is divided in the same proportions.
+        // `fits_reserve` assumes a reserve of `RESERVE_BYTES`. If this log's reserve is smaller, scale the
+        // excess up to match.
         let excess = excess.saturating_mul(RESERVE_BYTES) / reserve_bytes;
         queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
             append.is_unsent() && !append.fits_reserve(excess)
@@ -341,6 +350,9 @@ impl Batcher {
 
     /// Publishes a record batch, and resends it while the outcome is unknown. On success this never returns:
     /// the caller cancels it when the fetcher sees the batch.
+    ///
+    /// `placeholder` is the message with which to withdraw the batch, or `None` if no small batch has been
+    /// stored yet.
     ///
     /// `Ok` holds the reason why the batch was definitely not stored. `Err` means that the stream lost the
     /// batch or the fetcher has stopped.
@@ -375,9 +387,9 @@ impl Batcher {
         };
         self.fetcher.update_known_sequence(sequence);
         loop {
-            // NATS has confirmed the batch as message number `sequence` of the stream. If the fetcher passes
-            // that number without seeing the batch, NATS has lost it and given the number to another message,
-            // unless the confirmation was for the placeholder.
+            // NATS has confirmed message number `sequence` of the stream. The fetcher may still pass that
+            // number without seeing the batch. After a withdrawal, this means that the placeholder was stored
+            // instead. Otherwise NATS has lost the batch, and has given its number to another message.
             let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });
@@ -394,8 +406,9 @@ impl Batcher {
         }
     }
 
-    /// Waits between two attempts. First reports `error` to the connection, and fails the unsent appends that
-    /// have timed out, or all unsent appends if the store is full.
+    /// Waits between two attempts. First reports `error` to the connection, which may then move to another
+    /// NATS server. Also fails the unsent appends that have timed out, or all unsent appends if the store is
+    /// full.
     async fn back_off(&self, error: &StoreError) {
         let connection = self.connection();
         connection.report_failure(Some(&self.fetcher.source.stream.name), error);

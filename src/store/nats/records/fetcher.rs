@@ -36,8 +36,8 @@ use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
 /// The memory limit for buffered record batches, in bytes. The newest batch is exempt.
 pub const BUFFER_BYTES_MAX: usize = 16 << 20;
-/// The fetcher polls the stream after this long without a message. The interval doubles up to
-/// [`POLL_INTERVAL_MAX`].
+/// The fetcher polls the stream after this long without a message. While the silence lasts, the interval
+/// doubles up to [`POLL_INTERVAL_MAX`].
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// The interval between requests for the stream's state from the leader.
@@ -69,14 +69,16 @@ pub struct State {
     pub known_sequence: u64,
     /// The estimated size of the stream: the leader's last report plus the messages accepted since.
     pub stream_bytes: u64,
-    /// The stream's `max_bytes` in the leader's last report. Negative if it has none.
+    /// The size limit that NATS enforces on the stream, from the leader's last report. Negative if there is
+    /// none.
     pub max_bytes: i64,
     /// The stream's last sequence when the leader last reported its size. Only later messages are added to
     /// `stream_bytes`.
     counted_sequence: u64,
     /// The amount by which the local clock was ahead of the leader's in its last report, in milliseconds.
+    /// `None` if it could not be measured.
     pub clock_skew_ms: Option<i64>,
-    /// The sequence at which the batcher's in-flight record batch was first seen.
+    /// The sequence at which the batcher's in-flight record batch was first seen, or `None` until it is seen.
     pub in_flight_sequence: Option<u64>,
     /// The memory used by `buffer`, in bytes.
     pub buffer_bytes: usize,
@@ -85,8 +87,9 @@ pub struct State {
     /// A loss that was passed to `report_loss`. The task that calls `run` first tries to record it in NATS,
     /// and then sets it as `failure`.
     reported_loss: Option<StoreError>,
-    /// The value of `Connection::connect_count` when the leader last confirmed that the stream still has the
-    /// accepted messages. If it is `None`, or the count has changed since, the stream must be verified again.
+    /// The number of times that the gateway had connected to NATS when the leader last confirmed that the
+    /// stream still has the accepted messages. If this is `None`, or the gateway has reconnected since, the
+    /// stream must be verified again.
     verified_connect_count: Option<u64>,
     /// The batcher's in-flight record batch, kept so that it need not be decoded when it is read back.
     in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
@@ -154,7 +157,8 @@ impl Fetcher {
         &self.source.stream.connection
     }
 
-    /// Follows the stream until the log is closed or fails. Returns the error to pass to [`Fetcher::fail`].
+    /// Follows the stream until the log is closed or fails. `subscription` receives the republished messages.
+    /// Returns the error to pass to [`Fetcher::fail`].
     pub async fn run(&self, subscription: Subscriber) -> StoreError {
         let Err(error) = tokio::select! {
             result = self.follow(subscription) => result,
@@ -173,7 +177,8 @@ impl Fetcher {
         self.state_changed.notify_waiters();
     }
 
-    /// Returns true if the stream is known to continue the history that the fetcher has accepted.
+    /// Returns true if the leader has confirmed that the stream still has the accepted messages, and there
+    /// has been no reconnect or sign of a loss since.
     pub fn is_verified(&self) -> bool {
         self.state.lock().verified_connect_count == Some(self.connection().connect_count())
     }
@@ -296,8 +301,8 @@ impl Fetcher {
         let (mut state_changes, mut poll_interval) = (connection.state_changes.clone(), POLL_INTERVAL_MIN);
         loop {
             self.release_and_update_health();
-            // A message that the leader has reported is usually already on its way through the subscription,
-            // so wait briefly for it.
+            // If the next message is known to be stored, its republished copy is usually on its way. So wait
+            // briefly for that copy before reading from the stream.
             let wait = if self.next_missing().is_some() { RETRY_PAUSE } else { poll_interval };
             tokio::select! {
                 biased;

@@ -29,8 +29,8 @@ pub const BATCH_RECORDS_MAX: usize = 4096;
 pub const HEADER_BYTES: usize = 33;
 /// The size of each record's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
-/// The maximum number of batchers that `ContinuityChecker` tracks. On seeing one more, it forgets them all
-/// and starts again.
+/// The maximum number of batchers that `ContinuityChecker`, the detector of lost batches, tracks. On seeing
+/// one more, it forgets them all and starts again.
 pub const BATCHERS_MAX: usize = 4096;
 
 /// Returns the offset of the first record in the message at `sequence`.
@@ -65,7 +65,8 @@ impl BatchHeader {
         })
     }
 
-    /// Encodes a record batch with this header. `slices` are slices of [`EncodedRecords`].
+    /// Encodes a record batch with this header. The `slices` follow the header in order. Each holds whole
+    /// records, taken from an [`EncodedRecords`].
     pub fn encode(self, slices: &[&[u8]]) -> Bytes {
         let mut out =
             Vec::with_capacity(HEADER_BYTES + slices.iter().map(|slice| slice.len()).sum::<usize>());
@@ -124,6 +125,7 @@ pub struct RecordBatch {
 }
 
 impl RecordBatch {
+    /// Decodes a message of the stream named `stream`. That name is used only in errors.
     pub fn decode(stream: &str, StoredMessage { sequence, bytes }: &StoredMessage) -> Result<Self> {
         let malformed = || damaged(stream, format!("message {sequence} is not a record batch"));
         let header = BatchHeader::decode(bytes).ok_or_else(malformed)?;
@@ -162,8 +164,10 @@ impl RecordBatch {
 /// Detects record batches that NATS acknowledged and then lost. This works because a batcher sends a batch
 /// only after its previous one is stored.
 ///
-/// A gap in the batch numbers alone proves nothing, because the first batch that a reader sees from a batcher
-/// may be a late duplicate of an old one. So the check also uses `BatchHeader::previous_sequence`.
+/// A gap in a batcher's batch numbers alone proves nothing. The missing batches may precede the point where
+/// the check started, and the first batch seen may be a late duplicate of an even older one. So a gap counts
+/// as a loss only if `BatchHeader::previous_sequence` shows that the missing batch was stored at or after
+/// that point.
 pub struct ContinuityChecker {
     /// The sequence from which all record batches have been checked.
     start_sequence: u64,

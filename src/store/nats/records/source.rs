@@ -19,7 +19,8 @@ use crate::store::nats::layout::{StreamKind, epoch_of};
 /// The number of consecutive responses from the stream's leader that must show a loss before it is believed.
 /// A single response may come from a server that is no longer the leader.
 const LOSS_RESPONSES_MIN: usize = 3;
-/// After this many responses, a loss is believed even if they all came from the same server.
+/// A replicated stream's loss should be confirmed by a second server. After this many responses, it is
+/// believed even if they all came from the same server.
 const LOSS_RESPONSES_MAX: usize = 10;
 /// The pause between two checks of a suspected loss.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,8 +59,9 @@ impl LogSource {
         }
     }
 
-    /// Repeats a failed [`LogSource::check`] until it passes or the loss is certain. Returns the stream's
-    /// state if the log is intact, and `HistoryLost` if it is not.
+    /// Repeats [`LogSource::check`], which has indicated a loss, until it passes or the loss is certain.
+    /// `known_sequence` is the highest sequence that the stream is known to have reached. Returns the
+    /// stream's state if the log is intact, and `HistoryLost` if it is not.
     ///
     /// One server with a damaged disk must not make a hub lost. So if the stream has replicas, the first
     /// leader that reports a loss is asked to step down, and the check is repeated with the next leader. If
@@ -101,8 +103,9 @@ impl LogSource {
         }
     }
 
-    /// Checks that the leader's `info` shows this log intact up to `known_sequence`. That sequence must have
-    /// been known before `info` was requested.
+    /// Checks that the leader's `info` shows this log intact up to `known_sequence`. `info` is `None` if the
+    /// stream does not exist. `known_sequence` must have been stored before `info` was requested, or an older
+    /// response could look like a loss.
     pub fn check<'a>(&self, info: Option<&'a StreamInfo>, known_sequence: u64) -> Result<&'a StreamInfo> {
         let evidence = match info {
             None => "the stream is gone".to_owned(),

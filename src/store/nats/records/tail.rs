@@ -19,7 +19,7 @@ use crate::store::nats::client::connection::RETRY_PAUSE;
 use crate::store::nats::client::stream::StoredMessage;
 use crate::store::{RecordPage, StoreErrorCause, Tail};
 
-/// The number of records at which a tail stops adding record batches to a page.
+/// A reader returns records in *pages*. It stops adding record batches to a page at this number of records.
 const PAGE_RECORDS: usize = 1024;
 
 /// The state of one tail or scan.
@@ -27,8 +27,10 @@ pub struct Reader {
     fetcher: Arc<Fetcher>,
     /// The offset at which the tail starts. Earlier records are skipped.
     from: Offset,
-    /// The stream sequence of the next record batch. The fetcher reads it to decide what to keep buffered.
+    /// The number (*sequence*) of the stream's message that holds the next record batch. The fetcher reads it
+    /// to decide what to keep buffered.
     next_sequence: Arc<AtomicU64>,
+    /// Detects record batches that are missing from the stream.
     continuity: ContinuityChecker,
     /// The unprocessed messages of the last read from the stream.
     unread_messages: VecDeque<StoredMessage>,
@@ -50,8 +52,8 @@ impl Reader {
         }
     }
 
-    /// Makes the fetcher keep the record batches that this reader still needs, and count them in the log's
-    /// lag. A tail calls this, and a scan does not.
+    /// Makes the fetcher keep the record batches that this reader still needs, and include this reader when
+    /// it reports how far the slowest reader lags. A tail calls this, and a scan does not.
     pub fn register(&self) {
         self.fetcher.register_cursor(&self.next_sequence);
     }
@@ -112,8 +114,8 @@ impl Reader {
                 Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
                 result => self.unread_messages = result?.into(),
             }
-            // Drop messages beyond the fetcher's position, because only the fetcher verifies that the stream
-            // has not lost or replaced messages.
+            // Drop the messages that the fetcher has not reached yet, because only the fetcher verifies that
+            // the stream has not lost or replaced messages.
             let last_sequence = self.fetcher.state.lock().last_sequence;
             self.unread_messages.retain(|message| message.sequence <= last_sequence);
         }

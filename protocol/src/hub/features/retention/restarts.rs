@@ -1,36 +1,45 @@
-//! The starts of the gateway that lie within the retained log. They determine the age of a subscription's
-//! message, and the epoch in its idempotency key.
+//! Remembers the gateway restarts that lie within the retained log. Subscriptions need two facts about a
+//! restart.
+//!
+//! The first is its downtime, which does not count towards the age of a message.
+//!
+//! The second is whether it ended an epoch, as a start from a restored backup does. A message's *idempotency
+//! key*, by which workers recognise a repeated delivery, contains the epoch in which the message was
+//! published. That key must stay the same after a restore. Of the epoch, the key contains only the *prefix*:
+//! its upper 64 bits.
 
 use std::collections::BTreeMap;
 
 use crate::log::{Downtime, Offset, Time};
 
-/// The maximum number of downtimes that are kept apart. Beyond it, the oldest is added to the next, so the
-/// messages between the two are kept for longer.
+/// The maximum number of entries in `Restarts::downtimes`. Beyond it, the oldest downtime is merged into the
+/// second oldest. Messages that were published between those two then seem younger than they are, and so
+/// expire later.
 const DOWNTIMES_MAX: usize = 64;
 
-/// The downtimes and restores since the log start. This is hub-wide state.
+/// The downtimes and the ended epochs since the log start. This is hub-wide state.
 #[derive(Debug)]
 pub struct Restarts {
-    /// The upper 64 bits of each epoch that a restore has ended, by the offset of the first record after it.
+    /// The prefix of each epoch that a restore has ended. The key is the offset of the next epoch's first
+    /// record.
     pub(super) ended_epochs: BTreeMap<u64, u64>,
     /// The downtimes, oldest first.
     pub(super) downtimes: Vec<Downtime>,
 }
 
 impl Restarts {
-    /// Notes that the epoch with this prefix ends before `offset`.
+    /// Notes that the epoch with this prefix has ended. `offset` is that of the next epoch's first record.
     pub fn end_epoch(&mut self, offset: Offset, epoch_prefix: u64) {
         self.ended_epochs.insert(offset.0, epoch_prefix);
     }
 
-    /// Returns the prefix of the epoch in which the record at `offset` was appended, unless that is the current
-    /// epoch.
+    /// Returns the prefix of the epoch in which the record at `offset` was appended, or `None` if that is the
+    /// current epoch.
     pub fn ended_epoch_of(&self, offset: Offset) -> Option<u64> {
         self.ended_epochs.range(offset.0.saturating_add(1)..).next().map(|(_, prefix)| *prefix)
     }
 
-    /// Notes a downtime before the record at `offset`, whose time is `end`.
+    /// Notes a downtime. `offset` and `end` are the offset and the time of the first record after it.
     pub fn add_downtime(&mut self, offset: Offset, end: Time, duration_ms: u64) {
         self.downtimes.push(Downtime { offset: offset.0, end: end.0, duration_ms });
         if self.downtimes.len() > DOWNTIMES_MAX {
@@ -45,7 +54,8 @@ impl Restarts {
         later.fold(0, |total, downtime| total.saturating_add(downtime.duration_ms))
     }
 
-    /// Forgets what concerns only the records before `start`.
+    /// Forgets the restarts at or before `start`, the new log start. They affect only records that are no
+    /// longer retained.
     pub(super) fn raise_start(&mut self, start: u64) {
         self.ended_epochs.retain(|offset, _| *offset > start);
         self.downtimes.retain(|downtime| downtime.offset > start);

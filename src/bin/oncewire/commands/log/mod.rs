@@ -115,7 +115,9 @@ struct LocationArgs {
 
 /// The location of the logs.
 enum Location {
+    /// In this data directory.
     Disk(PathBuf),
+    /// In the NATS cluster that this configuration names.
     Nats(Box<Config>),
 }
 
@@ -141,7 +143,9 @@ impl LocationArgs {
     }
 }
 
-/// Returns `given`, else the data directory of the gateway that `file` configures, else the image's default.
+/// Returns the data directory: `given` if it is set, else the one that the configuration file `file` selects,
+/// else the one in `defaults`, which a container image may set. Returns `None` if none of these yields a
+/// directory.
 fn data_directory(
     given: Option<&Path>,
     file: Option<&Path>,
@@ -154,7 +158,7 @@ fn data_directory(
     }
 }
 
-/// An operation that both stores support.
+/// An operation that both the disk store and the NATS store support.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
     /// Summarises each hub's contents.
