@@ -214,6 +214,26 @@ fn a_replay_waits_for_a_full_backlog_and_leaves_other_messages_alone() {
 }
 
 #[test]
+fn a_replay_that_is_killed_at_the_last_attempt_keeps_the_dead_letter() {
+    let dev = Dev::with_dead_letters("--backlog-max 1 --backoff-seconds 0");
+    dev.subscription_ok(
+        "create last --group dead --deliveries-max 1 --backoff-seconds 0 --ack-wait-seconds 3",
+    );
+    dev.publish(&[mail(r#""data":"first""#)]);
+    dev.work("mailer", "deadLetter");
+    dev.wait_for_count("last", "waiting", 1);
+    // The full backlog makes the replay wait while it holds the dead letter.
+    dev.publish(&[mail(r#""data":"second""#)]);
+    let replay = RunningProcess::start(&mut dev.command(&["subscription", "replay", "last"]));
+    dev.wait_for_count("last", "outstanding", 1);
+    drop(replay);
+    assert!(dev.work("mailer", "complete").contains("second"));
+    assert_eq!(dev.subscription_ok("replay last").trim(), "replayed dead letters: 1");
+    assert!(dev.work("mailer", "complete").contains("first"));
+    assert_eq!(dev.show("last")["deliveriesMax"], 2);
+}
+
+#[test]
 fn a_replay_drops_no_message_that_is_not_a_dead_letter() {
     let dev = Dev::with_dead_letters("");
     for (name, pattern, group) in [("wide", "dead*", "deadline"), ("exact", "dead", "dead")] {

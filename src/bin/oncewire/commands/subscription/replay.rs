@@ -1,8 +1,12 @@
 //! `oncewire subscription replay`: takes dead letters from the subscription that collects them, and publishes
-//! them again.
+//! them again. In that *collecting subscription*, a dead letter is a message like any other: it is pulled,
+//! leased and settled, and has a limited number of delivery attempts.
 //!
 //! One transaction publishes a dead letter again and completes it. So no matter when the command fails or is
-//! killed, each dead letter has either been replayed once or is still in the subscription.
+//! killed, no dead letter is replayed twice, or completed without being replayed.
+//!
+//! An interrupted replay does use up one of the dead letter's attempts, and after its last attempt a message is
+//! dropped. So the command allows one more attempt before it pulls, and takes that back only if it succeeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use axum::http::{Method, StatusCode};
 use clap::Args;
+use oncewire_protocol::hub::DELIVERIES_MAX;
 use oncewire_protocol::wire::{GroupName, SubscriptionName};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
@@ -32,9 +37,9 @@ const SOURCE_GROUP_KEY: &str = "source-group";
 const OTHER_KEYS: [&str; 4] = ["subscription", "attempts", "position", "reason"];
 /// How long a pull waits for the next dead letter, in seconds.
 const PULL_SECONDS: &str = "10";
-/// The pause before a transaction is retried, after it was refused because a subscription of the target group
-/// has a full backlog. The pause is shorter than any lease, so the dead letter's lease, which is renewed
-/// before each pause, does not expire.
+/// The pause before a transaction is retried, after it was refused because a subscription of the group that
+/// it publishes to has a full backlog. The dead letter's lease is renewed before each pause. The pause is
+/// shorter than the shortest possible lease, so the lease does not expire meanwhile.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The maximum number of times that one dead letter's transaction is retried because of a full backlog.
 const RETRIES_MAX: u32 = 120;
@@ -79,7 +84,6 @@ struct DeadLetter {
 #[derive(Deserialize)]
 struct Delivery {
     id: String,
-    attempt: u32,
 }
 
 /// The body of the request that publishes a dead letter again and completes it.
@@ -99,17 +103,28 @@ struct Message<'a> {
     metadata: BTreeMap<&'a str, &'a str>,
 }
 
-/// Replays dead letters and prints their number. `backlog` is the number of waiting and outstanding messages
-/// that the subscription reported at the start. It is the default for `--count`, so that the command ends
-/// even if replayed messages keep coming back as dead letters. Fails if a replay fails, or if a pull returns
-/// nothing before `backlog` dead letters have been replayed.
+/// Replays up to `--count` dead letters, and prints how many were replayed.
+///
+/// `backlog` is the number of waiting and outstanding messages that the collecting subscription reported at
+/// the start. It is the default for `--count`, so that the command ends even if replayed messages keep coming
+/// back as dead letters.
+///
+/// # Errors
+/// Fails if a replay fails. Also fails if a pull returns nothing although fewer than `backlog` dead letters
+/// have been replayed. The rest are then presumably leased, or waiting for their next attempt.
 pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result<(), Failure> {
+    let has_extra_attempt = change_attempts(client, args, 1).await?;
     let (mut replayed, mut outcome) = (0, Ok(true));
     while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
         outcome = replay_next(client, args).await;
         replayed += u64::from(matches!(outcome, Ok(true)));
     }
     print(&format!("replayed dead letters: {replayed}"))?;
+    if has_extra_attempt && outcome.is_ok() {
+        change_attempts(client, args, -1).await?;
+    } else if has_extra_attempt {
+        print("raised deliveries-max by 1, to keep the message that was not replayed")?;
+    }
     if !outcome? && replayed < backlog {
         let left = backlog - replayed;
         return Err(anyhow!("dead letters that are leased or in backoff: {left}. Try again later").into());
@@ -126,25 +141,26 @@ async fn replay_next(client: &RestClient, args: &ReplayArgs) -> Result<bool, Fai
     let Some(letter) = value.first() else { return Ok(false) };
     let outcome = republish(client, args, letter).await;
     if outcome.is_err() {
-        keep_one_attempt(client, args, letter.delivery.attempt).await?;
-        // Give the dead letter back to the subscription. An error here is harmless: either the lease will
-        // expire by itself, or the transaction has completed the dead letter after all.
+        // Give the dead letter back to the subscription. An error here is harmless. Either the lease will
+        // expire by itself, or it has already ended, because the transaction took effect and only its
+        // response was lost.
         let _ = settle(client, args, json!({"delivery": letter.delivery.id, "outcome": "abandon"})).await;
     }
     outcome.map(|()| true)
 }
 
-/// Raises the subscription's `deliveriesMax` if `attempt` is the last one, whose failure would end the message.
-async fn keep_one_attempt(client: &RestClient, args: &ReplayArgs, attempt: u32) -> Result<(), Failure> {
+/// Adds `change` to the collecting subscription's limit on attempts. Returns false, and changes nothing, if the
+/// result would be outside the allowed range.
+async fn change_attempts(client: &RestClient, args: &ReplayArgs, change: i32) -> Result<bool, Failure> {
     let path = ["subscriptions", args.name.as_str()];
     let response = client.call(Method::GET, &path, String::new()).await?;
     let mut settings: Settings = serde_json::from_slice(response.body())?;
-    if settings.deliveries_max > Some(attempt) {
-        return Ok(());
+    let attempts = settings.deliveries_max.and_then(|attempts| attempts.checked_add_signed(change));
+    settings.deliveries_max = attempts.filter(|attempts| (1..=DELIVERIES_MAX).contains(attempts));
+    if settings.deliveries_max.is_some() {
+        client.call(Method::PUT, &path, serde_json::to_string(&settings)?).await?;
     }
-    settings.deliveries_max = Some(attempt + 1);
-    client.call(Method::PUT, &path, serde_json::to_string(&settings)?).await?;
-    print(&format!("raised deliveries-max to {}, to keep the message that was not replayed", attempt + 1))
+    Ok(settings.deliveries_max.is_some())
 }
 
 /// Publishes and completes a dead letter in one transaction. Retries up to `RETRIES_MAX` times while a
