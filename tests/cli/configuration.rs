@@ -64,6 +64,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
          [[hubs.Chat.event_handlers]]\nurl_template = 'https://a/{file:key}?code=hidden'\nbearer_token = 'hidden'",
     );
     let mut show = oncewire_in(directory.path(), &["config", "show", "oncewire.toml", "--log", "debug"]);
+    show.arg("--retry-guard");
     show.env("ONCEWIRE_SECONDARY_KEY", "hidden").env("ONCEWIRE_LOG", "error").env("ONCEWIRE_DEMO", "false");
     let (code, stdout, stderr) =
         run_to_completion(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
@@ -75,6 +76,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         r#"access_key = "{file:key}" # file"#,
         r#"secondary_access_key = "***" # variable ONCEWIRE_SECONDARY_KEY"#,
         r#"log = "debug" # flag --log"#,
+        "retry_guard_seconds = 10 # flag --retry-guard",
         "demo = true # file",
         "hub_shards = 1 # file",
         r#"durability = "sync" # default"#,

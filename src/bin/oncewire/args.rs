@@ -36,7 +36,8 @@ pub struct DefaultArgs {
 }
 
 impl DefaultArgs {
-    /// Returns the defaults, which apply only if neither a flag nor the configuration file sets a value.
+    /// Returns the defaults. Each applies only if its setting gets no value from its ordinary flag or
+    /// environment variable, or from the configuration file.
     pub fn defaults(&self) -> Defaults {
         Defaults {
             listen: self.default_listen,
@@ -84,7 +85,8 @@ impl StorageArgs {
 pub struct RuleArgs {
     /// Publish a message only once if an SDK sends it again after a lost ack. An identical message that is
     /// sent on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
-    #[arg(long, env = "ONCEWIRE_RETRY_GUARD", value_parser = BoolishValueParser::new())]
+    #[arg(id = "retry_guard_seconds", long = "retry-guard", env = "ONCEWIRE_RETRY_GUARD")]
+    #[arg(value_parser = BoolishValueParser::new())]
     retry_guard: bool,
     /// Publish a message only once for each value of this metadata key, such as message-id
     #[arg(long, env = "ONCEWIRE_MESSAGE_ID_METADATA", value_name = "KEY")]
@@ -222,7 +224,8 @@ impl NatsArgs {
 
 /// Parses a secret, or a reference to one such as `{file:PATH}`.
 ///
-/// This never fails. A reference that cannot be resolved is reported when the secret is validated.
+/// This never fails. If a reference cannot be resolved, the returned `Secret` holds the error, and
+/// `Secret::problem` returns it.
 pub fn parse_secret(text: &str) -> Result<Secret, Infallible> {
     Ok(Secret::resolve(text))
 }
