@@ -112,8 +112,8 @@ impl Listeners {
         self.admin.as_ref().map(TcpListener::local_addr).transpose()
     }
 
-    /// Answers health probes on the plain HTTP and admin listeners while the gateway waits for NATS. Runs
-    /// until dropped, and completes only on error.
+    /// Answers health probes on the plain HTTP and admin listeners. Run it alongside `Gateway::open`, which
+    /// may wait a long time for NATS. Runs until dropped, and completes only if a listener can't be used.
     pub fn serve_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
         let (http, admin) = (self.http.as_ref(), self.admin.as_ref());
         Box::pin(edge::serve_during_startup(Arc::new(config.clone()), http, admin, admin::starting_router()))
@@ -164,7 +164,7 @@ pub struct Gateway {
     boot: BootId,
     /// True if a supervisor restarts this process when it is killed.
     is_supervised: bool,
-    /// The fault injector of a test's gateway.
+    /// Lets a test break this gateway's sockets. Set by `with_faults`.
     faults: Option<Arc<FaultInjector>>,
     readiness: Readiness,
     engine: Engine,
@@ -238,7 +238,9 @@ impl Gateway {
         Self { is_supervised, ..self }
     }
 
-    /// Lets `faults` break this gateway's sockets. It is for tests, and adds no route.
+    /// Registers this gateway's sockets with `faults`, so that a test can break them by calling the injector.
+    /// This does not expose the injector over HTTP. If the demo is enabled, the demo's own injector is used
+    /// and `faults` is ignored.
     pub fn with_faults(self, faults: Arc<FaultInjector>) -> Self {
         Self { faults: Some(faults), ..self }
     }

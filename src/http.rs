@@ -114,9 +114,11 @@ impl fmt::Debug for HttpClient {
 }
 
 impl HttpClient {
-    /// Creates a client that uses no proxy, and trusts the CAs in the PEM file `tls_ca`, or the system's CAs
-    /// if `tls_ca` is `None`. If `is_https` is false, no CAs are loaded, so the client also works on a system
-    /// that has none.
+    /// Creates a client that uses no proxy.
+    ///
+    /// `is_https` says whether the client will be used for `https` URLs. If so, it trusts the CAs in the PEM
+    /// file `tls_ca`, or the system's CAs if `tls_ca` is `None`. If not, no CAs are loaded, so the client
+    /// also works on a system that has none.
     ///
     /// # Errors
     /// Fails if `is_https` is true and the CA certificates can't be loaded.
@@ -276,9 +278,10 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
 
 /// Rewrites an entry of `NO_PROXY` into a form that reqwest understands.
 ///
-/// reqwest never matches entries such as `host:8080`, `*.example.com` and `[::1]`, so the port, the `*` and
-/// the brackets are removed. The result applies to all ports of the host. reqwest matches a lone `*` only
-/// against host names, so all IP address ranges are added to it.
+/// * reqwest never matches entries such as `host:8080`, `*.example.com` and `[::1]`, so the port, the `*` and
+///   the brackets are removed. The result applies to all ports of the host.
+/// * To reqwest, a lone `*` matches every host name but no IP address. So it becomes a list of `*` and the
+///   ranges of all IPv4 and IPv6 addresses.
 fn no_proxy_host(entry: &str) -> &str {
     let host = match entry.rsplit_once(':') {
         Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,

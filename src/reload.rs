@@ -95,8 +95,11 @@ impl Fingerprint {
 /// The result of one poll.
 #[derive(Debug)]
 pub enum Outcome<E> {
-    /// The value in use has not changed, and there is nothing to report. The files may be unusable, if no
-    /// second poll has confirmed that failure yet, or if it has already been reported.
+    /// The value in use has not changed, and there is nothing to report, for one of these reasons:
+    ///
+    /// * The files are unchanged, or their new contents amount to the same value.
+    /// * The files are unreadable or invalid, but this is the first poll that found them so.
+    /// * The files are unreadable or invalid, and an earlier poll has already returned `Refused` for that.
     Unchanged,
     /// New contents were applied, and changed the value in use.
     Applied,
@@ -157,17 +160,20 @@ impl<R: Reloadable> Watcher<R> {
         }
     }
 
-    /// Polls in response to `poll_now`. The files are assumed to be completely written, so a failure is
-    /// confirmed by an immediate second poll and reported at once.
+    /// Polls in response to `poll_now`. Whoever asks for a poll is assumed to have finished writing the
+    /// files. So if the poll fails, the second poll that `Refused` requires follows immediately. A failure is
+    /// reported even if it has been reported before.
     fn poll_on_request(&mut self) -> Outcome<R::Error> {
         self.invalid = None;
         let outcome = self.poll();
         if self.invalid.is_some() { self.poll() } else { outcome }
     }
 
-    /// Reads the files once, and applies their contents if they have changed. Files are not always written or
-    /// replaced atomically, so `Refused` is returned only by the second consecutive poll that fails with the
-    /// same contents or read error.
+    /// Reads the files once, and applies their contents if they have changed.
+    ///
+    /// A poll may catch the files half written, so a first failure returns `Unchanged`. If the next poll
+    /// fails with the same contents or read error, it returns `Refused`. Further such polls return
+    /// `Unchanged` again.
     pub fn poll(&mut self) -> Outcome<R::Error> {
         let read_result = self.target.read();
         let fingerprint = Fingerprint::from_read::<R>(&read_result);

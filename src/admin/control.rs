@@ -48,8 +48,9 @@ pub const REQUEST_BYTES_MAX: u64 = 16 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of response lines queued for the client. The backup pauses while the queue is full.
 const QUEUED_RESPONSES_MAX: usize = 64;
-/// Longest socket path used directly, in bytes, a little below the system's limit. Longer paths are reached
-/// through a link to their directory.
+/// Maximum length of a path that is used as a Unix socket address, in bytes. It is a little below the
+/// operating system's limit. If the control socket's path is longer, a short path through a symbolic link to
+/// the data directory is used as its address.
 const ADDRESS_BYTES_MAX: usize = 100;
 
 /// An error from a request to a running gateway.
@@ -90,27 +91,15 @@ enum Request {
 #[serde(untagged)]
 enum ResponseLine {
     /// A hub was backed up. `records` is the number of its log records.
-    BackedUp {
-        hub: String,
-        records: u64,
-    },
+    BackedUp { hub: String, records: u64 },
     /// A hub was left out of the backup. `skipped` is the reason.
-    Skipped {
-        hub: String,
-        skipped: String,
-    },
+    Skipped { hub: String, skipped: String },
     /// The last line of a successful backup. `done` is always true.
-    Done {
-        done: bool,
-    },
+    Done { done: bool },
     /// The only line of the response to a valid `ApplyRules`.
-    Rules {
-        rules: Vec<RulesOutcome>,
-    },
+    Rules { rules: Vec<RulesOutcome> },
     /// The last line of the response to a request that failed.
-    Error {
-        error: String,
-    },
+    Error { error: String },
 }
 
 /// The result of backing up one hub.
@@ -363,7 +352,7 @@ fn exchange(
 }
 
 /// Calls `operation` with the address of the control socket in `directory`. If the socket's path is too long
-/// for a socket address, the address goes through a link to the directory.
+/// for a socket address, the address is a shorter path through a symbolic link to `directory`.
 fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
@@ -372,8 +361,8 @@ fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Re
     if !cfg!(target_os = "linux") {
         return with_temporary_link(directory, operation);
     }
-    // On Linux, use the link to an open directory in `/proc/self/fd`. It needs no writable `/tmp`, which a
-    // container may lack.
+    // On Linux, open the directory, so that `/proc/self/fd/N` is a link to it. Unlike `with_temporary_link`,
+    // this needs no writable `/tmp`, which a container may lack.
     let open_dir = fs::File::open(directory)?;
     let path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
     operation(&SockAddr::unix(path)?)

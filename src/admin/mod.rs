@@ -120,8 +120,8 @@ impl Health {
             // sequence acks allow the logs to be trimmed, which frees space.
             return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
         }
-        // If the gateway is isolated because NATS has no space for its heartbeats, report that cause (`full`)
-        // rather than `isolated`.
+        // A gateway counts as isolated when it does not read its own heartbeats back. If that is because NATS
+        // has no space to store them, report the cause (`full`) rather than `isolated`.
         if engine.is_isolated_by_full_storage() {
             return (code, report.map(|report| HealthReport { status: "full", ..report }));
         }
@@ -131,9 +131,14 @@ impl Health {
 
 /// Returns the router for `GET` and `HEAD` on [`HEALTH_PATH`] and [`LIVE_PATH`].
 ///
-/// The health check returns 503 while the gateway is starting, stopping, isolated from its cluster, or has
-/// too much clock skew. A damaged hub also causes 503, unless `start_with_damaged_hubs` is set or the damage
-/// affects all gateways of a cluster. In all other cases the check returns 200, even if storage is full.
+/// The health check returns 503 in these cases:
+///
+/// * The gateway is starting or stopping.
+/// * It is isolated from its cluster, or its clock differs too much from the clock of NATS.
+/// * A hub is damaged. This does not count if `start_with_damaged_hubs` is set, or if the gateway is in a
+///   cluster and no other gateway can serve the damaged hubs either.
+///
+/// Otherwise it returns 200, even if storage is full.
 ///
 /// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
 pub fn router(health: Health) -> Router {
@@ -177,8 +182,11 @@ struct HealthReport {
     damaged_hub_count: Option<usize>,
 }
 
-/// Returns the HTTP status and body of the health check, without considering storage space or whether damage
-/// affects the whole cluster. `membership` is `None` if the gateway is not in a cluster.
+/// Returns the HTTP status and body of the health check, before `Health::check` adjusts them for full storage
+/// and for damage that affects the whole cluster.
+///
+/// `membership` is `None` if the gateway is not in a cluster. If `allows_damaged_hubs` is set, the `damaged`
+/// hubs are named in the body, but do not fail the check.
 fn evaluate_health(
     stage: Stage,
     membership: Option<MembershipState>,

@@ -1,5 +1,5 @@
-//! Gives hubs the rules of this gateway's configuration, for `oncewire rules apply`. The request comes from
-//! the admin API or the control socket.
+//! Implements `oncewire rules apply`, which replaces the rules stored in hubs' logs with those in this
+//! gateway's configuration. The request comes from the admin API or the control socket.
 
 use std::net::IpAddr;
 
@@ -40,9 +40,9 @@ pub(super) struct RulesRequest {
 }
 
 impl RulesRequest {
-    /// Reloads the configuration, gives the hubs its rules, and records each change in the audit log. A dry
-    /// run also reloads, but changes no stored rules. Returns the outcomes, sorted by hub. A hub that already
-    /// has the configured rules has no outcome.
+    /// Reloads the configuration, replaces the hubs' stored rules with the configured ones, and records each
+    /// change in the audit log. A dry run also reloads, but changes no stored rules. Returns the outcomes,
+    /// sorted by hub. A hub that already has the configured rules has no outcome.
     pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
         // Reload the configuration file first. The operator may have edited it since the last periodic
         // reload, and expects its current content to be applied.
@@ -52,8 +52,11 @@ impl RulesRequest {
         outcomes.filter_map(std::future::ready).collect().await
     }
 
-    /// Gives one hub the configured rules, or in a dry run only describes the change. Returns `None` if the
-    /// hub already has the configured rules, or does not exist and was not asked for by name.
+    /// Replaces the stored rules of the hub `name` with the configured ones, or in a dry run only describes
+    /// the change. Returns `None` if the hub already has the configured rules.
+    ///
+    /// If the hub does not exist, the result depends on the request. A request for this one hub gets an
+    /// outcome with an error, and a request for all hubs gets `None`.
     async fn run_on(&self, engine: &Engine, name: HubName) -> Option<RulesOutcome> {
         let mut outcome = RulesOutcome { hub: name.to_string(), ..RulesOutcome::default() };
         if self.hub.is_some() && matches!(engine.command_target(&name).await, Ok(CommandTarget::NoHub)) {

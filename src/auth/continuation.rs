@@ -1,7 +1,8 @@
 //! Continuation tokens, with which a REST caller asks for the next page of a group's connections or history.
 //!
-//! A token carries a *page start*: a text that tells the issuing code where the list continues. For a list of
-//! connections, it is the id of the last connection on the previous page.
+//! A token carries a *page start*: a text that says where the list continues. The REST handler for the list
+//! chooses its format, and this module does not interpret it. For a list of connections, it is the id of the
+//! last connection on the previous page.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -27,8 +28,8 @@ pub struct ContinuationTokens {
 }
 
 impl ContinuationTokens {
-    /// Creates an instance that signs tokens with `secret`, which must be random if forged tokens are to be
-    /// refused.
+    /// Creates an instance that signs tokens with `secret`. Anyone who can guess the secret can forge tokens,
+    /// so it must be random unless forged tokens are harmless.
     pub fn new(secret: [u8; 32]) -> Self {
         Self { keyed_mac: super::keyed_mac(secret) }
     }

@@ -18,7 +18,7 @@ use crate::telemetry::truncate_with_ellipsis;
 
 /// The claims that name the OAuth client to which a token was issued, in the order of precedence.
 const CLIENT_ID_CLAIMS: [&str; 3] = ["client_id", "azp", "cid"];
-/// The maximum length of a token's value in a log message, in bytes.
+/// The length, in bytes, at which `for_log` truncates a value, such as a claim.
 const LOGGED_BYTES_MAX: usize = 512;
 
 /// The claims of a verified token. `Display` shows its audience, its OAuth client and the names of its
@@ -30,10 +30,14 @@ impl IssuedClaims {
         Self(claims)
     }
 
-    /// Returns the values that the claim `name` lists, or none if it is absent.
+    /// Returns the claim `name` as a list of strings, which is empty if the claim is absent. The result
+    /// depends on the claim's type:
     ///
-    /// A string is one value, except that a `scope` or `scp` string is split at whitespace. An array lists
-    /// its strings. An object lists those of its keys whose value is `true` or a non-empty object.
+    /// * A string yields itself. But if the claim is called `scope` or `scp`, even inside another claim, the
+    ///   string is split at whitespace.
+    /// * An array yields those of its elements that are strings.
+    /// * An object yields those of its keys whose value is `true` or a non-empty object.
+    /// * Any other type yields nothing.
     pub fn list(&self, name: &str) -> Vec<String> {
         let is_scope = matches!(name.rsplit(['.', '/']).next(), Some("scope" | "scp"));
         match self.get(name) {
@@ -62,8 +66,9 @@ impl IssuedClaims {
         values.iter().filter_map(|value| value.strip_prefix(prefix)).map(str::to_owned).collect()
     }
 
-    /// Returns true if the claim `name` lists `expected` (see [`Self::list`]), or is a number or a boolean
-    /// that equals `expected` parsed as JSON.
+    /// Returns true if the claim `name` has the value `expected`. If the claim is a number or a boolean,
+    /// `expected` is parsed as JSON and compared with it. Otherwise `expected` must be among the strings that
+    /// [`Self::list`] returns for the claim.
     pub fn contains(&self, name: &str, expected: &str) -> bool {
         match self.get(name) {
             Some(claim @ (Value::Bool(_) | Value::Number(_))) => {

@@ -54,8 +54,9 @@ impl<'a> IssuedToken<'a> {
 
     /// Returns the algorithm that the header names.
     ///
-    /// # Errors Fails if it is not a supported public-key algorithm, or the header has a `crit` parameter,
-    /// which demands JWT extensions that the gateway does not support.
+    /// # Errors
+    /// Fails if it is not a supported public-key algorithm, or the header has a `crit` parameter, which
+    /// demands JWT extensions that the gateway does not support.
     pub fn algorithm(&self) -> Result<Algorithm, TokenError> {
         let algorithm = parse_algorithm(&self.header.alg).filter(|_| self.header.crit.is_none());
         algorithm.ok_or(TokenError::UnsupportedIssuerAlgorithm)

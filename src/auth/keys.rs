@@ -87,7 +87,11 @@ impl AccessKeys {
         *self.0.write() = keys;
     }
 
-    /// Derives an access key from `secret`. The key reveals nothing about the secret.
+    /// Derives a primary key from `secret`, without a secondary key. The key reveals nothing about the
+    /// secret.
+    ///
+    /// If the setting `local_auth` is off, the configured access keys are not accepted. The gateway then uses
+    /// a derived key for the client tokens that it creates itself.
     ///
     /// # Errors
     /// Same as [`AccessKeys::new`].
@@ -97,7 +101,8 @@ impl AccessKeys {
     }
 
     /// Returns the `ce-signature` header for event handlers: the HMAC-SHA256 of the connection id under each
-    /// key, in hexadecimal. It authenticates the sender, not the event's content.
+    /// key, in hexadecimal. The signature shows that the sender has an access key, but does not cover the
+    /// event's content.
     pub fn event_signature(&self, connection_id: &str) -> String {
         let keys = self.current();
         let mut signature = String::with_capacity(keys.event_macs.len() * 72);

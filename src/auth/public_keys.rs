@@ -19,7 +19,8 @@ const UNCOMPRESSED_POINT: u8 = 4;
 /// entry for each.
 pub struct PublicKeys(Vec<PublicKey>);
 
-/// A public key, bound to one algorithm that suits its type and that the key set allows for it.
+/// A public key, together with the one algorithm that it is used for. The algorithm suits the type of the
+/// key, and equals the key's `alg` field if it has one.
 #[derive(Clone)]
 pub struct PublicKey {
     /// The key's id (`kid`), if it has one.
@@ -54,8 +55,10 @@ impl PublicKeys {
         ids
     }
 
-    /// Returns the key with this algorithm and id. If `id` is `None`, returns a key only if no other key has
-    /// the algorithm. This way, a token never costs more than one signature verification.
+    /// Returns the key for a token whose header has this algorithm and key id (`kid`).
+    ///
+    /// If the token has no key id, the result is `None` unless exactly one key has the algorithm. Several
+    /// keys are not tried in turn, so that a token never costs more than one signature verification.
     pub(super) fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Option<&PublicKey> {
         let mut candidates = self.0.iter().filter(|key| key.algorithm == algorithm);
         match id {

@@ -20,8 +20,8 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 ///
 /// A token is bound to its hub, its session and the epoch of the hub's log, and may be used any number of
 /// times. The secret that signs the tokens must be random, differ from the access keys, and last as long as
-/// the log. Tokens then stay valid across key rotation, and across restarts with a durable log. `Debug`
-/// output omits the secret.
+/// the log. Tokens then stay valid when the access keys are rotated, and across restarts with a durable log.
+/// `Debug` output omits the secret.
 ///
 /// ```text
 /// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | MAC 32 bytes
@@ -37,11 +37,10 @@ pub struct ReconnectionTokens {
 
 /// The reason a reconnection token was refused.
 ///
-/// A refusal is final: the client gets HTTP 101 and then close code 1008 (R10).
+/// A refusal is normally final: the client gets HTTP 101 and then close code 1008 (R10).
 ///
-/// In two cases the caller must respond with HTTP 503 instead. The first is a `Mismatch` while the gateways
-/// of a cluster have different secrets, because another gateway may accept the token. In the second, the
-/// log's epoch is unknown, so the token can't be verified at all.
+/// The exception is a `Mismatch` while the gateways of a cluster have different secrets. Another gateway may
+/// then accept the token, so the caller must respond with HTTP 503, which makes the client try again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
     /// The token is not in a format that this gateway has ever issued.
@@ -50,8 +49,8 @@ pub enum ReconnectionError {
     /// Forged, or issued for another hub, session or log epoch, or under another secret.
     #[error("the reconnection token does not belong to this session")]
     Mismatch,
-    /// The token is genuine, but it has expired. Only the token of a session that must end with its access
-    /// token has an expiry.
+    /// The token is genuine, but it has expired. Reconnection tokens expire only in hubs with the setting
+    /// `end_session_on_token_expiry`, where a session ends when its client's access token expires.
     #[error("the reconnection token has expired")]
     Expired,
 }
@@ -69,9 +68,9 @@ impl ReconnectionTokens {
         u64::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
 
-    /// Returns a keyed hash of a client's address. If a session has no user, this hash identifies its
-    /// principal. The hash is the same on all gateways that share the secret, and does not reveal the
-    /// address.
+    /// Returns a keyed hash of a client's address. The memory of a session without a user is charged to its
+    /// client's address, which is identified by this hash. The hash is the same on all gateways that share
+    /// the secret, and does not reveal the address.
     pub fn address_tag(&self, address: IpAddr) -> u32 {
         let address = match address {
             IpAddr::V4(address) => address.to_ipv6_mapped(),

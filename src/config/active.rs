@@ -16,8 +16,8 @@ use super::{Config, ConfigError, HubOverrides};
 #[derive(Debug, Clone)]
 pub struct ActiveConfig {
     config: watch::Sender<Arc<Config>>,
-    /// The latest configuration and the hash of the rules that it gives the hubs ([`Config::rules_hash`]).
-    /// The hash is cached because computing it is slow if many hubs are configured.
+    /// A cache: the active configuration and its [`Config::rules_hash`], the hash of the hub settings that
+    /// are stored in the hubs' logs. Computing the hash is slow if many hubs are configured.
     rules_hash: Arc<Mutex<(Arc<Config>, u64)>>,
 }
 
@@ -45,8 +45,8 @@ impl ActiveConfig {
         self.config.send_replace(config);
     }
 
-    /// Returns [`Config::rules_hash`] of `config`, which should come from `get`. The cached hash is used
-    /// unless `set` has replaced that configuration since.
+    /// Returns [`Config::rules_hash`] of `config`. The result comes from a cache if `config` was returned by
+    /// `get` and is still the active configuration. Otherwise it is computed.
     pub fn rules_hash(&self, config: &Config) -> u64 {
         let (latest, hash) = self.rules_hash.lock().clone();
         if std::ptr::eq(config, &*latest) { hash } else { config.rules_hash() }
@@ -65,7 +65,9 @@ pub struct ReloadOutcome {
 }
 
 impl Config {
-    /// Combines this configuration with the reloadable keys of `new_config`, and lists the differences.
+    /// Computes the result of a reload: a copy of this configuration in which the reloadable keys have their
+    /// values from `new_config`. Also lists the changed keys, divided into those that take effect now and
+    /// those that need a restart.
     ///
     /// # Errors
     /// Fails if the new values conflict with old values that only a restart can change.
@@ -83,9 +85,9 @@ impl Config {
             config.hubs.entry(hub.clone()).or_default().copy_reloadable_keys(hub_overrides);
         }
         if self.is_key_public {
-            // The access key is the publicly known one of `oncewire dev`. With that key, the listeners check
-            // each request's origin against `allowed_origins` as it was at startup. So keep the old list,
-            // which makes a change count as needing a restart.
+            // An access key is the publicly known one of `oncewire dev`. In that case, the listeners check
+            // each request's origin against `allowed_origins` as it was at startup, although that setting is
+            // normally reloadable. Restore the old list, so that a change is reported as needing a restart.
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
         let merged = config.flatten()?;

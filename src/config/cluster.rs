@@ -30,8 +30,9 @@ impl Config {
         Duration::from_secs(self.drain_seconds.unwrap_or(default))
     }
 
-    /// Returns `(start, end)` of the period in which an isolated gateway disconnects its clients, in seconds
-    /// since it became isolated.
+    /// Returns `(start, end)` of the period in which an isolated gateway (one cut off from NATS) disconnects
+    /// its clients, in seconds since it became isolated. It closes all sockets at `start`. Until `end`, it
+    /// also keeps closing the sockets of clients that connect to it again.
     ///
     /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest configured
     /// session retention, whether it is set at the top level or for one hub.

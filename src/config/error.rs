@@ -26,7 +26,7 @@ pub enum ConfigError {
     UnknownKey {
         /// The line number, starting at 1.
         line: usize,
-        /// The key with its section.
+        /// The full path of the key, such as `hubs.chat.anonymus`.
         key: String,
         /// A hint about the key that was probably meant.
         advice: Option<String>,
@@ -36,7 +36,7 @@ pub enum ConfigError {
     Malformed {
         /// The line number, starting at 1.
         line: usize,
-        /// The key and a description of the problem.
+        /// A description of the problem, preceded by the key at fault if there is one.
         message: String,
     },
     /// A secret cannot be read from the file or environment variable that its key refers to.
@@ -99,10 +99,11 @@ pub enum ConfigError {
         "traces_url must be an http or https URL without a user, query or fragment, such as http://127.0.0.1:4318"
     )]
     BadTracesUrl,
-    /// `message_id_metadata` is not a valid metadata key.
+    /// The value of `message_id_metadata`, which names the metadata entry that holds a message's id, is not a
+    /// valid name for such an entry.
     #[error("{key} must be a metadata key: up to 256 letters, digits and characters of !#$%&'*+-.^_`|~")]
     BadMetadataKey {
-        /// The key.
+        /// The configuration key, with its hub's section if it is set for one hub.
         key: String,
     },
     /// The configured history could need more memory than is set aside for history.

@@ -32,9 +32,11 @@ impl Config {
 fn adapt_for_editors(schema: &mut Schema) {
     // Formats such as `uint64` are not standard.
     schema.remove("format");
-    // Omit a null default, because TOML has no null. Omit the default of a table, because each of its keys
-    // has its own default. Also omit the default of a key that has an example: such a default is a
-    // placeholder or depends on the machine.
+    // Omit the default in these cases:
+    // - It is null, which TOML does not have.
+    // - It is a table. Each key of the table has its own default.
+    // - The key has an example. Examples are given only to keys without a fixed default, so the value here is
+    //   a placeholder, such as an empty string, or depends on the machine.
     let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");

@@ -65,7 +65,8 @@ pub enum ConfigWarning {
     )]
     MessageIdMemory {
         /// The memory that the ids need if each hub remembers its maximum number, in bytes. All hubs that use
-        /// the top-level settings are counted as a single hub, because their number is unknown.
+        /// the top-level settings are counted as a single hub, because it is unknown how many of them will be
+        /// created.
         needed_bytes: usize,
         /// The memory that ids may use, in bytes.
         bytes_max: usize,

@@ -29,8 +29,11 @@ const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
 pub(super) struct NegotiateRequest {
     /// The user id to put in the access token.
     user: String,
-    /// Selects one of the demo's three hubs: the one with the retry guard on if true, the one with it off if
-    /// false, and the chat hub if absent.
+    /// Selects one of the demo's three hubs:
+    ///
+    /// * `Some(true)`: the hub whose retry guard is on.
+    /// * `Some(false)`: the hub whose retry guard is off.
+    /// * `None`: the chat hub.
     retry_guard: Option<bool>,
 }
 
@@ -191,7 +194,8 @@ fn inject_fault(demo: &Demo, connection_id: &str, fault: Fault) -> Result<Status
 const KILL_DELAY: Duration = Duration::from_millis(100);
 
 /// The request body of `POST /demo/restart`. If `connection_id` is set, the request is refused unless this
-/// gateway has that session's socket. In a cluster, this lets the page pick the gateway to restart.
+/// gateway has that session's socket. So behind a cluster's load balancer, the page can repeat the request
+/// until it reaches the gateway that the session is connected to.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct RestartRequest {

@@ -65,9 +65,11 @@ impl Site {
         candidates.find(is_origin_allowed).map(BaseUrl).ok_or(DemoError::ForeignOrigin)
     }
 
-    /// Returns the base URLs that match `host`, the value of the `Host` header. `scheme` is that of the
-    /// listener. A public URL matches regardless of the listener's scheme, because a proxy may have
-    /// terminated TLS.
+    /// Returns the base URLs that match `host`, the value of the `Host` header:
+    ///
+    /// * Each public URL with that host and port. Its scheme may differ from `scheme`, the listener's,
+    ///   because a proxy may have terminated TLS.
+    /// * `scheme://host`, if `host` is `localhost` or a loopback address.
     fn matching_base_urls(&self, scheme: Scheme, host: &str) -> impl Iterator<Item = Url> {
         // First check that `host` is a valid `Authority` (host and port), because the URL parser silently
         // drops some invalid characters.

@@ -106,8 +106,9 @@ const ADMIN_CONNECTIONS_MAX: usize = 64;
 struct Shared {
     edge: Edge,
     admission: Arc<Admission>,
-    /// Limits the `disconnected` events in flight for sessions that failed to open. The application gets such
-    /// an event if its `connect` handler had already accepted the session.
+    /// Limits the concurrent `disconnected` events for sessions that never opened. If the application's
+    /// `connect` event handler accepts a session that then fails to open, the application is told so with
+    /// such an event. Without a free permit, the event is dropped.
     disconnect_event_permits: Arc<Semaphore>,
     /// The open sockets, so that they can be counted, limited and closed.
     sockets: Arc<SocketRegistry>,
@@ -148,10 +149,13 @@ impl Shared {
 
 /// Serves client sockets and `http_routes` until `shutdown` completes, then shuts down gracefully.
 ///
-/// After `shutdown` completes, service continues as usual for [`Config::drain_delay_seconds`]. Then pulls
-/// (HTTP requests that wait for a subscription's messages) end, upgrades are refused, and all sockets are
-/// closed with code 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the
-/// function returns when all sockets and requests have ended, or after a few seconds.
+/// When `shutdown` completes:
+///
+/// 1. Service continues as usual for [`Config::drain_delay_seconds`].
+/// 2. Waiting pulls (HTTP requests for a subscription's messages) end, and upgrades are refused from now on.
+/// 3. All sockets are closed with code 1001, spread over [`Config::drain_duration`].
+/// 4. The listeners close.
+/// 5. The function returns when all sockets and requests have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,

@@ -4,10 +4,14 @@
 //! default, a request with a token may come from any origin.
 //!
 //! If a hub allows anonymous clients, any page that a user visits could connect from inside the user's
-//! network. So by default, a request without a token must come from the gateway's own origin. In *DNS
-//! rebinding*, an attacker points their own host name at the gateway, so that their page seems to have the
-//! gateway's origin. To prevent this, only an IP address, `localhost` or an entry of `public_urls` (a *public
-//! URL*) counts as the gateway's own.
+//! network. So by default, a request without a token must come from the gateway's own origin.
+//!
+//! It is not enough that `Origin` matches the `Host` header. In *DNS rebinding*, an attacker points their own
+//! host name at the gateway, so that both headers have that name. So only these count as the gateway's own
+//! origin:
+//!
+//! * The origin of a *public URL*, an entry of `public_urls`.
+//! * An origin that matches `Host`, if its host is an IP address or `localhost`.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HOST, ORIGIN};
@@ -23,7 +27,8 @@ use crate::config::{Config, is_loopback};
 pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool) -> bool {
     let mut origins = headers.get_all(ORIGIN).iter();
     let Some(first) = origins.next() else { return true };
-    // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin.
+    // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin, which is
+    // not the gateway's own, and matches only `*` in `allowed_origins`.
     let origin = first.to_str().ok().filter(|_| origins.next().is_none()).unwrap_or_default();
     if !config.allowed_origins.is_empty() {
         return is_listed(origin, config);

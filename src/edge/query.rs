@@ -30,8 +30,9 @@ pub(super) struct Query<'a> {
     /// The `noEcho` parameter. The text `true` means that a client in `sendToGroup` mode does not want its
     /// own messages back.
     no_echo: Option<Cow<'a, str>>,
-    /// The `oncewire_rewind` parameter. It is kept even if it is empty or not UTF-8, because a new session
-    /// must refuse such a value, and a resume must ignore it.
+    /// The `oncewire_rewind` parameter, with which a new session asks for the history of its initial groups.
+    /// `parse` stores even an empty or non-UTF-8 value, because the effect depends on the request: a new
+    /// session is refused for such a value, while a resume ignores the parameter.
     rewind: Option<Cow<'a, str>>,
     /// The `oncewire_sequence` of a resume: a sequence ack.
     sequence: Option<Cow<'a, str>>,
@@ -97,9 +98,9 @@ impl<'a> Query<'a> {
         self.rewind.as_deref().map(Rewind::parse).transpose()
     }
 
-    /// Returns true for `oncewire_order=strict`. If a publish of such a client is refused because a
-    /// subscription's backlog is full, its later publishes are refused too, so that they can't overtake the
-    /// client's retry of the first one.
+    /// Returns true for `oncewire_order=strict`, which keeps a client's publishes in order under
+    /// backpressure. If one of them is refused because a subscription's backlog is full, the client's later
+    /// publishes are refused too, so that they can't overtake its retry of the refused one.
     pub(super) fn is_order_strict(&self) -> Result<bool, InvalidParameter> {
         match self.order.as_deref() {
             Some(text) if !text.eq_ignore_ascii_case("strict") => Err(InvalidParameter("oncewire_order")),

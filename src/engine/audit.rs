@@ -1,5 +1,6 @@
-//! Runs the delivery audit, on request and once a minute. Each gateway audits its own fold, which covers the
-//! whole hub. The protocol crate keeps the counts.
+//! Runs the delivery audit, on request and once a minute. The audit checks that every message owed to a
+//! session or a subscription is accounted for. The protocol crate keeps the counts as it folds the log. Every
+//! gateway of a cluster folds all of a hub's sessions, so each can audit the whole hub by itself.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -31,7 +32,8 @@ pub struct DeliveryAudit {
     /// The sums over the audited sessions.
     pub sessions: DeliveryCounts,
     /// The number of messages by which the counts of the hub's subscriptions do not add up. It is 0 if each
-    /// received message is waiting, open, completed, dead-lettered or skipped.
+    /// message that a subscription has received is counted exactly once: as waiting, open, completed,
+    /// dead-lettered or skipped (dropped).
     pub subscription_imbalance: u64,
 }
 
@@ -117,9 +119,10 @@ impl HubHandle {
     /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
     pub async fn audit(&self, session: Option<ConnectionId>) -> Result<DeliveryAudit, CommandError> {
         self.catch_up().await?;
-        // One shard may have acknowledged a client's request that the others have not applied yet. Raise
-        // `query_min_offset`, which later queries wait for, to the offset of the shard that is furthest
-        // ahead.
+        // One shard may have acknowledged a client's request whose record the other shards have not applied
+        // yet. A query waits until its shard has applied the log up to `query_min_offset`. So raise that to
+        // the offset of the shard that is furthest ahead, and the queries below see the request in every
+        // shard.
         for Offset(applied) in self.query_all_shards(Shard::applied_offset).await?.into_iter().flatten() {
             self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
         }

@@ -46,9 +46,9 @@ struct BootClockState {
     started_at: Instant,
     /// Set once the warning about a log that is ahead of the wall clock has been logged.
     has_warned: AtomicBool,
-    /// The lead of each hub whose log was ahead of this clock. The entry outlives the hub's closing, so that
-    /// the hub's time does not go backwards when it is reopened.
-    hub_times: Mutex<HashMap<HubName, HubTime>>,
+    /// The lead of each hub whose log was ahead of this clock. An entry is kept when its hub is closed, so
+    /// that the hub's time does not go backwards when it is reopened.
+    hub_leads: Mutex<HashMap<HubName, HubTime>>,
 }
 
 impl BootClock {
@@ -58,7 +58,7 @@ impl BootClock {
             start_time: wall_time,
             started_at: Instant::now(),
             has_warned: AtomicBool::new(false),
-            hub_times: Mutex::default(),
+            hub_leads: Mutex::default(),
         }))
     }
 
@@ -69,14 +69,14 @@ impl BootClock {
     /// Returns the lead over this clock for a hub that is being opened. `last_log_time` is the latest
     /// timestamp in its log. The lead is remembered, and is never less than when this process last opened the
     /// hub.
-    fn hub_time(&self, hub: &HubName, last_log_time: Time) -> HubTime {
-        let mut hub_times = self.0.hub_times.lock();
-        let previous = hub_times.get(hub).copied().unwrap_or_default();
+    fn hub_lead(&self, hub: &HubName, last_log_time: Time) -> HubTime {
+        let mut hub_leads = self.0.hub_leads.lock();
+        let previous = hub_leads.get(hub).copied().unwrap_or_default();
         let time = HubTime::start(self.now(), last_log_time);
         if previous.ahead_ms() >= time.ahead_ms() {
             return previous;
         }
-        hub_times.insert(hub.clone(), time);
+        hub_leads.insert(hub.clone(), time);
         time
     }
 
@@ -119,9 +119,10 @@ impl HubClock {
         }
     }
 
-    /// Returns the time from `last_log_time`, the latest timestamp in the log, to the start of this process, in
-    /// milliseconds. Only the wall clock vouches for it. It is 0 for a new log, and once this process has
-    /// written to the log.
+    /// Returns the hub's downtime, in milliseconds: the time from `last_log_time`, the latest timestamp in
+    /// the log, to the start of this process. It is measured by the wall clock, so it is wrong if that clock
+    /// has jumped in between. It is 0 if the log is new, or if `last_log_time` is after the start of this
+    /// process, as it is when a hub that this process has written to is reopened.
     pub(super) fn downtime_ms(&self, last_log_time: Time) -> u64 {
         if last_log_time == Time::default() {
             0
@@ -142,7 +143,7 @@ impl HubClock {
     pub(super) fn start(&self, last_log_time: Time) -> Time {
         self.0.time.get_or_init(|| {
             let HubClockState { hub, boot, .. } = &*self.0;
-            let time = boot.hub_time(hub, last_log_time);
+            let time = boot.hub_lead(hub, last_log_time);
             if time.ahead_ms() > LOG_AHEAD_WARNING_MS && !boot.0.has_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     %hub,

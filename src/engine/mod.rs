@@ -248,9 +248,11 @@ impl Engine {
         is_within_group_limits(groups.into_iter(), self.0.config.groups_per_session_max)
     }
 
-    /// Waits for a fatal error. The process must exit immediately when this returns. If this gateway was
-    /// declared gone, first makes the store check for a rollback, which no other gateway may be able to
-    /// detect.
+    /// Waits for a fatal error. The process must exit immediately when this returns.
+    ///
+    /// If the error is that the cluster has declared this gateway gone, the store first checks whether the
+    /// cluster's log has lost its newest records (a rollback). This gateway may be the only one that saw
+    /// those records, so the loss would go unnoticed once it has exited.
     pub async fn wait_for_fatal_error(&self) -> FatalError {
         let fatal = self.0.fatal_errors.wait().await;
         if let (FatalError::DeclaredGone(_), Some(node)) = (&fatal, &self.0.node) {
@@ -259,8 +261,8 @@ impl Engine {
         fatal
     }
 
-    /// Finishes pending requests and, in a cluster, appends the end of this boot to the hubs' logs. Then
-    /// closes the logs, even if that work has timed out. Later requests are refused.
+    /// Finishes pending requests and, in a cluster, appends a record to each hub's log that declares this
+    /// boot gone. Then closes the logs, even if those steps have timed out. Later requests are refused.
     ///
     /// # Errors
     /// Fails if a log can't be closed cleanly. The next start then recovers as it does after a crash.

@@ -21,9 +21,9 @@ use crate::config::{Config, Durability, LOG_RETENTION_DIVISOR, describe_rule_cha
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a starting hub checks whether it has its feature level and rules yet.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time after which a starting hub stops waiting for its leader to append the rules, provided that
-/// storage is full. A timeout is needed because this gateway can't see the leader's appends fail. The timeout
-/// is long enough for a failed leader to be replaced.
+/// How long a starting hub waits for its rules while storage is full, before it is served without them. In a
+/// cluster the hub's leader appends the rules. That may be another gateway, whose failed appends this one
+/// can't see, so it needs a timeout. The timeout is long enough for a failed leader to be replaced.
 const FULL_STORAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for checking one hub, so that a log that does not respond can't block the other hubs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -137,10 +137,16 @@ impl Engine {
     /// Waits until all shards of a starting hub have the rules that it must be served with. Returns the hub's
     /// feature level as last seen, or `None` if it could never be read.
     ///
-    /// The hub's leader appends the level and rules. If it fails meanwhile, the next leader does. The wait
-    /// ends early at shutdown, or if the hub's shard 0 has stopped. It also ends if storage is too full even
-    /// for the records of the level and rules, because only a running hub can free space. After an early end,
-    /// the hub refuses the same requests as on full storage, until it has its rules.
+    /// The hub's leader appends the level and rules. If the leader fails meanwhile, the next one does. The
+    /// wait ends early in these cases:
+    ///
+    /// * The gateway is shutting down, or the hub's shard 0 has stopped.
+    /// * Storage is full, and either an attempt has failed with `Unavailable` or `FULL_STORAGE_TIMEOUT` has
+    ///   passed. Waiting longer would not help, because only a running hub can free space.
+    ///
+    /// After an early end, the hub's `awaits_rules` flag is set, and `run_rules_task` keeps trying. Until the
+    /// hub has its rules, it appends only records that free space or keep it running, so publishes are
+    /// refused.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
@@ -156,8 +162,15 @@ impl Engine {
     }
 
     /// Raises a hub's level and changes its rules, as far as this gateway may, and passes them to
-    /// `report_rules`. Returns true if the hub is ready to be served, and then clears its `awaits_rules`
-    /// flag. Returns false if the hub still waits for its level or rules.
+    /// `report_rules`.
+    ///
+    /// Returns true if the hub is ready to be served, and then clears its `awaits_rules` flag. The hub may
+    /// then still have other rules than the configured ones, for example if the change needs an operator.
+    /// Returns false in these cases:
+    ///
+    /// * The hub has a shared log, and waits for its leader to append its first rules.
+    /// * This gateway should make a change but can't, because it has not heard from all other gateways yet,
+    ///   or is shutting down.
     async fn update_rules(&self, name: &HubName, hub: &HubHandle) -> Result<bool, CommandError> {
         loop {
             let status = hub.rules_status().await?;
@@ -219,7 +232,7 @@ impl Engine {
 
     /// Returns the size of the log, in bytes, that a subscription of a hub may keep from being trimmed. It is
     /// twice the size limit of log retention. A subscription that begins at the log start has the whole
-    /// retained log as its backlog, and would otherwise be at its limit at once.
+    /// retained log as its backlog, so with equal limits it could be full from the moment it is created.
     pub fn backlog_bytes_max(&self, name: &HubName) -> u64 {
         self.retained_bytes_max(&self.0.current_config.get(), name).saturating_mul(2)
     }
@@ -272,8 +285,9 @@ impl Engine {
         if status.rules == rules {
             return Ok(None);
         }
-        // Leave out the rules that need a higher feature level. But keep them if they are the only change. In
-        // that case the command fails, and its error tells the operator that the level is too low.
+        // Leave out the rules that need a higher feature level than the hub has, unless nothing else would
+        // change. In that case keep them, so that the command fails with an error that tells the operator
+        // that the level is too low.
         let possible = rules.at_level(status.level);
         let rules = if possible == status.rules { rules } else { possible };
         let count = |shard: &Shard| (shard.message_id_count(), shard.history_size().messages);
@@ -374,9 +388,9 @@ fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> 
     Some(Vec::from_iter(deletions.into_iter().flatten()).join(", and ")).filter(|text| !text.is_empty())
 }
 
-/// Returns true if a shared log has no rules yet, but has or will get a level that supports them. The hub's
-/// leader is then about to append the rules. `wanted_level` is the highest level that the gateways'
-/// configurations allow.
+/// Returns true if a shared log has no rules yet, but has or will get a feature level that supports rules
+/// (`LEVEL_EXACTLY_ONCE` or higher). The hub's leader is then about to append them. `wanted_level` is the
+/// highest level that the gateways' configurations allow.
 fn awaits_first_rules(status: &RulesStatus, wanted_level: u8) -> bool {
     let next_level = status.readable_max.map(|readable| status.level.max(wanted_level.min(readable)));
     status.configured_offset.is_none() && next_level >= Some(LEVEL_EXACTLY_ONCE)

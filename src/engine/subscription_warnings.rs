@@ -19,8 +19,8 @@ type SubscriptionKey = (HubName, Offset);
 /// A subscription's values at one check. A warning is logged when one of them rises.
 #[derive(Debug, Clone, Copy, Default)]
 struct Observed {
-    /// The total number of messages that the subscription has dropped: dead letters that nothing would store,
-    /// and messages beyond its backlog limit.
+    /// The total number of messages that the subscription has dropped: dead letters for which no dead-letter
+    /// group stores a copy, and messages beyond its backlog limit.
     skipped: u64,
     /// The backlog's peak size, in whole quarters of its byte limit. The peak is reset to 0 once the backlog
     /// falls below an eighth of the limit.

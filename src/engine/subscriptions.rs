@@ -1,7 +1,8 @@
 //! Queries about durable subscriptions, and *pulls*: requests that wait for a subscription's messages.
 //!
-//! A hub's shard 0 runs the pulls and their timers. It answers a pull only once the log has decided whether
-//! the pull gets messages, so no message is leased to a pull that got an empty answer.
+//! A hub's shard 0 runs the pulls and their timers. When a pull's wait ends, a record that leases messages to
+//! it may still be in flight. So the shard answers only once the log shows whether the pull got messages, and
+//! no message is leased to a pull that got an empty answer.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

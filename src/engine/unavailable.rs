@@ -28,7 +28,8 @@ pub enum HubUnavailable {
     /// The gateway is cut off from its cluster.
     #[error("the gateway is cut off from its cluster")]
     Isolated,
-    /// Too many resumes are waiting to learn whether their hubs exist.
+    /// In a cluster, too many resumes for hubs that this gateway does not know are waiting for the store to
+    /// tell whether those hubs exist.
     #[error("too many lookups of unknown hubs are in flight")]
     TooManyLookups,
 }
@@ -50,7 +51,7 @@ impl HubUnavailable {
         }
     }
 
-    /// Returns the set of gateways that the hub belongs to, if that is the cause.
+    /// If the hub is unavailable because it belongs to another gateway set, returns the name of that set.
     pub fn other_set(&self) -> Option<&str> {
         if let Self::Log(error) = self { error.other_set() } else { None }
     }

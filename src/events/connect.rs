@@ -75,9 +75,12 @@ pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json
 /// either.
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
-/// Returns the session's initial settings, given the handler's 2xx response. Values in the response override
-/// those in `request`, except that an empty list of groups overrides nothing. An empty user id makes the
-/// session anonymous.
+/// Returns the session's initial settings, given the handler's 2xx response. The user id, roles and groups in
+/// the response replace those in `request`, which come from the client's access token. If they are empty:
+///
+/// * An empty user id makes the session anonymous.
+/// * An empty list of roles removes the token's roles.
+/// * An empty list of groups is ignored, so the token's groups apply.
 pub(super) fn parse_response(
     request: ConnectRequest,
     response: &HttpResponse,

@@ -27,9 +27,10 @@ use crate::traces::SpanIds;
 
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
-/// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
-/// ones and of presence events, unless the handler's `requests_max` setting is lower. Notifications have
-/// their own limits so that they don't delay events that clients wait for.
+/// The maximum number of notifications of one kind in flight to one handler. The kinds are `connected`,
+/// `disconnected`, and presence events (`joined` and `left`). If the handler's `requests_max` setting is
+/// lower, that is the limit for each kind. Notifications have their own limits so that they don't delay
+/// events that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX: usize = 128;
 /// The maximum number of `connected` notifications that are waiting or in flight for one handler. Further
 /// ones are dropped.
@@ -239,9 +240,9 @@ impl Handler {
     /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
     /// Returns false if it must be retried.
     ///
-    /// No memory is reserved for this event, unlike for `connect`, `connected` and user events. A flood of
-    /// those could otherwise use up the memory and block it. The hub already limits the number of pending
-    /// `disconnected` notifications.
+    /// Unlike `connect`, `connected` and user events, this event takes nothing from the memory budget for
+    /// events, so a flood of other events can't block it by using up that budget. Its memory is still
+    /// bounded, because the hub limits the number of pending `disconnected` notifications.
     pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
         self.notify(event, &self.disconnected_permits, &[]).await
     }
@@ -281,10 +282,11 @@ impl Handler {
         }
     }
 
-    /// Waits for the handler's permission if abuse protection is on, sends the event, and retries after each
-    /// of `retry_delays` while the failure is retryable. One timeout covers all of this, and decompressing
-    /// the response. Also records the call's metrics and span, and stores the cookies that a 2xx response
-    /// sets.
+    /// Waits for the handler's permission if abuse protection is on, and sends the event. After a network
+    /// error, or a status of 408 or 5xx, pauses for the next of `retry_delays` and tries again, until they
+    /// are used up. One timeout covers all of this, and decompressing the response.
+    ///
+    /// Also records the call's metrics and span, and stores the cookies that a 2xx response sets.
     async fn deliver(
         &self,
         event: &Event<'_>,

@@ -14,7 +14,8 @@ const EVENT_BUDGET_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// The budget for responses is `message_memory_bytes_max` divided by this.
 const RESPONSE_BUDGET_DIVISOR: u64 = 4;
 /// The minimum budget for responses, in bytes. It fits the largest response even during decompression, when
-/// two bodies are in memory and each is charged at twice its size.
+/// both the compressed and the decompressed body are in memory. Each is charged at twice its size, to allow
+/// for its buffer's spare capacity.
 const RESPONSE_BUDGET_BYTES_MIN: u64 = 4 * RESPONSE_BYTES_MAX as u64;
 /// Responses of up to this many bytes are not charged to the budget. The limit on events in flight already
 /// bounds their total size.

@@ -18,8 +18,8 @@ pub(super) struct CallMetrics {
 }
 
 impl CallMetrics {
-    /// Starts timing a call, and starts its span if the call is traced. The span reports a cancellation
-    /// unless `finish` is called.
+    /// Starts timing a call, and starts its span if the call is traced. If the returned value is dropped
+    /// without a call of `finish`, the span reports that the call was cancelled.
     pub(super) fn start(event: &Event<'_>) -> Self {
         let label = match event.kind {
             EventKind::System(event) => event.name(),

@@ -136,8 +136,9 @@ impl Webhooks {
         self.reload_with(config, || ())
     }
 
-    /// Like `reload`, but also calls `on_reload` while the handlers are locked, so that its effects become
-    /// visible together with the new handlers. `on_reload` is called even if the handlers are unchanged.
+    /// Like `reload`, but also calls `on_reload` while no event can look up its handler, so that the effects
+    /// of `on_reload` become visible together with the new handlers. `on_reload` is called even if the
+    /// handlers are unchanged.
     ///
     /// # Errors
     /// Fails like `reload`, without calling `on_reload`.
@@ -306,8 +307,9 @@ async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<Conn
     })
 }
 
-/// Returns true if the status of a `connect` response means that the application refuses the client. Any
-/// other error status means that the handler failed, or that there is none at its URL.
+/// Returns true if the status of a `connect` response means that the application refuses the client: any 4xx
+/// except 404, 405 and 408. Those three, like all other error statuses, mean that the handler failed or that
+/// there is none at its URL.
 fn is_deliberate_refusal(status: StatusCode) -> bool {
     let faults = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::REQUEST_TIMEOUT];
     status.is_client_error() && !faults.contains(&status)
@@ -334,8 +336,9 @@ async fn send_user_event(
             EventError::UnusableResponse
         })
     });
-    // Only an invocation needs the distinction between `UnusableResponse` and `Failed`: if its response is
-    // unusable, the handler has still executed it. For any other event, every error becomes `Failed`.
+    // `UnusableResponse` says that the handler has executed the event, although its response can't be used.
+    // Only an invocation needs to know that: the hub then stores the invocation's id, so that a retry does
+    // not execute it again. For any other event, every error becomes `Failed`.
     outcome.map_err(|error| if matches!(id, EventId::FromInvocation(_)) { error } else { EventError::Failed })
 }
 

@@ -17,9 +17,9 @@ use crate::http::ClientCache;
 pub(super) struct Routes(HashMap<HubName, Vec<Arc<Handler>>>);
 
 impl Routes {
-    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, so
-    /// that its requests in flight still count against its limits, and it need not be asked again for
-    /// permission to send events.
+    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, the
+    /// table that is being replaced. Its requests in flight then still count against its limits, and it keeps
+    /// the result of its webhook validation (the check that it accepts events from this gateway).
     pub(super) fn build(
         config: &Config,
         context: &Arc<SenderContext>,

@@ -126,8 +126,8 @@ impl ValidationRequest {
     }
 }
 
-/// Returns true if `WebHook-Allowed-Origin` lists `*` or `host`, with or without a port. Values are split at
-/// commas, because proxies may join header lines and an origin never contains a comma.
+/// Returns true if `WebHook-Allowed-Origin` lists `*`, or this gateway's `host` with or without a port.
+/// Values are split at commas, because proxies may join header lines and an origin never contains a comma.
 fn is_origin_allowed(headers: &HeaderMap, host: &str) -> bool {
     let lines = headers.get_all(ALLOWED_ORIGIN).iter().filter_map(|line| line.to_str().ok());
     let is_host = |origin: &str| {
@@ -172,12 +172,13 @@ impl Validator {
         Self { validate: Box::new(validate), state: Arc::default() }
     }
 
-    /// Returns true if an event may be sent. If the handler has never been validated, starts or joins a
-    /// validation and waits for its result.
+    /// Returns true if an event may be sent to the handler. That depends on the last completed validation:
     ///
-    /// After a successful validation has expired, events are still admitted while revalidation runs in the
-    /// background. After a failure, events are refused until the backoff ends. The next event then
-    /// revalidates and waits for the result.
+    /// * It succeeded: returns true at once. If that was at least `VALIDATION_TTL` ago, also starts a new
+    ///   validation in the background, unless one is in flight.
+    /// * It failed, and the backoff has not ended: returns false at once.
+    /// * It failed and the backoff has ended, or there has been none: waits for the result of the validation
+    ///   in flight, starting one if necessary.
     pub(super) async fn is_allowed(&self) -> bool {
         let mut result_rx = {
             let mut state = self.state.lock();

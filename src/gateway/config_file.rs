@@ -10,9 +10,9 @@ use crate::events::{WebhookConfigError, Webhooks};
 use crate::reload::Reloadable;
 use crate::telemetry::{AuditEntry, LogFilter, TelemetryError};
 
-/// Time for which the files must stay unchanged before they are applied. Validation alone is not enough: a
-/// partly written file can be valid, and so can a mix of old and new secrets that was read while they were
-/// being replaced.
+/// Time for which the files must stay unchanged before they are applied. It is not enough that they hold a
+/// valid configuration: a partly written file can be valid, and so can a mix of old and new secrets, if the
+/// secret files are read while they are being replaced one by one.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
 /// Reloads a running gateway from its configuration file, if it has one, and its secret files.
@@ -23,7 +23,8 @@ pub struct ConfigReloader {
     /// The secret files that the configuration named at the last successful `apply`. Empty before the first
     /// one. They are watched along with `path`.
     secret_files: BTreeSet<PathBuf>,
-    /// True if there is no configuration file, or if it was empty when it was last applied.
+    /// True if there is no configuration file, or if it was empty when it was last applied. If false, an
+    /// empty file is refused as `ReloadError::Emptied`.
     was_empty: bool,
     active_config: ActiveConfig,
     access_keys: AccessKeys,
@@ -52,8 +53,9 @@ pub enum ReloadError {
     /// The access key was removed.
     #[error("access_key is missing")]
     NoAccessKey,
-    /// An access key was changed to the publicly known key of `oncewire dev`. That key needs extra checks of
-    /// requests, which can be enabled only at startup.
+    /// An access key was changed to the publicly known key of `oncewire dev`. That key is safe only if the
+    /// gateway refuses requests from foreign hosts and web pages, and that check can be enabled only at
+    /// startup.
     #[error("the key of oncewire dev is public: use your own key")]
     DevelopmentKey,
     /// The file was emptied, probably by a program that failed to write it.
@@ -95,9 +97,9 @@ impl ConfigReloader {
         Config::from_toml(text, self.overrides.clone().with_reloaded_secrets())
     }
 
-    /// Puts `config` into effect, including its event handlers, access keys and log filter. Writes the change
-    /// to the audit log, where it is described by `applied_keys`, and logs the warnings that the previous
-    /// configuration did not have. On error, nothing changes.
+    /// Puts `config` into effect, including its event handlers, access keys and log filter. Writes an audit
+    /// log entry that lists `applied_keys`, the names of the settings that change. Logs those of the
+    /// configuration's warnings that the previous one did not have. On error, nothing changes.
     fn activate(&self, config: Config, applied_keys: &[String]) -> Result<(), ReloadError> {
         let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);

@@ -6,8 +6,9 @@ use crate::config::Oidc;
 /// Checks that the token names one of the configured audiences, and has all claims that `settings` require.
 ///
 /// A token without an audience is accepted if it was issued to one of the OAuth clients in
-/// `settings.client_ids`. For a token with an audience, the client id is ignored. Otherwise the gateway would
-/// also accept that client's ID tokens, and the tokens that it obtained for other services.
+/// `settings.client_ids`. A token that has an audience is never accepted on the strength of its client id.
+/// Otherwise the gateway would also accept those clients' ID tokens, and the tokens that they obtained for
+/// other services.
 pub(super) fn check(settings: &Oidc, claims: &IssuedClaims) -> Result<(), TokenError> {
     let is_known_client = |id: &str| settings.client_ids.iter().any(|known| known == id);
     match claims.audiences().map(|mut audiences| audiences.any(|aud| settings.has_audience(aud))) {

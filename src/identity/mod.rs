@@ -27,8 +27,9 @@ pub use caller::{Caller, Forbidden, Right};
 use discovery::Discovery;
 use key_cache::KeyCache;
 
-/// Maximum number of requests waiting for keys, divided evenly among the issuers. This is half of the REST
-/// API's limit on concurrent requests, so that an issuer that does not respond can't block the whole API.
+/// Maximum number of requests that wait for an issuer's public keys to be fetched. It is divided evenly among
+/// the issuers. The number is half of the REST API's limit on concurrent requests, so that an issuer that
+/// does not respond can't block the whole API.
 const KEY_WAITERS_MAX: usize = 512;
 
 /// An error setting up token verification.
@@ -75,9 +76,9 @@ impl Authenticator {
     /// Creates an authenticator for `access_keys` and the configured issuers. The issuers' tokens are
     /// accepted only once [`Authenticator::fetch_keys`] is running.
     ///
-    /// `store_secret` is the secret that signs reconnection tokens. If `local_auth` is off, a key derived
-    /// from it replaces the access keys. All gateways in a cluster share that secret, so they accept each
-    /// other's client tokens.
+    /// `reconnection_secret` is the secret that signs reconnection tokens. If `local_auth` is off, a key
+    /// derived from it signs and verifies the gateway's own client tokens, and `access_keys` is unused. All
+    /// gateways in a cluster share that secret, so they accept each other's client tokens.
     ///
     /// # Errors
     /// Fails if an issuer's URL is invalid or its CA certificates cannot be loaded, or if the key cannot be
@@ -85,7 +86,7 @@ impl Authenticator {
     pub fn new(
         config: &Config,
         access_keys: AccessKeys,
-        store_secret: &[u8; 32],
+        reconnection_secret: &[u8; 32],
     ) -> Result<Self, AuthenticatorError> {
         let mut clients = ClientCache::default();
         let mut issuers = Vec::new();
@@ -107,7 +108,8 @@ impl Authenticator {
                 keys: KeyCache::new(settings, KEY_WAITERS_MAX / config.oidc.len()),
             });
         }
-        let local_keys = if config.local_auth { access_keys } else { AccessKeys::derive(store_secret)? };
+        let local_keys =
+            if config.local_auth { access_keys } else { AccessKeys::derive(reconnection_secret)? };
         Ok(Self { local_keys, local_auth: config.local_auth, issuers: issuers.into() })
     }
 
@@ -125,7 +127,8 @@ impl Authenticator {
         &self.local_keys
     }
 
-    /// Verifies the token of a REST request. Waits only if the token's key has to be fetched.
+    /// Verifies the token of a REST request. Waits only if the token is from an issuer, and the public key
+    /// that verifies it has to be fetched.
     ///
     /// # Errors
     /// Fails if the token is refused or its issuer's keys are unavailable.
@@ -145,8 +148,8 @@ impl Authenticator {
         }
     }
 
-    /// Verifies the token of a client and returns its claims. Waits only if the token's key has to be
-    /// fetched.
+    /// Verifies the token of a client and returns its claims. Waits only if the token is from an issuer, and
+    /// the public key that verifies it has to be fetched.
     ///
     /// # Errors
     /// Fails if the token is refused or its issuer's keys are unavailable.
@@ -177,8 +180,12 @@ impl Authenticator {
         })
     }
 
-    /// Verifies a token from an issuer, and returns that issuer's settings and the token's claims. Returns
-    /// `None` if the token must be verified with `local_keys` instead.
+    /// Verifies a token from an issuer, and returns that issuer's settings and the token's claims.
+    /// `token_use` says whether a client or a REST caller presented the token; only issuers that are
+    /// configured for that use count.
+    ///
+    /// Returns `None`, without verifying anything, if no issuer is configured or the token's algorithm is
+    /// HS256. Such a token can only be valid if it is signed with one of `local_keys`.
     async fn verify_issued_token(
         &self,
         token: &str,

@@ -152,7 +152,8 @@ pub(super) struct ChargedBody {
 }
 
 impl ChargedBody {
-    /// Returns a JSON body as UTF-8. Also charges for its parsed form, which is `size_factor` times as large.
+    /// Checks that the body is valid JSON, and returns it as UTF-8. Also raises the memory charge to cover
+    /// the value that the caller will parse from it, estimated at `size_factor` times the body's size.
     pub(super) fn json(
         &mut self,
         charset: &'static Encoding,
@@ -168,7 +169,8 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> 
     serde_json::from_slice(json).ok().filter(|_| json.trim_ascii_start().starts_with(b"{"))
 }
 
-/// Like [`parse_object`], for valid JSON. The error names the property that is unknown, missing or invalid.
+/// Like [`parse_object`], but returns an error message, which names the property that is unknown, missing or
+/// invalid. The caller must have checked that `json` is syntactically valid.
 pub(super) fn parse_fields<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
     if !json.trim_ascii_start().starts_with(b"{") {
         return Err("expected a JSON object".to_owned());
@@ -201,19 +203,23 @@ impl MemoryCharge {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }
 
-    /// Sets the charge to `bytes`. To make space, this may abort other partial messages.
+    /// Sets the charge to `bytes`. To make space, this may abort WebSocket messages that have only partly
+    /// arrived.
     ///
     /// # Errors
-    /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. A failure does not release
-    /// the charge.
+    /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. Even then, `bytes` stays
+    /// charged until this value is dropped.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), RestError> {
         if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES { Ok(()) } else { Err(RestError::out_of_memory()) }
     }
 }
 
-/// Extracts message metadata from headers. The last header for a key wins, and so does the last item of a
-/// comma-separated value. The value of `id_key`, the key that holds the message id, is not split, or
-/// different message ids could become equal.
+/// Extracts message metadata from the headers that start with `METADATA_PREFIX`. If a header is repeated, the
+/// last one counts. If its value is a comma-separated list, only the last item counts.
+///
+/// `id_key` is the metadata key that holds the message id, if there is one. Its value is kept whole, commas
+/// included. Otherwise the ids `a,1` and `b,1` would both become `1`, and one message would be dropped as a
+/// duplicate of the other.
 pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Metadata, RestError> {
     let invalid =
         |reason: &str| RestError::bad_request("Request", format!("Invalid message metadata: {reason}."));
@@ -230,7 +236,8 @@ pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Meta
     Ok(metadata.build())
 }
 
-/// Returns true if a metadata header contains a comma.
+/// Returns true if a metadata header contains a comma. If none does, the `id_key` argument of `metadata`
+/// makes no difference, so the caller need not look it up.
 pub(super) fn has_metadata_list(headers: &HeaderMap) -> bool {
     headers
         .iter()

@@ -22,21 +22,26 @@ pub(super) struct ActionOutcome {
     pub(super) is_created: bool,
     /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
     new_epoch: Option<Position>,
-    /// The position of the action's record, if the action published a message that can be read again, or
-    /// added one connection to a group with history.
+    /// The position of the action's record, if the action published a message that the hub keeps, as history
+    /// or in the retained log, or added one connection to a group with history.
     position: Option<Position>,
     /// The outcome of the rewind, if the action added one connection to a group with history.
     rewind: Option<RewindOutcome>,
 }
 
-/// Executes an action that changes state. `body` is part of the request's identity for deduplication.
+/// Executes an action that changes state. `body` is the request's body. It is used only to tell a retry from
+/// a different request with the same id.
 ///
-/// A missing hub is created if there is something to store in it: the outcome of a repeatable request, a
-/// message that can be read again, a message id or a producer.
+/// If the hub does not exist, it is created only if there is something to store in it: the outcome of a
+/// repeatable request, a message for history or the retained log, a message id or a producer.
 ///
-/// The inner result is the hub's response, which the caller can still inspect. The outer error is a finished
-/// HTTP error: the action was not submitted, a subscription's full backlog refused it, or the hub became
-/// unavailable while a duplicate was being looked up.
+/// The result is one of:
+///
+/// * `Ok(Ok(_))`: the action succeeded, now or in an earlier attempt.
+/// * `Ok(Err(_))`: the hub refused the action or could not store it. The caller may treat some of these
+///   errors specially, and converts the others with `response_error`.
+/// * `Err(_)`: an error that is ready to be sent. A header is invalid, the hub is unavailable, or a
+///   subscription's full backlog refused the action.
 pub(super) async fn execute(
     api: &RestApi,
     request: &Request,
@@ -47,7 +52,7 @@ pub(super) async fn execute(
     let producer =
         if call.kind.sends_or_settles() { producers::presented_epoch(&head.headers)? } else { None };
     let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
-    // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
+    // The outcome of a repeatable request is stored in its hub, so such a request creates a missing hub.
     let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
     let target = api.find_hub(request, needs_hub).await?;
     let outcome = match target.execute_as(producer, action, key).await {
@@ -68,10 +73,12 @@ pub(super) async fn execute(
     let mut new_epoch = None;
     if let CommandTarget::Hub(hub) = &target {
         new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
-        // A retry of a repeatable request must get exactly the original response, without the duplicate
-        // header. The outcome is a duplicate both for such a retry and for a new request that reuses a
-        // message id. Only for the retry does the hub remember the request's key, so the other case keeps the
-        // header.
+        // A repeatable request can have a duplicate outcome in two cases:
+        //
+        // * It is a retry. It must get exactly the original response, so it is not marked as a duplicate. In
+        //   this case the hub remembers `key`.
+        // * Its message has a message id that another request has already published. It is marked as a
+        //   duplicate. In this case the hub does not remember `key`, because it ignored the request.
         if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
             is_duplicate = !hub.remembers_request(key).await?;
         }

@@ -12,14 +12,18 @@
 //! | the request may have been executed, but newer ones pushed it out of the window | 412 | rejected |
 //! | the operation is `:pull` | 400 | rejected |
 //! | a different request used the same id | 400 | rejected |
-//! | the request was not executed because of a problem in the hub or the gateway | 5xx | rejected |
+//! | the request failed because of a problem in the hub or the gateway | 5xx | rejected |
 //! | any other first attempt or retry | the operation's own status | accepted |
 //!
-//! A *repeatable* request is one with the OASIS headers. If it changes state, or is refused because of the
-//! hub's state, it is recorded in the log with its outcome. A retry gets the original response, even after a
-//! crash if the store is durable. An invalid request simply fails validation again. `:generateToken` uses the
-//! first-sent time as the time of issue, so a retry gets the same token. Only reads (`HEAD`, `GET`) are
-//! evaluated again: they change nothing, and the first response may be stale.
+//! A *repeatable* request is one with the OASIS headers. How its retry is answered depends on the request:
+//!
+//! * A request that changed state, or was refused because of the hub's state, is recorded in the log with its
+//!   outcome. A retry gets the original response, even after a crash if the store is durable.
+//! * An invalid request is not recorded. A retry fails validation again.
+//! * `:generateToken` is not recorded. It uses the first-sent time as the token's time of issue, so a retry
+//!   gets the same token.
+//! * A read (`HEAD`, `GET`) is executed again, and may get a different response. It changes nothing, and the
+//!   first response may be stale.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -150,8 +154,9 @@ pub(super) fn idempotency_key(
     if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatability {
         return Ok(Some(IdempotencyKey {
             digest: digest(id, client_id.as_deref()),
-            // A retry is accepted for one window after the first-sent time, which may be ahead of the
-            // gateway's clock. Remember the request for that much longer.
+            // A retry is accepted until one window after the first-sent time, and that time may be up to
+            // `CLOCK_AHEAD_SECONDS_MAX` in the future. So the hub must remember the request for the sum of
+            // the two.
             window_seconds: saturate_u32(u64::from(window_seconds) + CLOCK_AHEAD_SECONDS_MAX),
             window_size,
             first_sent_at: Some(*first_sent),
@@ -159,8 +164,9 @@ pub(super) fn idempotency_key(
         }));
     }
     let is_deduplicated = match settings.idempotency {
-        // Also deduplicate `:fence`, which starts a new producer epoch. A late retry would otherwise start
-        // yet another one, and so lock out the producer's newer instance.
+        // Also deduplicate `:fence`, with which an instance of a producer starts a new producer epoch.
+        // Otherwise a late retry from an old instance would start yet another epoch, and so lock out the
+        // instance that has replaced it.
         Idempotency::Sends | Idempotency::Strict => {
             call.kind.sends_or_settles() || call.kind == OperationKind::FenceProducer
         }

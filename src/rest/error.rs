@@ -99,8 +99,9 @@ impl RestError {
             FilterErrorKind::MissingOperator { token_end } => {
                 format!("Syntax error at position {token_end} in '{quoted}'.")
             }
-            // Azure's message has no position, because it quotes only the operand of the wrong type. This
-            // message quotes the whole filter, so use Azure's wording only if that operand is at the start.
+            // Azure's message gives no position: it shows where the error is by quoting only the operand of
+            // the wrong type. This message quotes the whole filter, so Azure's wording points to the right
+            // place only if the filter starts with that operand. Otherwise the last arm below is used.
             FilterErrorKind::TypeMismatch { actual, expected } if error.position == 0 => {
                 format!("Type '{actual}', expect '{expected}'.")
             }
@@ -129,8 +130,9 @@ impl RestError {
         Self { header, ..Self::new(status, "Error.MethodNotAllowed", "Request", message) }
     }
 
-    /// Creates the response to a refused token, which gives the same reason that a WebSocket client would
-    /// get. `None` means that the request had no token.
+    /// Creates the response to a refused token, with the same reason that a WebSocket client would get.
+    /// `None` means that the request had no token. The status is 401, or 503 if the token can't be checked
+    /// because its identity provider's keys are unavailable.
     pub(super) fn from_token_error(error: Option<TokenError>) -> Self {
         let message = error.as_ref().map_or_else(|| "An access token is needed.".to_owned(), to_sentence);
         if matches!(error, Some(TokenError::IssuerUnavailable)) {
@@ -195,7 +197,8 @@ impl RestError {
             .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
-    /// Creates a 404 response. `code` identifies the missing resource even in a response without a body.
+    /// Creates a 404 response. `target` is the kind of resource that is missing, such as `Connection`. `code`
+    /// must tell that too, because a response to `HEAD` carries only the code.
     pub(super) fn not_found(code: &'static str, target: &'static str) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, target, format!("{target} is not found."))
     }

@@ -60,11 +60,14 @@ use query::Query;
 use route::{Call, OperationKind};
 
 /// Response header that marks a duplicate. It is `true` if the same request has already succeeded, or if its
-/// message was already published under the same message id. A retry of a repeatable request gets exactly the
-/// original response, so it has this header only if the original response did.
+/// message was already published under the same message id.
+///
+/// A repeatable request (see `dedup.rs`) is an exception. Its retry gets exactly the original response, so
+/// being a retry does not add this header.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
-/// Response header with the position at which the request took effect. It is set if the request published a
-/// message that can be read again, or added one connection to a group with history.
+/// Response header with the log position at which the request took effect. It is set if the request published
+/// a message that the hub keeps, as history or in the retained log, or added one connection to a group with
+/// history.
 const POSITION_HEADER: HeaderName = HeaderName::from_static("x-oncewire-position");
 /// Response header with the number of a group's earlier messages that a rewind delivered to the connection
 /// that the request added to the group.
@@ -89,8 +92,8 @@ pub struct RestApi {
     pub config: Arc<Config>,
     /// Verifies and signs access tokens.
     pub identity: Authenticator,
-    /// Issues and verifies the pagination tokens for listing a group's connections. `history.rs` signs its
-    /// tokens with a different key.
+    /// Issues and verifies the *continuation tokens* for listing a group's connections, which say where the
+    /// next page starts. The listing of a group's messages, in `history.rs`, has its own.
     pub continuation_tokens: ContinuationTokens,
     /// The engine that executes the operations.
     pub engine: Engine,
@@ -230,8 +233,8 @@ impl RestApi {
         })
     }
 
-    /// Returns the request's hub, and starts it if it is closed. A hub that does not exist is created if
-    /// `should_create` returns true, and otherwise yields `CommandTarget::NoHub`.
+    /// Returns the request's hub. A hub that is stored but not running is started. If the hub does not exist,
+    /// it is created if `should_create` returns true, and otherwise the result is `CommandTarget::NoHub`.
     async fn find_hub(
         &self,
         Request { call, caller, .. }: &Request,

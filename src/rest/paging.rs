@@ -55,9 +55,11 @@ pub(super) fn page_response(
     if is_within_budget { Ok(json.into_response()) } else { Err(RestError::out_of_memory()) }
 }
 
-/// Builds the URL of the next page, reusing this request's path unchanged. `rows_max` becomes the parameter
-/// `maxpagesize`, `top` is the number of items that the remaining pages may have in total, and `token` is the
-/// continuation token.
+/// Builds the URL of the next page from this request's path and API version, and these query parameters:
+///
+/// * `rows_max` becomes `maxpagesize`. It is the page size that this request asked for, if any.
+/// * `top` is the number of items that the remaining pages may have in total, if that is limited.
+/// * `token` becomes `continuationToken`, which says where the next page starts.
 pub(super) fn next_link(
     api: &RestApi,
     request: &Request,

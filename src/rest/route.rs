@@ -75,9 +75,10 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    /// Returns the query parameters for which this operation refuses a request. Similar operations support
-    /// them, so a caller may expect them to work here. Ignoring them, like other unknown parameters, would
-    /// deliver messages that the caller meant to withhold, or omit messages that it asked for.
+    /// Returns the query parameters that this operation does not support, and that make a request fail with
+    /// 400. All other unsupported parameters are ignored. These are not, because similar operations support
+    /// them, so a caller may expect them to work here. Ignoring them would deliver messages that the caller
+    /// meant to withhold, or omit messages that it asked for.
     pub(super) fn refused_parameters(&self) -> &'static [&'static str] {
         match self.kind {
             OperationKind::Transaction => &["excluded", "filter", "messageTtlSeconds"],

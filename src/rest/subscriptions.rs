@@ -256,8 +256,8 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     // Read the body although a pull does not use it: the HTTP server notices that a caller has disconnected
     // only after the body has been read. A failure to read it is ignored.
     drop(api.read_body(request, body).await);
-    // Check the memory budget before pulling. Once messages are leased, refusing the request would use up one
-    // delivery attempt of each.
+    // Check the memory budget now, and not when the response is built. By then the messages are leased, and
+    // refusing the request would use up one delivery attempt of each.
     MemoryCharge::new(api.engine.memory_budget(), &call.hub).grow_to(PULL_RESPONSE_BYTES)?;
     let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? else {
         return Err(SubscriptionError::NotFound.into());

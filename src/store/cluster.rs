@@ -15,13 +15,14 @@ pub trait Cluster: Send + Sync + 'static {
     /// [`Log::fetch_end`] returns, because old records expire automatically.
     fn log(&self) -> Arc<dyn Log>;
 
-    /// Checks whether the gateway process `boot` is connected to the store. Takes at most one second. A store
-    /// answers probes for its own boot until it is closed.
+    /// Checks whether the gateway process `boot` is connected to the store, by sending it a probe. Takes at
+    /// most one second. In each gateway, the store object answers the probes for that gateway by itself,
+    /// until it is closed.
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult>;
 
     /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
-    /// Negative if the local clock is behind. The true difference is at least this large in magnitude,
-    /// because network delay is not counted as skew.
+    /// Negative if the local clock is behind. Any difference that network delay could explain is left out, so
+    /// the true difference may be larger in magnitude, but not smaller.
     fn clock_skew_ms(&self) -> Option<i64>;
 
     /// Returns true if the store has no space left even for heartbeats. All gateways' heartbeats then stop,

@@ -46,8 +46,8 @@ fn records(times: std::ops::Range<u64>) -> Vec<Arc<Record>> {
     times.map(record).collect()
 }
 
-/// Reads `count` records, and returns their offsets and times. Panics if the last page read has further
-/// records.
+/// Reads `count` records, and returns their offsets and times. A tail yields several records at a time;
+/// panics if that results in more than `count`.
 pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
     let mut read = Vec::new();
     while read.len() < count {

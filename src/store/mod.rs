@@ -2,9 +2,9 @@
 //!
 //! A store orders and keeps records, but does not apply them. A *checkpoint* here is one keyed entry, such as
 //! a chunk of sessions; the entries together form a *checkpoint set*, the stored state of the hub. A store
-//! looks at the kind of a record or checkpoint only to decide which writes to accept when space is short. The
-//! doc comments of [`Log`] are the contract, and one conformance suite (`conformance.rs`) tests all
-//! implementations against it.
+//! looks at the kind of a record or checkpoint only to decide which writes to accept when space is short, and
+//! to tell whether a checkpoint set is complete. The doc comments of [`Log`] are the contract, and one
+//! conformance suite (`conformance.rs`) tests all implementations against it.
 
 mod cluster;
 #[cfg(test)]
@@ -58,15 +58,16 @@ pub trait Store: Send + Sync + 'static {
 
     /// Removes the log and the checkpoints of a hub that is not in use. Succeeds if the hub does not exist.
     ///
-    /// After an error or a crash, the hub is unchanged or gone, or in NATS it may be left as a lost hub:
-    /// partly deleted, so that it fails to open until `remove` is called again. After `Ok`, the hub never
-    /// reappears by itself.
+    /// After `Ok`, the hub never reappears by itself. After an error or a crash, the hub is unchanged or
+    /// gone. In NATS it may also be partly deleted. It then counts as a lost hub, and fails to open until
+    /// `remove` is called again.
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Returns true if the hub has a log. Never creates one.
     ///
     /// Returning `false` for an existing hub would make its clients give up their sessions, so a store that
-    /// is not certain must return an error (R10). A hub of another set of gateways is an error too.
+    /// is not certain must return an error (R10). If the hub belongs to another gateway set, this fails with
+    /// `StoreErrorCause::OtherSet`.
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>>;
 
     /// Returns the secret for reconnection tokens. It is random, lasts as long as the logs, and is the same
@@ -97,8 +98,9 @@ pub trait Store: Send + Sync + 'static {
         u64::MAX
     }
 
-    /// Returns the size of the largest message of a client or the application that can be stored now, in bytes.
-    /// It is below the configured limits only if the store's own limit was lowered after the start.
+    /// Returns the size of the largest message of a client or the application that can be stored now, in
+    /// bytes. It is below the gateway's configured limits on message size only if the store's own limit, such
+    /// as `max_payload` in NATS, was lowered after the gateway started.
     fn message_bytes_max(&self) -> usize {
         usize::MAX
     }
@@ -151,7 +153,8 @@ pub trait Log: Send + Sync + 'static {
     /// Returns true if other processes also append to this log.
     fn is_shared(&self) -> bool;
 
-    /// Returns the size in bytes at which the log refuses publishes until it is trimmed, or `u64::MAX`.
+    /// Returns the size in bytes at which the log refuses publishes until it is trimmed, or `u64::MAX` if it
+    /// has no such limit.
     fn bytes_max(&self) -> u64 {
         u64::MAX
     }

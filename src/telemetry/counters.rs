@@ -258,8 +258,8 @@ label_values! {
         Unavailable = "unavailable",
     }
 
-    /// The kind of resource that was freed to admit another client. It is taken from the user or address that
-    /// has the most of that kind.
+    /// The kind of resource that was freed to admit another client. The resource is taken from the user or
+    /// client address that has the most sockets, or the most open hubs, respectively.
     Eviction by "resource" {
         /// A socket was aborted. A reliable session can resume.
         Socket = "socket",
@@ -406,7 +406,8 @@ label_values! {
         NoHandler = "no_handler",
         /// The handler has reached its limit of events in flight, or the memory for events is used up.
         Busy = "busy",
-        /// The gateway asked the handler for permission to send it events, and did not get permission.
+        /// The handler did not allow events from this gateway when it was asked with a CloudEvents validation
+        /// request.
         NotAllowed = "not_allowed",
         /// The handler did not respond in time.
         TimedOut = "timed_out",
@@ -432,7 +433,7 @@ label_values! {
     NodeSuspicion {
         /// The other gateway's heartbeats stopped, and it was not connected to NATS.
         Absent = "disconnected",
-        /// The other gateway's heartbeats stopped.
+        /// The other gateway's heartbeats stopped, although it may still have been connected to NATS.
         Silent = "heartbeat_timeout",
         /// The other gateway did not release a session that had moved to this one.
         Stuck = "release_timeout",

@@ -6,9 +6,10 @@
 //! further ones:     only counted
 //! a quiet minute:   a warning with the count and the duration
 //! ```
-//! The last of these warnings is the episode's *summary*. The thread that writes the log lines checks about
-//! once a second for episodes that have ended, unless standard error blocks it. At shutdown, a summary is
-//! also logged for each episode that is still active.
+//! The warning with the count and the duration is the episode's *summary*. The thread that writes the log
+//! lines checks about once a second for episodes that have ended, and logs their summaries. It can't do so
+//! while it is blocked in a write to standard error. At shutdown, a summary is also logged for each episode
+//! that is still active.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -72,7 +73,8 @@ impl LogThrottle {
     }
 }
 
-/// Log throttles for one kind of failure, with a separate throttle for each key.
+/// Log throttles for one kind of failure, with a separate throttle for each key. A key names what the failure
+/// affects, such as a hub. It is logged in the summary, so it must not contain secrets.
 #[derive(Debug)]
 pub struct KeyedLogThrottle<K> {
     description: &'static str,

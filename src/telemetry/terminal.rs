@@ -9,8 +9,9 @@ static PROGRESS_BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new
 
 /// Creates a progress bar that stays below the log lines. It is hidden unless standard error is a terminal.
 pub fn progress_bar() -> ProgressBar {
-    // If standard error is a pipe, using `PROGRESS_BARS` could block forever: the thread that writes log
-    // lines holds its lock, even while waiting for a full pipe to drain.
+    // If standard error is a pipe, using `PROGRESS_BARS` could block forever. The thread that writes log
+    // lines holds the lock of `PROGRESS_BARS` during each write, even while it waits for a full pipe to
+    // drain.
     if io::stderr().is_terminal() {
         PROGRESS_BARS.add(ProgressBar::no_length())
     } else {

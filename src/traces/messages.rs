@@ -68,8 +68,14 @@ impl MessageTracer {
         self.records.lock().put(self.hash(key), TracedRecord { parent, publish: None, append: None });
     }
 
-    /// Starts an append span for each sampled record among `records`, which are about to be appended, and a
-    /// root span for each sampled publish that is not tracked yet. Returns the keys of the sampled records.
+    /// Call it just before `records` are appended. Starts an append span for each sampled record, that is,
+    /// each of these:
+    ///
+    /// * A client's publish that `sample_publish` selects. Its root span is started too, unless an earlier
+    ///   attempt to append the record has done so.
+    /// * A record that was passed to `link_request`.
+    ///
+    /// Returns the keys of the sampled records, to pass to `on_append_failed` if the append fails.
     pub fn on_append_start(&self, records: &[Arc<Record>]) -> Vec<AppendKey> {
         let (mut traced_records, mut sampled_keys) = (self.records.lock(), Vec::new());
         for record in records {
@@ -89,8 +95,9 @@ impl MessageTracer {
         sampled_keys
     }
 
-    /// Ends the append spans of these records with an error, and their publish spans too if the failure is
-    /// definite.
+    /// Ends the append spans of the records with these `keys` with an error. If the records were definitely
+    /// not stored, ends their publish spans with an error too. Otherwise those stay open, because the append
+    /// is retried.
     pub fn on_append_failed(&self, keys: &[AppendKey], certainty: FailureCertainty) {
         let mut traced_records = self.records.lock();
         for key in keys {

@@ -70,9 +70,11 @@ impl Tracer {
         self.sample(rand::random()).map(|ids| self.root_span(ids, kind, name()))
     }
 
-    /// Starts the span of an incoming request, or returns `None` if the request is not sampled. If `headers`
-    /// has a valid `traceparent`, the span joins that trace, and the header's sampled flag decides instead of
-    /// the sampling rate. So use this only for requests from trusted callers.
+    /// Starts the span of an incoming request, or returns `None` if the request is not sampled.
+    ///
+    /// If `headers` has a valid `traceparent`, the span joins that trace, and the header's sampled flag alone
+    /// decides if the request is sampled. A caller can thus bypass the sampling rate, so use this only for
+    /// requests from trusted callers. Without such a header, this is like `start_trace`.
     pub fn start_server_span(
         &'static self,
         headers: &HeaderMap,

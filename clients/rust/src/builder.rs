@@ -19,8 +19,9 @@ use crate::watermark::Watermark;
 
 impl Client {
     /// Starts to configure a client for a *client URL*: the `ws` or `wss` URL of a hub, with an access token.
-    /// A resume needs no token, but a new session does. The token may have expired by then, so a long-lived
-    /// client should get fresh URLs through [`Client::builder_with`].
+    /// A resume does not need that token. But if the session is lost, the client needs the token to open a
+    /// new one, and it may have expired by then. So a long-lived client should get fresh URLs through
+    /// [`Client::builder_with`].
     pub fn builder(url: impl Into<String>) -> Builder {
         let url = url.into();
         Self::builder_with(move || std::future::ready(Ok::<_, std::convert::Infallible>(url.clone())))
@@ -75,9 +76,11 @@ impl Builder {
     }
 
     /// Skips the messages up to and including `watermark`, which identifies the last message that the
-    /// application has processed, and which the application has saved itself. Pass `None` if it has saved
-    /// none yet. The watermark is ignored unless it belongs to the session that is saved in the client's
-    /// store. Calling this method requires [`Acknowledge::Processed`].
+    /// application has processed. This is for an application that saves each `Message::watermark` in its own
+    /// database, together with the message's effect. Pass `None` if it has saved none yet.
+    ///
+    /// The watermark is ignored unless it belongs to the session that is saved in the client's store. After a
+    /// call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         (self.watermark, self.uses_watermark) = (watermark.into(), true);
         self
@@ -115,8 +118,8 @@ impl Builder {
         self
     }
 
-    /// Sets the metadata key of message ids. It must be the hub's `message_id_metadata`. The default is
-    /// `message-id`.
+    /// Sets the metadata key under which message ids are sent and read. It must equal the hub's setting
+    /// `message_id_metadata` on the gateway. The default is `message-id`.
     pub fn message_id_key(mut self, key: impl Into<String>) -> Self {
         self.settings.message_id_key = key.into();
         self
@@ -125,9 +128,11 @@ impl Builder {
     /// Sets the timeout by which a dead socket is detected. The default is 5 s.
     ///
     /// The client sends a ping after one timeout of silence while it expects a response, and after three
-    /// while it expects none. If the socket stays silent for one more timeout, the client resumes on a new
-    /// socket. It also resumes when it has waited six timeouts for any ack, unless it is waiting for an event
-    /// handler.
+    /// timeouts of silence otherwise. It drops the socket and resumes on a new one in two cases:
+    ///
+    /// * The socket stays silent for one timeout after the ping.
+    /// * A request is waiting for its ack, and no ack of any request has arrived for six timeouts. This does
+    ///   not apply while the client is waiting for the hub's event handler.
     pub fn response_timeout(mut self, timeout: Duration) -> Self {
         self.settings.response_timeout = timeout;
         self
@@ -141,16 +146,19 @@ impl Builder {
         self
     }
 
-    /// Limits the retries of a request that fails with `InternalServerError`. They start after 25 ms, and
-    /// slow down to one a second. By default there is no limit, so that no later publish can overtake the
-    /// failed request. `Client::send_event` retries at most three times, even if `count` is higher.
+    /// Limits the retries of a request that fails with `InternalServerError`, the gateway's error for a
+    /// temporary failure. The retries start after 25 ms, and slow down to one a second.
+    ///
+    /// By default there is no limit. With a limit, the client may give up on a publish, and later publishes
+    /// then succeed without it. `Client::send_event` retries at most three times, even if `count` is higher.
     pub fn retries_max(mut self, count: u32) -> Self {
         self.settings.retries_max = count;
         self
     }
 
     /// Makes the client stop with [`Error::SessionLost`] when its session is lost. By default it opens a new
-    /// session, and rejoins its groups after the last message that this process has received from each.
+    /// session and joins its groups again. In each group that keeps history, it then asks for the messages
+    /// after the last one that this process has received.
     pub fn stop_on_session_loss(mut self) -> Self {
         self.settings.stop_on_session_loss = true;
         self

@@ -27,12 +27,12 @@ const PRESENCE_SUFFIX: &str = "!presence";
 /// restart of the process.
 ///
 /// Clones share the session. Calls wait while there is no socket, without a time limit. Dropping a call's
-/// future does not cancel a request that the client has accepted. A call that fails *with the name* `X`
-/// returns [`Error::Refused`], and [`Error::name`] is `X`.
+/// future does not cancel a request that the client has accepted. Where the documentation says that a call
+/// *fails with the name* `X`, the call returns [`Error::Refused`], and [`Error::name`] is `X`.
 ///
 /// When all clones have been dropped, and so have all messages, jobs, streams, subscriptions and `Presence`
-/// values, the client suspends in the background. To wait for the client to stop before the process exits,
-/// call [`Client::suspend`] or [`Client::close`].
+/// values, the client stops in the background, as if `suspend` had been called. To wait for the client to
+/// stop before the process exits, call [`Client::suspend`] or [`Client::close`].
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) handle: Arc<Handle>,
@@ -137,9 +137,10 @@ impl Client {
     /// Calls the hub's event handler and returns its response. Dropping the future asks the gateway to cancel
     /// the call, but the handler may have been called already.
     ///
-    /// After a resume, the call is repeated under its id, and gets the stored response if the handler has
-    /// answered. Calls are not saved in the client's store. To get the response after a restart, give the
-    /// call an [id](Content::id) and repeat it.
+    /// If the socket is lost first, the client repeats the call under the same invocation id after the
+    /// resume. If the handler has already answered, the gateway returns the response that it has stored.
+    /// Calls are not saved in the client's store. To get the response after a restart, give the call an
+    /// [id](Content::id) and repeat it.
     ///
     /// # Errors
     /// Fails as [`Client::publish`] does, but is not retried. If it fails with the name
@@ -202,13 +203,13 @@ impl Client {
     }
 
     /// Makes this client a worker of a durable subscription. The gateway leases the worker up to `credit`
-    /// messages, called *jobs*, at a time. It lowers a credit that exceeds half of the session's outbox
-    /// limit.
+    /// messages, called *jobs*, at a time. If `credit` exceeds half of the number of messages that the
+    /// session's outbox may hold, the gateway lowers it.
     ///
     /// # Errors
-    /// Fails with the name `Forbidden` if the session lacks the role for the subscription, and with the name
-    /// `BadRequest` if there is no such subscription or the credit is 0. Also fails if this client is already
-    /// a worker of the subscription.
+    /// Fails with the name `Forbidden` if the access token has neither the role `oncewire.subscribe` nor
+    /// `oncewire.subscribe.NAME` for this subscription. Fails with the name `BadRequest` if there is no such
+    /// subscription or the credit is 0. Also fails if this client is already a worker of the subscription.
     pub async fn subscribe(&self, subscription: &str, credit: u32) -> Result<Subscription, Error> {
         Subscription::start(&self.handle, subscription, credit).await
     }
@@ -237,9 +238,12 @@ impl Client {
         }))
     }
 
-    /// Sends a request of the wire protocol as it is, for tools and for debugging. One with an ack id is
-    /// stored and resent like any other. One without is sent once, and succeeds when it is queued for the
-    /// socket. Once a `subscribe` request has been sent this way, the messages of all subscriptions arrive as
+    /// Sends a request of the wire protocol as it is, for tools and for debugging.
+    ///
+    /// * A request with an ack id is saved in the client's store and resent, like any other.
+    /// * A request without an ack id is sent once, and succeeds when it is queued for the socket.
+    ///
+    /// Once a `subscribe` request has been sent this way, the messages of all subscriptions arrive as
     /// ordinary messages instead of as jobs.
     ///
     /// # Errors
@@ -264,8 +268,10 @@ impl Client {
     }
 
     /// Waits until all outstanding requests have an outcome, including those of an earlier process, and then
-    /// does what [`Client::save`] does. It does not wait for requests that this process has sent to settle
-    /// jobs, or that the client has made on its own, such as rejoins.
+    /// does what [`Client::save`] does. It does not wait for the outcome of two kinds of requests:
+    ///
+    /// * those with which this process settles jobs;
+    /// * those that the client has made on its own, such as to join its groups again after a lost session.
     ///
     /// # Errors
     /// Fails if the client has stopped. The failures of individual requests are not reported here.

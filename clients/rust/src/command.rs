@@ -43,7 +43,8 @@ pub(crate) enum Command {
     /// Marks a message as processed. The bytes, if any, are the application's own state after processing the
     /// message, which is to be saved in the client's store.
     Processed(Watermark, Option<Bytes>),
-    /// Replies once all messages before the one with this watermark are processed.
+    /// Replies once all messages before the one with this watermark are processed. A transaction waits for
+    /// this before it acknowledges that message.
     AwaitTurn(Watermark, Reply<()>),
     /// Calls the event handler. `id` is the invocation id in `request`.
     Invoke {
@@ -86,9 +87,9 @@ pub(crate) struct Submission {
     pub ack_id: AckIdSource,
     /// The application's own state, to be saved in the same write as the request (`Content::state`).
     pub state: Option<Bytes>,
-    /// The request's permits, or `None` if it settles a job. Such a request must not wait for permits: they
-    /// may all be held by publishes that the gateway refuses until settlements have shrunk a subscription's
-    /// full backlog.
+    /// The request's permits, or `None` if it settles a job. A settlement that waited for permits could
+    /// deadlock: while a subscription's backlog is full, the gateway refuses publishes, these keep their
+    /// permits while they are retried, and the backlog shrinks only when jobs are settled.
     pub capacity: Option<Capacity>,
     pub reply: Reply<Ack>,
 }
@@ -158,7 +159,7 @@ impl Drop for UnreadBytes {
 pub(crate) struct Lease {
     pub received: Received,
     pub delivery: Delivery,
-    /// The driver drops this channel's sender when the lease ends. The value is true if this client has
-    /// settled the job.
+    /// Becomes true when this client has settled the job. The driver drops the channel's sender when the
+    /// lease ends, whether it was settled or lost.
     pub is_settled: watch::Receiver<bool>,
 }

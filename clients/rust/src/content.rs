@@ -45,8 +45,9 @@ impl Content {
 
     /// Sets the message id, or the id of an invocation.
     ///
-    /// A hub with the rule `message_id_metadata` publishes only one message with a given id, whichever
-    /// session sends it. The hub does not check the ids in transactions and events.
+    /// If message ids are enabled for the hub (the gateway's setting `message_id_metadata`), it publishes
+    /// only one message with a given id, whichever session sends it. The hub does not check the ids in
+    /// transactions and events.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
@@ -71,9 +72,10 @@ impl Content {
         self
     }
 
-    /// Saves `state` to the client's store, in the same write that saves this publish or event. The next
-    /// process gets the latest state from [`Client::restored_state`](crate::Client::restored_state), and so
-    /// knows exactly how far this one got.
+    /// Saves `state`, the application's own record of its progress, to the client's store, in the same write
+    /// that saves this publish or event. It is not sent to the gateway. The next process gets the latest
+    /// state from [`Client::restored_state`](crate::Client::restored_state), and so knows exactly how far
+    /// this process got.
     pub fn state(mut self, state: impl Into<Bytes>) -> Self {
         self.state = Some(state.into());
         self

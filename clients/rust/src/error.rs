@@ -6,8 +6,13 @@ use std::sync::Arc;
 
 use oncewire_protocol::wire::{AckError, DecodeError, ErrorName};
 
-/// The reason why a call failed. A request that fails was not executed, unless the error is
-/// [`Error::Unknown`], the event handler has failed, or the error's name is `NotKept`.
+/// The reason why a call failed.
+///
+/// A request that fails was not executed, except in these cases:
+///
+/// * The error is [`Error::Unknown`]: the request may have been executed.
+/// * An event or an invocation has failed because of the hub's event handler, which may have been called.
+/// * The error's name is `NotKept`: an invocation was executed, but the gateway has not kept its response.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -33,7 +38,8 @@ pub enum Error {
         name: ErrorName,
         /// The gateway's human-readable explanation.
         message: String,
-        /// With [`ErrorName::Compacted`], the position right before the oldest message that is kept.
+        /// Set with [`ErrorName::Compacted`], which refuses a rewind from a position that the group's history
+        /// no longer reaches. This is the position right before the oldest message that is kept.
         position: Option<String>,
     },
     /// The request may have been executed, or is still in the store and will be resent by the next process.

@@ -34,9 +34,9 @@ pub enum Event {
         connection_id: ConnectionId,
         /// A human-readable reason.
         reason: String,
-        /// The application's requests that may or may not have been executed, in order, followed by such
-        /// invocations. They are not sent again. Its other outstanding requests were not executed, and are
-        /// sent in the next session.
+        /// The application's requests that may or may not have been executed, in order, followed by the
+        /// invocations that were sent but not answered. None of these is sent again. Outstanding requests
+        /// that are not listed were not executed, and are sent in the next session.
         unknown: Vec<Upstream>,
     },
     /// After a lost session, the new one has joined a group again.
@@ -44,8 +44,11 @@ pub enum Event {
         /// The group.
         group: GroupName,
         /// True if the group's history has supplied all messages that were published between the loss of the
-        /// session and the rejoin. False means that some may be missing. If the process ends before it has
-        /// processed the lost session's messages, the next process gets this event again, with false.
+        /// session and the rejoin. False means that some may be missing. It is also false if the history has
+        /// supplied no message at all, because the client then can't tell whether a rewind took place.
+        ///
+        /// If the process ends before it has processed the lost session's messages, those are gone. The next
+        /// process then gets this event again, with false.
         is_complete: bool,
     },
     /// A request was refused for now, and will be sent again.

@@ -148,8 +148,9 @@ fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
 }
 
-/// When dropped, tells the driver that the application has dropped a receiver. The notifier must be dropped
-/// after that receiver, because the driver looks for channels that are already closed.
+/// When dropped, tells the driver that the application has dropped the receiver of a channel from the driver,
+/// such as that of an invocation's response, so that the driver can cancel the work for it. The notifier must
+/// be dropped after that receiver, because the driver looks for channels that are already closed.
 #[derive(Debug)]
 pub(crate) struct DropNotifier(pub Arc<Handle>);
 

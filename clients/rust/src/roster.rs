@@ -45,8 +45,8 @@ enum Notification {
 pub(crate) struct Roster {
     /// The offset of the latest full list, or `None` while there is no valid one.
     listed_at: Option<u64>,
-    /// The members by connection id, each with the offset of the latest join, or else of the full list, that
-    /// reported it.
+    /// The members by connection id. Each has the offset of its latest `Joined` message. If a full list is
+    /// newer than that message, or there was no such message, it has the offset of the list.
     members: BTreeMap<String, (u64, Member)>,
     /// The offsets and connection ids of the departures after `listed_at`.
     departures: VecDeque<(u64, String)>,

@@ -98,7 +98,8 @@ impl Settings {
             // gateway.
             sequence_ack_ms: 50,
             first_retry_ms: Some(25),
-            // The gateway keeps the order of failed publishes only if they are retried within 4 s.
+            // After a publish has failed, the gateway refuses the session's later publishes so that they
+            // can't overtake it. But it waits only 4 s for the retry, so this pause must be shorter.
             request_retry_ms: 1_000,
             request_retries_max: self.retries_max,
             event_retries_max: 3,

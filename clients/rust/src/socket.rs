@@ -48,9 +48,9 @@ pub(crate) struct Resume {
     pub recovery: Recovery,
     /// The sequence id up to which the resume acknowledges messages, so that they are not sent again.
     pub processed: SequenceId,
-    /// The highest sequence id received. The gateway ends the session if its log has not assigned this id, as
-    /// after a rollback. It would otherwise give new messages ids up to this one, and the client would drop
-    /// them as duplicates.
+    /// The highest sequence id received. If the gateway's log has lost its newest records, it may not know
+    /// this id, and the gateway then ends the session. If the session continued, new messages would reuse ids
+    /// that the client has already seen, and the client would drop them as duplicates.
     pub received: SequenceId,
 }
 
@@ -176,8 +176,9 @@ pub(crate) enum SocketEvent {
 /// A socket, or an attempt to open one. Dropping it sends no close frame, so the gateway keeps the session.
 pub(crate) enum Socket {
     Connecting(BoxFuture<'static, Result<Stream, ConnectError>>),
-    /// `send_queue` needs no limit of its own: the client limits its outstanding requests, and drops a socket
-    /// whose peer neither sends nor accepts bytes.
+    /// An open socket. `send_queue` holds the frames that are not written yet. It needs no limit of its own:
+    /// the client limits its outstanding requests, and drops a socket whose peer neither sends nor accepts
+    /// bytes.
     Open {
         stream: Box<Stream>,
         send_queue: VecDeque<Message>,

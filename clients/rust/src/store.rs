@@ -4,7 +4,8 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-/// Holds one value: the client's session, its groups, its outstanding requests and its watermark.
+/// Holds one value: the client's session, its groups, its outstanding requests, and how far its messages are
+/// processed.
 ///
 /// The value is opaque, and contains the secret that resumes the session. Only one client may use a store at
 /// a time. The methods may block, because the client calls them on tokio's blocking threads. If the client's

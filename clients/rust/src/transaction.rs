@@ -35,9 +35,9 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// Makes `message` the transaction's *input*, which the commit marks as processed. The transaction's
-    /// messages are then published once for this input, even across crashes. This needs
-    /// [`Acknowledge::Processed`](crate::Acknowledge::Processed), and works for one message per transaction.
+    /// Makes `message` the transaction's *input*, which the commit marks as processed. The messages added
+    /// with `publish` are then published once for this input, even across crashes. This needs
+    /// [`Acknowledge::Processed`](crate::Acknowledge::Processed). A transaction can have only one input.
     ///
     /// The commit first waits until all earlier messages are processed, because an acknowledgement covers
     /// them too. If an earlier process has committed a transaction for this message, this one changes nothing
@@ -83,8 +83,9 @@ impl<'a> Transaction<'a> {
         let Some(input) = input else { return submit(handle, messages, settlements, None).await };
         let ack = match submit(handle, messages.clone(), settlements.clone(), Some(input.clone())).await {
             Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => Ack::default(),
-            // The transaction was not executed, and the lost session's input won't come again. So send the
-            // transaction in the new session, without an input.
+            // A `SessionLost` that is not wrapped in `Error::Unknown` means that the transaction was not
+            // executed. The gateway won't deliver the lost session's input again, so there will be no second
+            // chance to process it. Send the transaction in the new session, without an input.
             Err(Error::SessionLost(_)) => submit(handle, messages, settlements, None).await?,
             result => return result,
         };

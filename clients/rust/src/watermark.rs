@@ -1,4 +1,4 @@
-//! Watermarks, by which an application records up to which message of a session it has processed.
+//! Watermarks. A watermark records the last message of a session that the application has processed.
 
 use std::fmt;
 use std::str::FromStr;

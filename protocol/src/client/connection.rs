@@ -10,11 +10,14 @@
 //!                 Open ---+-------------------------------------+
 //! ```
 //!
-//! An attempt resumes the current session if there is one, and opens a new session otherwise. A socket counts
-//! as *useful* if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`. After losing a
-//! useful socket, the client resumes at once. After losing any other, it pauses first, to avoid a tight
-//! reconnect loop. If the session can't be resumed, the client opens a new one, and pauses first unless the
-//! old session lasted at least `connect_retry_ms`.
+//! An attempt resumes the current session if there is one, and opens a new session otherwise. When a socket
+//! is lost, the client sometimes pauses before the next attempt, to avoid a tight reconnect loop:
+//!
+//! * If the socket was *useful*, the client resumes at once. A socket is useful if a frame arrived on it, or
+//!   if it stayed open for at least `connect_retry_ms`.
+//! * After any other socket, the client pauses and then resumes.
+//! * If the session can't be resumed, the client opens a new one. It does so at once if the old session
+//!   lasted at least `connect_retry_ms`, and otherwise after a pause.
 
 use super::probe::{Probe, ProbeAction};
 use super::sequence::{Arrival, SequenceTracker};
@@ -44,7 +47,7 @@ pub(super) struct OpenSocket {
     last_received_at: ClientTime,
     /// True once a frame has arrived on this socket.
     has_received: bool,
-    /// The time of the next ping, or `None` if pings are disabled.
+    /// The time of the next periodic ping, or `None` if periodic pings are disabled.
     ping_at: Option<ClientTime>,
     /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
@@ -153,9 +156,12 @@ impl Client {
         }
     }
 
-    /// Handles a successful handshake. If the socket resumes a session, resends the pending requests, or,
-    /// with `confirm_resume`, sends a ping and leaves them until a frame arrives. For a new session, sends
-    /// them only with `requests_before_connected`.
+    /// Handles a successful handshake. The pending requests are sent as follows:
+    ///
+    /// * For a resume, they are resent now.
+    /// * For a resume with `confirm_resume`, only a ping is sent now. They are resent once a frame has
+    ///   confirmed the resume.
+    /// * For a new session, they wait for the `connected` message, unless `requests_before_connected` is set.
     pub(super) fn on_opened(&mut self, now: ClientTime, socket: SocketId) {
         let State::Connecting { socket: expected_socket, deadline } = self.state else { return };
         if socket != expected_socket {
@@ -223,7 +229,7 @@ impl Client {
             _ => return,
         }
         self.recovery_deadline = None;
-        let is_alive = !matches!(received, ServerMessage::Control(Downstream::Disconnected { .. }));
+        let confirms_resume = !matches!(received, ServerMessage::Control(Downstream::Disconnected { .. }));
         match received {
             ServerMessage::Message { message, sequence_id } => {
                 let arrival = sequence_id.and_then(|id| self.record_sequence_id(now, id));
@@ -257,7 +263,7 @@ impl Client {
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }
         self.on_traffic(now, socket);
-        if is_alive
+        if confirms_resume
             && let State::Open(open) = &mut self.state
             && std::mem::take(&mut open.awaits_confirmation)
         {
@@ -317,9 +323,9 @@ impl Client {
         self.outputs.push_back(Output::Connect { socket, recovery });
     }
 
-    /// Handles a `connected` message. For the current session, it only updates the reconnection token.
-    /// Otherwise it starts a new session in place of any current one, rejoins groups and sends the queued
-    /// requests.
+    /// Handles a `connected` message. If it names the current session, only the reconnection token is
+    /// updated. Otherwise the client starts a new session in place of any current one, rejoins its groups and
+    /// sends the queued requests.
     fn on_connected(
         &mut self,
         now: ClientTime,

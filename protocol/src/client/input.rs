@@ -59,9 +59,9 @@ pub enum Input {
         /// The attempt that succeeded.
         socket: SocketId,
     },
-    /// The attempt failed before the socket opened. The client retries after any HTTP status, because no
-    /// status is final. To refuse a resume for good, the gateway opens the socket and closes it with code
-    /// 1008 (R10).
+    /// The attempt failed before the socket opened. The client tries again whatever the HTTP status was,
+    /// because a gateway never uses a status to refuse a resume for good. To do that, it opens the socket and
+    /// then closes it with code 1008 (R10).
     ConnectFailed {
         /// The attempt that failed.
         socket: SocketId,
@@ -128,13 +128,17 @@ pub enum Output {
         /// The session's user, or `None` if it is anonymous.
         user_id: Option<UserId>,
     },
-    /// A socket for resuming the session has opened, and the pending requests are resent in the following
-    /// outputs. If the gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`]
-    /// follows. With [`confirm_resume`](super::ClientSettings::confirm_resume), this output and the resending
-    /// wait for the socket's first frame other than `disconnected`.
+    /// The client regards the session as resumed, and resends the pending requests in the following outputs.
+    /// The timing depends on [`confirm_resume`](super::ClientSettings::confirm_resume):
+    ///
+    /// * If it is off, this is output as soon as the socket opens. The gateway may still refuse the resume.
+    ///   It then closes the socket with code 1008, and [`Output::SessionLost`] follows.
+    /// * If it is on, this is output when the socket receives its first frame other than a `disconnected`
+    ///   message.
     Recovered,
-    /// The client has given up the session: it could not be resumed, the gateway replaced it, or the client
-    /// was stopped. A new session follows unless the client was stopped.
+    /// The client has given up the session: the session could not be resumed, the gateway answered the resume
+    /// with a different session, or the client was stopped. A new session follows unless the client was
+    /// stopped.
     SessionLost {
         /// The id of the lost session.
         connection_id: ConnectionId,
@@ -187,11 +191,11 @@ pub enum Outcome {
         /// not answered every copy.
         may_have_happened: bool,
     },
-    /// The request was sent, and at least one copy of it was never acknowledged. It may or may not have been
-    /// executed.
+    /// The request was sent one or more times, and the gateway did not answer every copy. It may or may not
+    /// have been executed.
     Unknown,
-    /// The request was abandoned before it was sent, or while waiting for a retry. It was definitely not
-    /// executed.
+    /// The request was definitely not executed. When the client gave it up, it had not been sent yet, or the
+    /// gateway had answered every copy with a temporary error.
     NotExecuted,
 }
 

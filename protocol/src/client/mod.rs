@@ -34,10 +34,11 @@ use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
 };
 
-/// The start of the range of ack ids for transactions that acknowledge a received message. That message is
-/// the transaction's *input*. The transaction's ack id is this number plus the input's sequence id, so the
-/// gateway recognises a second transaction for the same input as a duplicate. [`Client::allocate_ack_id`]
-/// stays below this range.
+/// The first ack id of a range that is reserved for transactions which acknowledge a received message.
+///
+/// The ack id of such a transaction is this number plus the sequence id of the received message (the
+/// transaction's *input*). A second transaction for the same message thus has the same ack id, and the
+/// gateway recognises it as a duplicate. [`Client::allocate_ack_id`] stays below this range.
 pub const INPUT_ACK_ID_BASE: AckId = 1 << 52;
 
 /// The state that a client takes over from an earlier process.
@@ -88,7 +89,7 @@ impl Client {
     }
 
     /// Like [`Client::new`], but continues where an earlier process stopped. Saved requests without an ack id
-    /// are dropped, and the limits on pending requests are not checked.
+    /// are dropped. All others are queued, even if they exceed `pending_requests_max` or `pending_bytes_max`.
     pub fn restore(settings: ClientSettings, now: ClientTime, saved: SavedState) -> Self {
         let mut client = Self::new(settings);
         client.next_ack_id = saved.next_ack_id.max(1);
@@ -138,8 +139,9 @@ impl Client {
     /// [`Output::Outcome`]. A request without one is sent immediately and is not tracked.
     ///
     /// An [`Upstream::Transaction`] can carry a `sequence_id`, to acknowledge received messages only if the
-    /// transaction succeeds. That needs [`ClientSettings::acknowledge_on_receipt`] to be off. Such a
-    /// transaction is never sent in a later session, where the sequence id would name another message.
+    /// transaction succeeds. That needs [`ClientSettings::acknowledge_on_receipt`] to be off. If the session
+    /// is lost while such a transaction is pending, it is not sent in the next session, where the sequence id
+    /// would name another message.
     ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be
@@ -208,8 +210,8 @@ impl Client {
         self.requests.len()
     }
 
-    /// Returns true if the groups to rejoin, with `group` added, fit within `rejoin_groups_max`. Pending
-    /// joins count towards the limit.
+    /// Returns true if `group` is already one of the groups to rejoin in a new session, or there are fewer
+    /// than `rejoin_groups_max` of them. The groups of pending joins count as groups to rejoin.
     fn has_rejoin_capacity(&self, group: &GroupName) -> bool {
         let groups: BTreeSet<&GroupName> = self.groups.iter().chain(self.requests.joining_groups()).collect();
         groups.contains(group) || groups.len() < self.settings.rejoin_groups_max

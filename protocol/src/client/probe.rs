@@ -18,7 +18,8 @@ pub(super) struct Probe {
     last_traffic_at: ClientTime,
     /// The time of the latest ack of a request, initially the time the socket opened.
     last_ack_at: ClientTime,
-    /// The time since which a response has been expected and no traffic has been seen.
+    /// The start of the current wait for a response, or `None` if no response is expected. Any traffic ends
+    /// or restarts the wait.
     awaits_response_since: Option<ClientTime>,
     /// The time of the first ping since the last traffic.
     pinged_at: Option<ClientTime>,
@@ -48,8 +49,14 @@ impl Probe {
         self.pinged_at.get_or_insert(now);
     }
 
-    /// Returns what to do next and when, unless traffic comes first. `awaits_ack_since` is the send time of
-    /// the first request that is waiting for its ack, or `None` if the ack timeout is not to run.
+    /// Returns the action that is due first, and its time, assuming that no traffic comes before then:
+    ///
+    /// * `Ping`, after `silence_ms` without traffic, or after only `response_timeout_ms` while a response is
+    ///   expected.
+    /// * `Reconnect`, if there is no traffic for `response_timeout_ms` after a ping.
+    /// * `Reconnect`, if a request has waited for `ack_timeout_ms` and no request was acknowledged in that
+    ///   time. `awaits_ack_since` is the time at which the waiting request was sent. `None` disables this
+    ///   case.
     pub(super) fn next_action(
         &self,
         settings: ProbeSettings,

@@ -18,9 +18,14 @@ pub(super) enum RequestKind {
     Leave(GroupName),
     /// An event. Its ack, and those of later requests, wait for the event handler.
     Event,
-    /// A request that settles a delivery. It is sent even while other requests wait for a retry. If it waited
-    /// too, the delivery's lease could run out. Also, a subscription's backlog may be full, and the gateway
-    /// then refuses those other requests until settlements have shrunk it.
+    /// A request that *settles* a message from a subscription, that is, reports the outcome of processing it.
+    ///
+    /// Unlike other new requests, it is sent even while failed requests wait for their retry, for two
+    /// reasons:
+    ///
+    /// * The message's lease could run out during the wait.
+    /// * The failed requests may be publishes that were refused because the subscription's backlog is full.
+    ///   Their retries can't succeed until settlements have shrunk the backlog.
     Settlement,
     /// A transaction that names a sequence id, and so is valid only in the current session.
     SessionBound,
@@ -66,7 +71,8 @@ pub(super) struct PendingRequest {
     unacked_copies: u32,
     /// The retries used so far, counted against `request_retries_max`.
     retries: u32,
-    /// The latest result of `back_off`, in milliseconds, or `None` if the request has not failed.
+    /// The pause that was computed for the latest retry, in milliseconds, or `None` if the request has not
+    /// failed. The next pause is twice as long, up to `request_retry_ms`.
     retry_pause_ms: Option<u64>,
     /// The time at which the ack timeout or the retry pause ends (see `wait_reason`), or `None` if no timer
     /// is running.
@@ -159,8 +165,10 @@ impl RequestQueue {
         })
     }
 
-    /// Returns the time at which the first request that awaits its ack was sent. Returns `None` if there is
-    /// none, or if it is an event, whose handler may take long.
+    /// Finds the first request in the queue that has been sent and awaits its ack, and returns the time at
+    /// which it was last sent. Returns `None` if there is no such request. Also returns `None` if it is an
+    /// event, because its ack and all later ones wait for the event handler, so a delay is not the gateway's
+    /// fault.
     pub(super) fn awaits_gateway_since(&self) -> Option<ClientTime> {
         let mut requests = self.queue.values();
         let first = requests.find(|pending| pending.is_sent && pending.wait_reason == WaitReason::Ack)?;
@@ -303,9 +311,13 @@ impl Client {
         self.send_unsent_requests(now);
     }
 
-    /// Handles an ack: reports the request's outcome, or schedules a retry. `InternalServerError` is retried
-    /// while the request has retries left, and `TooManyRequests` without limit if `retry_too_many_requests`
-    /// is set. Requests that fail during a pause are all retried at the end of that pause.
+    /// Handles an ack: reports the request's outcome, or schedules a retry. Two errors are retried:
+    ///
+    /// * `InternalServerError`, while the request has retries left.
+    /// * `TooManyRequests`, without limit, if `retry_too_many_requests` is set.
+    ///
+    /// The first such failure starts a pause for the whole queue. Requests that fail during that pause are
+    /// retried at its end too.
     pub(super) fn on_ack(&mut self, now: ClientTime, ack_id: AckId, error: Option<AckError>) {
         let Some(position) = self.requests.find_sent(ack_id) else { return };
         let Some(pending) = self.requests.get_mut(position) else { return };
@@ -357,9 +369,9 @@ impl Client {
         self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
     }
 
-    /// Resends the requests whose timer has expired. An expired ack timeout uses up a retry; if none is left,
-    /// the request is completed as `Unknown`. When the pause after a failure ends, also sends the new
-    /// requests that were held back during it.
+    /// Resends the requests whose ack timeout or retry pause has ended. An ack timeout uses up a retry; if
+    /// none is left, the request is completed as `Unknown` and not resent. When the pause after a failure
+    /// ends, also sends the new requests that were held back during it.
     pub(super) fn fire_request_timers(&mut self, now: ClientTime) {
         for position in self.requests.expired(now) {
             let may_send = self.requests.get_mut(position).is_some_and(|pending| match pending.wait_reason {
@@ -377,11 +389,16 @@ impl Client {
         }
     }
 
-    /// Decides which requests stay queued after the session is lost. Those that were definitely not executed
-    /// stay. Those that may have been executed become `Unknown`, because the next session would not recognize
-    /// them as duplicates; with `resend_to_new_session`, they stay if they have a retry left. A transaction
-    /// that names a sequence id never stays, and becomes `Unknown` or `NotExecuted`. Pending rejoins are
-    /// dropped, and a group with a pending leave is not rejoined.
+    /// Decides which requests stay queued for the next session after the current one is lost:
+    ///
+    /// * A request that was definitely not executed stays.
+    /// * A request that may have been executed is reported as `Unknown`, because the next session would not
+    ///   recognize it as a duplicate. With `resend_to_new_session`, it stays if it has a retry left.
+    /// * A transaction that names a sequence id never stays, because the id is valid only in the lost
+    ///   session. It is reported as `Unknown` if it may have been executed, and otherwise as `NotExecuted`.
+    /// * A rejoin is dropped without a report, because the next session makes its own.
+    ///
+    /// A group with a pending leave is removed from the groups to rejoin.
     pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
             if let RequestKind::Leave(group) = &pending.kind {

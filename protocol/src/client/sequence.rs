@@ -26,7 +26,7 @@ pub(super) struct SequenceTracker {
 }
 
 impl SequenceTracker {
-    /// Creates the state of a session whose messages up to `acknowledged` are done.
+    /// Creates the state of a session whose messages up to `acknowledged` have been received and processed.
     pub(super) fn after(acknowledged: SequenceId) -> Self {
         Self { largest: acknowledged, acknowledged, ack_deadline: None }
     }

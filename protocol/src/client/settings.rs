@@ -10,14 +10,16 @@ pub struct ClientSettings {
     pub subprotocol: Subprotocol,
     /// The time allowed for resuming a session after its socket is lost.
     pub recovery_window_ms: u64,
-    /// The pause after a failed attempt to connect or resume. The first attempt after the start, or the first
-    /// resume after losing a socket that had received a frame or was open for this long, is immediate.
+    /// The pause after a failed attempt to connect or resume. A socket that is lost within this time of
+    /// opening, without having received a frame, counts as a failed attempt. After the loss of any other
+    /// socket, the client resumes without a pause.
     pub connect_retry_ms: u64,
     /// The timeout for one attempt, including the `connected` message of a new session.
     pub connect_timeout_ms: u64,
-    /// If true, requests are resent after a resume only once a frame has arrived, which the client asks for
-    /// with a ping. That costs a round trip. In return, a request that was submitted while disconnected is
-    /// not sent into a session that has already ended, which would make its outcome unknown.
+    /// If true, the client sends a ping when it resumes, and holds back its requests until a frame shows that
+    /// the gateway has accepted the resume. That costs a round trip. In return, a request that was submitted
+    /// while disconnected is not sent into a session that has already ended, which would make its outcome
+    /// unknown.
     pub confirm_resume: bool,
     /// If true, each message is acknowledged on arrival. If false, only
     /// [`Client::acknowledge`](super::Client::acknowledge) acknowledges messages.
@@ -38,10 +40,12 @@ pub struct ClientSettings {
     /// The pause before a request's first retry. It doubles with each further retry, up to
     /// `request_retry_ms`. If `None`, every pause is `request_retry_ms`.
     pub first_retry_ms: Option<u64>,
-    /// The maximum number of retries of one request after `InternalServerError`, an ack timeout or, with
-    /// `resend_to_new_session`, a lost session. Resending after a resume or `TooManyRequests` does not count.
+    /// The maximum number of retries of one request. A retry counts if its cause is the error
+    /// `InternalServerError`, the expiry of `ack_timeout_ms` or, with `resend_to_new_session`, a lost
+    /// session. Resending after a resume or after the error `TooManyRequests` does not count.
     pub request_retries_max: u32,
-    /// A further limit on the retries of an event, each of which calls the event handler again.
+    /// Like `request_retries_max`, but only for events, where each retry calls the application's event
+    /// handler again. The lower of the two limits applies.
     pub event_retries_max: u32,
     /// If true, a request that gets `TooManyRequests` is retried under the same ack id, without limit.
     pub retry_too_many_requests: bool,
@@ -78,12 +82,13 @@ pub struct ClientSettings {
 pub struct ProbeSettings {
     /// The silence after which the client sends a ping.
     pub silence_ms: u64,
-    /// The silence after which the client sends a ping while it expects a response. If the socket stays
-    /// silent for this long after a ping, it is replaced.
+    /// The time that the gateway has to respond. If the socket stays silent for this long after a request,
+    /// the client sends a ping. If it stays silent for this long after a ping, the client replaces it.
     pub response_timeout_ms: u64,
-    /// The time for which a request may wait without any ack arriving. The socket is then replaced even if
-    /// pings are answered, because its gateway may be cut off from the log. The time does not run while an
-    /// event handler is being waited for.
+    /// The socket is replaced if a request has waited this long for its ack, and no other request was
+    /// acknowledged in that time. This applies even if pings are answered, because the gateway may be cut off
+    /// from its log. It does not apply while the first request that awaits an ack is an event, because the
+    /// application's event handler may take long.
     pub ack_timeout_ms: u64,
 }
 

@@ -26,7 +26,8 @@ pub enum EvacuationScope {
 pub struct Evacuation {
     /// The time from the start of an isolation to its first round.
     close_after_seconds: u64,
-    /// The time from the start of an isolation after which no round is repeated.
+    /// The sessions' retention period. Once an isolation has lasted this long, the rounds are no longer
+    /// repeated.
     retention_seconds: u64,
     last_round_at: Option<Time>,
 }

@@ -1,17 +1,21 @@
 //! Decides which other gateways to declare gone in one hub.
 //!
-//! There are two reasons to do so. A gateway is *suspected* if `Liveness` reports that its heartbeats have
-//! stopped. A gateway is *stuck* if it owns a session that has moved here, and takes too long to release it.
-//! Time is measured by the number of its own heartbeats that this gateway has read back.
+//! There are two reasons to do so:
+//!
+//! * A gateway is *suspected* if `Liveness` reports that its heartbeats have stopped.
+//! * A gateway is *stuck* if it owns a session whose client has resumed on this gateway, and takes too long
+//!   to hand the session over with a `Released` record (R7).
+//!
+//! Time is measured by counting this gateway's own heartbeats as it reads them back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::liveness::{Liveness, Suspicion};
 use crate::log::{BootId, Offset};
 
-/// Before it declares a suspected gateway gone, this gateway waits this many heartbeats for each unsuspected
-/// gateway that is older than itself. Each gateway thus waits a different time, so that usually only one
-/// gateway appends the `NodeGone` record.
+/// The delay between suspecting a gateway and declaring it gone, in heartbeats per rank. This gateway's
+/// *rank* is the number of unsuspected gateways that joined the hub's log before it. Each gateway thus waits
+/// a different time, so that usually only one of them appends the `NodeGone` record.
 const HEARTBEATS_PER_RANK: u64 = 2;
 /// The number of heartbeats after which an owner that has not released a moved session counts as stuck.
 pub(super) const STUCK_HEARTBEATS: u64 = 15;

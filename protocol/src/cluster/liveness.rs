@@ -13,8 +13,8 @@ pub const PROBE_INTERVAL_MS: u64 = 1_000;
 /// A peer is suspected when this many of our own heartbeats have been read back since the peer's last
 /// heartbeat.
 pub const SILENT_HEARTBEATS: u64 = 10;
-/// A peer that probes find absent is suspected sooner, after this many of our heartbeats without a heartbeat
-/// from the peer.
+/// Replaces `SILENT_HEARTBEATS` for a peer that `ABSENT_PROBES` consecutive probes have found absent, so that
+/// such a peer is suspected sooner.
 const MISSED_HEARTBEATS: u64 = 2;
 /// The number of consecutive probes that must find a peer absent for it to be suspected after only
 /// `MISSED_HEARTBEATS`. Four probes span at least three seconds.
@@ -25,7 +25,8 @@ const STALLED_MS: u64 = 1_000;
 /// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. Electing a new
 /// stream leader in NATS takes up to 9 s, so an election alone does not cause isolation.
 const ISOLATED_MS: u64 = 12_000;
-/// A peer is forgotten after no hub has listed it as live for this many of our heartbeats.
+/// A peer is forgotten once it has not been live in any of this gateway's hubs for this many of our
+/// heartbeats.
 pub(super) const PEER_EXPIRY_HEARTBEATS: u64 = 30;
 
 /// The reason why a boot is suspected to be gone.
@@ -55,9 +56,10 @@ pub struct Liveness {
 
 #[derive(Debug)]
 struct Peer {
-    /// The value of `heartbeats` at the peer's last heartbeat, or when tracking started.
+    /// The value of `Liveness::heartbeats` when the peer's last heartbeat was read, or when tracking started.
     last_heartbeat: u64,
-    /// The value of `heartbeats` when a hub last listed the peer as live.
+    /// The value of `Liveness::heartbeats` at the last `check_peer` call for this peer. Each hub makes that
+    /// call regularly for as long as the peer is live in it.
     last_listed: u64,
     /// The number of consecutive probes that found the peer absent since its last heartbeat.
     absent_probes: u64,
@@ -88,10 +90,11 @@ impl Liveness {
         self.next_heartbeat_at.get_or_insert(now);
     }
 
-    /// Applies the next heartbeat from the cluster's log. That log is separate from the hubs' logs.
+    /// Applies the next heartbeat from the cluster's log, which is separate from the hubs' logs. `boot` is
+    /// the heartbeat's sender, and `number` counts that sender's heartbeats from 1.
     ///
-    /// A new heartbeat of our own schedules the next one, ends any isolation, and forgets the peers that no
-    /// hub has listed as live for `PEER_EXPIRY_HEARTBEATS`. A peer's heartbeat resets that peer's counts of
+    /// A new heartbeat of our own schedules the next one, ends any isolation, and forgets the peers that have
+    /// not been live in any hub for `PEER_EXPIRY_HEARTBEATS`. A peer's heartbeat resets that peer's counts of
     /// missed heartbeats and absent probes.
     pub fn apply_heartbeat(&mut self, now: Time, boot: BootId, number: u64) {
         if boot == self.own_boot && number > self.heartbeats {
@@ -141,9 +144,9 @@ impl Liveness {
         self.own_boot
     }
 
-    /// Returns the reason to suspect a live boot, if any. Starts tracking the boot if it is new, so one that
-    /// never sends a heartbeat is suspected too. A call counts as a hub listing the boot as live, which keeps
-    /// it from being forgotten.
+    /// Returns the reason to suspect `boot`, if any. Each hub calls this regularly for the peers that are
+    /// live in it, which keeps them from being forgotten. The first call starts tracking the boot, so one
+    /// that never sends a heartbeat is suspected too.
     pub(super) fn check_peer(&mut self, boot: BootId) -> Option<Suspicion> {
         let heartbeats = self.heartbeats;
         let peer = self.peers.entry(boot).or_insert(Peer {

@@ -28,7 +28,7 @@ pub struct ShardDriver {
     startup: Startup,
     /// True if the log outlives the process, so that a later boot can restore the sessions.
     is_log_persistent: bool,
-    /// True if records were waiting to be applied when the turn started.
+    /// True if the previous turn ended with records still waiting to be applied.
     had_pending_records: bool,
     /// Appends collected in this turn and not yet handed to the caller.
     merged_appends: VecDeque<MergedAppend>,
@@ -110,19 +110,19 @@ pub struct ReplaySummary {
 #[derive(Debug)]
 pub enum ShardOutput {
     /// The existing log has been replayed. Once all of the hub's shards report this, the caller starts the
-    /// clock for the hub's deadlines from the summary's time, and appends this boot's start record.
+    /// hub's clock, no earlier than the latest `ReplaySummary::time`, and appends this boot's start record.
     Replayed(ReplaySummary),
     /// The shard now accepts sockets.
     Live,
     /// Append these records in order, after all earlier ones, and report the result with
     /// [`ShardDriver::append_done`].
     Append(AppendHandle, Vec<Arc<Record>>),
-    /// The result of attaching a socket. If the requester has gone meanwhile, the caller must report the
-    /// socket to the shard as lost.
+    /// The result of attaching a socket to a session. If it succeeded, but the task that serves the socket
+    /// has ended meanwhile, the caller must report the socket to the shard as lost.
     Opened(OpenId, Result<Attachment, OpenError>),
     /// The result of a command.
     CommandDone(CommandId, Result<CommandOutcome, CommandError>),
-    /// The result of a pull.
+    /// The result of a pull: an HTTP request for a subscription's next messages.
     Pulled(CommandId, PullResult),
     /// Read the log starting at [`LogScan::start`], and pass each record to [`LogScan::read`]. Then return
     /// the scan with [`Input::Scanned`], even if the log could not be read.
@@ -140,9 +140,9 @@ pub enum ShardOutput {
     PresenceEvent(Box<PresenceNotification>),
     /// Report the end of a session to logs and metrics.
     Ended(Box<SessionEnded>),
-    /// This boot's start record had no effect, because it was out of date. The record's `observed_end` is the
-    /// end of the log as this boot last saw it. After that offset, another boot with the same node name
-    /// joined or was declared gone.
+    /// This boot's `NodeStarted` record had no effect, because it was out of date. The record contains
+    /// `observed_end`, the end of the log as this boot saw it before the append. The fold ignores the record
+    /// if, after that offset, a boot with the same gateway name joined the log or was declared gone.
     ///
     /// Every shard of the hub reports this. The caller must append a new start record with an up-to-date
     /// `observed_end`.
@@ -211,9 +211,12 @@ impl ShardDriver {
         }
     }
 
-    /// Starts a graceful shutdown. If the log is persistent, the shard appends its ack floors and its pending
-    /// `Report` record. Otherwise it ends all its sessions. Checkpointing stops, because writes to a closed
-    /// store fail immediately and would be retried in a busy loop.
+    /// Starts a graceful shutdown. If the log is persistent, the shard appends the ack floors and the
+    /// `Report` record that it has not written yet, for the next boot to restore. If the log is not
+    /// persistent, the shard ends all its sessions.
+    ///
+    /// Checkpointing stops in both cases. The store is about to be closed, after which checkpoint writes
+    /// would fail immediately and be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
         let input = if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions };
@@ -237,9 +240,9 @@ impl ShardDriver {
         }
     }
 
-    /// Returns the next output. A turn's appends come after its other outputs, except `Replayed` and `Live`.
-    /// If an append completes immediately, handling its result may produce further outputs, so keep calling
-    /// this until it returns `None`.
+    /// Returns the next output. Appends come after the shard's other outputs, and only `Replayed` and `Live`
+    /// come later still. Keep calling this until it returns `None`, also after the appends: if one completes
+    /// immediately, handling its result may produce further outputs.
     pub fn poll_output(&mut self) -> Option<ShardOutput> {
         while let Some(output) = self.shard.poll_output() {
             return Some(match output {
@@ -269,13 +272,15 @@ impl ShardDriver {
         self.startup.poll(&self.shard)
     }
 
-    /// Adds records to the turn's last append if they may share its outcome, and otherwise starts a new
-    /// append.
+    /// Merges the records of one of the shard's appends into the last `MergedAppend` of this turn, or starts
+    /// a new `MergedAppend` if they can't be merged.
     ///
     /// Merged records fail together, so a record must not be merged with one that the log might refuse for a
-    /// reason of its own. A full disk accepts only some classes of record, so classes are never mixed.
-    /// A shared log also refuses a record that is too large, as a handler's reply or a transaction may be. In
-    /// a shared log, therefore, only clients' publishes, joins and leaves are merged.
+    /// reason of its own. There are two such reasons:
+    ///
+    /// * A full log refuses some `ReserveClass`es and still accepts others. So classes are never mixed.
+    /// * A shared log refuses a record that is too large, as an event handler's reply or a transaction may
+    ///   be. So in a shared log, only `Published`, `Joined` and `Left` records are merged.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
@@ -302,16 +307,16 @@ impl ShardDriver {
         applied.is_some() && applied >= min_offset
     }
 
-    /// Ends the turn by waking, once each, the socket writers that have new data. Call it after the outputs
-    /// have been handled and queries answered.
+    /// Ends the turn by waking, once each, the socket writers that have new data. Call it after handling the
+    /// outputs and answering any queries that read the shard's state.
     pub fn end_turn(&mut self) {
         self.had_pending_records = self.shard.has_pending_records();
         self.shard.wake_writers();
     }
 
-    /// Runs `step`, one step of checkpointing, between two turns. Does nothing while draining. Returns the
-    /// changes to store, if any. Call [`ShardDriver::on_checkpoint_written`] when that write succeeds or
-    /// fails.
+    /// Runs `step`, one step of checkpointing, between two turns. Does nothing while draining. If this
+    /// returns changes, the caller must write them to the checkpoint store, and call
+    /// [`ShardDriver::on_checkpoint_written`] when the write has succeeded or failed.
     pub fn checkpoint_step(
         &mut self,
         step: impl FnOnce(&Shard) -> CheckpointStep,
@@ -352,7 +357,8 @@ impl ShardDriver {
 
     /// Returns true once the work outstanding at [`ShardDriver::drain`] is complete and the process may exit.
     pub fn is_drained(&self) -> bool {
-        // If the log does not persist, no later boot can send the pending events to handlers.
+        // If the log does not persist, no later boot can send the pending events to their handlers, so this
+        // boot must wait until they are sent.
         let pending_events = self.shard.pending_notifications() + self.shard.pending_presence_events();
         let are_notifications_done = self.is_log_persistent || pending_events == 0;
         self.is_draining

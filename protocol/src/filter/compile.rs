@@ -194,8 +194,9 @@ impl Compiler {
         self.chain(operands, false)
     }
 
-    /// Builds a flattened `and` or `or`, cheapest operand first. `neutral` is true for `and` and false for
-    /// `or`. An operand with that value does not affect the result.
+    /// Builds an `and` if `neutral` is true, and an `or` if it is false. `neutral` is thus the value that an
+    /// operand can have without affecting the result. Operands that use the same operator are flattened, so
+    /// that `a and (b and c)` has three operands, and the cheapest operand comes first.
     fn chain(&mut self, operands: Vec<BoolId>, neutral: bool) -> BoolId {
         let mut flat = BTreeSet::new();
         for operand in operands {

@@ -1,8 +1,8 @@
 //! A simple tree-walking interpreter. Tests use it as the reference for compiled filters.
 //!
 //! The parser has already checked the arguments of functions, so an argument of an unexpected type can only
-//! be null. The operands of `eq`, `ne` and `in` may differ in type. They are then unequal, unless both are
-//! null.
+//! be null. The operands of `eq`, `ne` and `in` may have different types, such as string and integer. They
+//! are then unequal, unless both evaluate to null.
 
 use std::borrow::Cow;
 

@@ -51,20 +51,22 @@ use program::{BoolNode, Program, TextNode};
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 /// The maximum cost of a filter, measured in values computed per connection.
 ///
-/// The *width* of a string is the number of times that `connectionId`, `userId` and `protocol` occur in it,
-/// plus one for every 256 bytes of each literal in it. Each operation costs as listed here, in addition to
-/// the cost of computing its operands:
+/// The *width* of a string expression estimates its length. It is the number of times that `connectionId`,
+/// `userId` and `protocol` occur in the string, plus one for every 256 bytes of each literal in it. For
+/// example, `concat(userId, protocol)` has a width of 2.
 ///
-/// * A string function costs the width of its input. For `concat`, that is both strings. For `contains`,
-///   `startswith`, `endswith` and `indexof`, it is only the first.
-/// * A comparison of two non-literal strings costs the width of one of them.
-/// * Such a search or comparison costs at least one.
-/// * A numeric comparison, or a test for a computed group name, costs one.
-/// * All comparisons of one string with literals together cost as much as computing that string once, but at
-///   least one.
-/// * Logical operators and tests for a literal group name are free.
+/// Each operation costs as listed here, in addition to the cost of computing its operands:
 ///
-/// A condition that occurs several times is counted once.
+/// * `length`, `tolower`, `toupper`, `trim` and `substring` cost the width of their string.
+/// * `concat` costs the width of both its strings.
+/// * `contains`, `startswith`, `endswith` and `indexof` cost the width of their first string, but at least
+///   one.
+/// * A comparison of two non-literal strings costs the width of one of them, but at least one.
+/// * A numeric comparison costs one. So does `x in groups`, if `x` is not a literal.
+/// * Logical operators are free. So is `x in groups`, if `x` is a literal.
+///
+/// All comparisons of one string with literals, as in `userId eq 'a' or userId eq 'b'`, together cost as much
+/// as computing that string once, but at least one. A condition that occurs several times is counted once.
 pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;
@@ -228,8 +230,8 @@ impl Filter {
     /// Evaluates the filter for up to [`SUBJECTS_MAX`] connections. Any further ones are not selected.
     ///
     /// `members` has one bitmask for each name that `Filter::groups` yields, in the same order. Bit `i` is
-    /// set if `subjects[i]` is in that group. Returns the bitmask of selected subjects and the work done, in
-    /// steps of a few nanoseconds.
+    /// set if `subjects[i]` is in that group. Returns a bitmask in which bit `i` is set if `subjects[i]` is
+    /// selected, and the work done, in steps of a few nanoseconds.
     pub fn select(&self, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
         let subjects = &subjects[..subjects.len().min(SUBJECTS_MAX)];
         evaluate::Evaluator::new(&self.program, subjects, members).run()

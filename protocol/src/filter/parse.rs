@@ -205,8 +205,9 @@ fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Express
         "null" => (Expression::Null, Type::Null),
         name => match Identifier::from_name(name) {
             Some(identifier) => (Expression::Identifier(identifier), identifier.result_type()),
-            // The name is unknown. If another operand follows it, report the missing operator instead. This
-            // matches Azure, which checks the syntax before the names.
+            // The name is unknown. If a word other than an operator follows it, as in `foo bar`, report the
+            // missing operator and not the unknown name. This matches Azure, which checks the syntax before
+            // the names.
             None if is_operand_word(next_word(input)) => return Err(missing_operator_error(input)),
             None => return Err(error_at(offset, FilterErrorKind::Unsupported(truncate_name(name)))),
         },

@@ -133,7 +133,8 @@ impl LiteralSet {
         key(a).cmp(&key(b)).then_with(|| a.cmp(&b))
     }
 
-    /// Returns the index of `text` in `literals`.
+    /// Returns the index in `literals` of the literal that equals `text`, if there is one. A `text` of `None`
+    /// means null.
     pub fn find(&self, text: Option<&str>) -> Option<usize> {
         let compare = |index: &usize| Self::compare(self.literals[*index].as_deref(), text);
         Some(self.sorted_indexes[self.sorted_indexes.binary_search_by(compare).ok()?])
@@ -207,8 +208,9 @@ impl Program {
         }
     }
 
-    /// Returns the cost of comparing the string `a` with `b`, or of searching it for `b`. A short literal has
-    /// no width, but the operation still runs for each connection.
+    /// Returns the cost of comparing the string `a` with `b`, or of searching `a` for `b`, including the cost
+    /// of computing both. It is at least 1: if `a` is a short literal, its width is 0, but the operation
+    /// still runs for each connection.
     fn string_pair_cost(&self, a: TextId, b: TextId) -> usize {
         self.width(a).max(1) + self.text_cost(a) + self.text_cost(b)
     }

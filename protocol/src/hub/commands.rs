@@ -33,7 +33,8 @@ use crate::wire::GroupName;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 
 /// Validates a command and asks the driver to append its record. A duplicate or refused command is answered
-/// without a record. The exception is a repeatable request that `validate` refuses: that refusal is appended.
+/// without a record. The exception is a repeatable request that is refused because of the state of the
+/// sessions: that refusal is appended, so that retries get the same response.
 pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Command) {
     let Command { id: command, idempotency_key, producer, action } = command;
     if !ctx.role.is_live() {
@@ -121,12 +122,16 @@ fn starts_epoch(producer: &Producer) -> bool {
     !producer.is_removed
 }
 
-/// Returns the outcome of a command that repeats an earlier one, by its `request` id or by its message id.
-/// The outcome is based on the offset of the earlier command's record. If that offset is unknown, or was
-/// remembered as 0, the outcome is a plain `Duplicate`.
+/// Returns the outcome of a command that repeats an earlier one, the *original*. The original is found by
+/// `request`, the command's idempotency key, or else by the message id in `body`.
 ///
-/// A producer epoch is the offset of the record that started it. So the retry of a request that started an
-/// epoch gets that epoch and not the current one, which may belong to a newer instance of the producer.
+/// The outcome is rebuilt from the offset of the original's record, so that it reports the same position,
+/// created subscription or producer epoch. A producer epoch is the offset of the record that started it. So a
+/// retry gets the original's epoch and not the current one, which may belong to a newer instance of the
+/// producer.
+///
+/// The outcome is a plain `Duplicate` if the offset is not known. Below feature level 3, the hub remembers no
+/// offsets of requests and stores 0, so 0 counts as not known.
 fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&IdempotencyKey>) -> CommandOutcome {
     let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
     match offset.or_else(|| ctx.state.offset_of_message_id(body)).filter(|offset| offset.0 > 0) {
@@ -145,13 +150,17 @@ fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> Co
     CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
 }
 
-/// Builds the rewind plan to store in the record of an action that adds sessions to groups. Fails if the
-/// requested rewind is not possible. A rewind may fill at most half of the free space in a session's outbox.
-/// If the action can select several sessions, their outboxes are assumed to be empty.
+/// Builds the rewind plan to store in the record of an action that adds sessions to groups. The plan says
+/// where the rewind starts and how much it may deliver: at most half of the free space in a session's outbox.
+/// If the action can select several sessions, their outboxes are assumed to be empty. Fails if the requested
+/// rewind is not possible.
 ///
-/// Returns `None` for other actions, and if no rewind is requested and none of the groups has a history rule.
-/// If the action can select several sessions, also returns `None` if no rewind is requested and none applies
-/// by default.
+/// Returns `None` for other actions. If the action requests no rewind, the result depends on its groups:
+///
+/// * If one has a history rule that rewinds on every join by default, there is a plan.
+/// * If some have a history rule, but none rewinds by default, there is a plan only for an action that names
+///   one session. That plan delivers nothing, but lets the response report the position of the join.
+/// * If none has a history rule, there is no plan.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
     let session =
@@ -302,8 +311,9 @@ pub fn check_memberships(
 ) -> Result<usize, CommandError> {
     let shards = usize::from(sessions.shard_id().count);
     let bytes_per_session = groups.iter().map(membership_bytes).sum::<usize>() * shards;
-    // The `Opened` records of sessions that are still opening will precede this command's record in the log,
-    // so the command may select those sessions too.
+    // A session whose `Opened` record is still being appended is counted by the budget, but is not in
+    // `sessions` yet. Its record will precede this command's record in the log, so the command may select
+    // that session too.
     let opening_sessions = match selection.audience {
         Audience::Connection(_) => 0,
         _ => budget.local_sessions().saturating_sub(sessions.len()),

@@ -40,8 +40,8 @@ pub struct ShardConfig {
     pub ack_window_ids: u32,
     /// The time that a new session waits for its client after losing its socket, in seconds.
     pub session_retention_seconds: u32,
-    /// The longest time that a session waits for its client after the client has sent a close frame without a
-    /// code, in seconds.
+    /// A shorter retention, in seconds, for a client that has sent a close frame without a close code. Such a
+    /// client has either stopped for good, or will resume at once.
     pub retention_after_close_seconds: u32,
     /// Limits on the number of sessions.
     pub sessions: SessionLimits,
@@ -53,10 +53,12 @@ pub struct ShardConfig {
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
     /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
-    /// The largest payload of an invocation's response or a presence message that is stored, in bytes. The
-    /// record that stores it must not exceed the log's limit on a record's size. For the same reason, this
-    /// value also limits the size up to which presence messages, or a subscription's messages, share one
-    /// record.
+    /// A size limit, in bytes, that keeps the records which the gateway itself builds within the log's limit
+    /// on a record's size. It applies to:
+    ///
+    /// * the payload of an invocation's response, which is not stored if it is larger;
+    /// * the presence messages of one record;
+    /// * the messages of a subscription that are combined into one record.
     pub response_bytes_max: usize,
 }
 

@@ -208,8 +208,8 @@ impl EndedSession {
 /// The way in which a record ended a session. `notify` is true if the application is to be notified.
 #[derive(Debug)]
 pub enum EndCause {
-    /// A gateway decided to end it. `event_number` is the number from which the `disconnected` event's id is
-    /// made. It is `None` if the application is not to be notified.
+    /// A gateway decided to end it, and appended an `Ended` record. `event_number` is the number from which
+    /// the `disconnected` event's id is made. It is `None` if the application is not to be notified.
     Decided { reason: EndReason, event_number: Option<u64> },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },

@@ -37,10 +37,13 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Runs the reactions to a record that need to see the sessions as they were before it. Detaches an
-    /// unconfirmed socket if the record shows that another gateway has executed a request of the same
-    /// session. Notes whether this boot has now started, become the leader or been declared gone. Also passes
-    /// the record to the subscriptions.
+    /// Runs the reactions to a record that need to see the sessions as they were before it:
+    ///
+    /// * If the record shows that another gateway has executed a request of a session, closes that session's
+    ///   unconfirmed socket on this gateway. The requests that wait on the socket may be older, and must not
+    ///   be executed after the newer one.
+    /// * Notes whether this boot has now started, become the leader or been declared gone.
+    /// * Passes the record to the subscriptions.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
@@ -48,10 +51,14 @@ impl Dispatcher<'_> {
         self.features.subscriptions.on_validated(ctx, validated);
     }
 
-    /// Reacts to a record that was applied or ignored: handles the changes that it caused, advances handoffs,
-    /// and resolves the append if it is this shard's, which answers any request waiting for it. Also passes a
-    /// step of a stream to the streams feature, lets the socket send the messages that a join has rewound,
-    /// and schedules the retry guard's ping.
+    /// Reacts to a record that was applied or ignored:
+    ///
+    /// * Handles the changes that it caused, and advances handoffs.
+    /// * If it is a step of a stream, passes it to the streams feature.
+    /// * If this shard appended it, resolves the append, which answers any request that waits for it.
+    /// * If it is a join with a rewind, lets the socket send the rewound messages. They were held back so
+    ///   that the join's ack goes first.
+    /// * If its session has unconfirmed requests, schedules the ping whose pong will confirm them.
     pub fn after_apply(&mut self, validated: &ValidatedRecord) {
         self.react_to_changes();
         if let Body::Streamed(streamed) = &validated.record.body {
@@ -72,10 +79,13 @@ impl Dispatcher<'_> {
     /// starts an eviction round if the process is over its memory budget, and lets the features react.
     /// `applied` is the offset of the last record that has been applied completely.
     ///
-    /// `was_live` is true if the shard already accepted sockets before those records. If it has only now
-    /// begun to, it first completes its startup. It joins the eviction rounds, and raises the memory budget
-    /// by the size of the restored data, for one retention period (R14). It also proposes the `Ended` records
-    /// that an earlier boot did not get into the log.
+    /// `was_live` is true if the shard was *live* before the batch: this boot's start record had taken
+    /// effect, and the boot was not gone. If the shard has become live in this batch, it first completes its
+    /// startup:
+    ///
+    /// * It begins to take part in eviction rounds.
+    /// * It raises the memory budget by the size of the restored data, for one retention period (R14).
+    /// * It proposes the `Ended` records that an earlier boot decided on, but did not get into the log.
     pub fn after_batch(&mut self, was_live: bool, applied: Option<Offset>) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
@@ -156,8 +166,11 @@ impl Dispatcher<'_> {
     }
 
     /// Handles the failed append of a *proposal*: a single record appended with `propose` or `propose_with`.
-    /// `counter` is the counter in the record's key. If the record is definitely not in the log and may be
-    /// given up, fails the request that waits for it. Returns false if the append must be retried instead.
+    /// `counter` is the number of the record among this shard's appends.
+    ///
+    /// Returns false if the append must be retried: this or an earlier attempt may have stored the record, or
+    /// the record is of a kind that is never given up. Otherwise gives the record up, fails any request that
+    /// waits for it, and returns true.
     fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
@@ -221,8 +234,8 @@ impl Dispatcher<'_> {
                 }
             },
             Purpose::Attach(connection_id) => {
-                // If the record was ignored, refuse the resume for good (R10): no later record can revive the
-                // session.
+                // The `Attached` record is ignored if the session has ended, or can't be resumed with the
+                // socket's subprotocol. No later record can change that, so refuse the resume for good (R10).
                 let outcome = if takes_effect { Ok(()) } else { Err(OpenError::Refused) };
                 resume::on_attachment_resolved(ctx, &connection_id, outcome);
             }

@@ -60,7 +60,7 @@ pub enum Input {
     /// End a session without a socket, so that its user can open a new one. Ignored if the session has
     /// resumed meanwhile.
     Evict(ConnectionId),
-    /// The `disconnected` notifications for these sessions are complete.
+    /// The `disconnected` notifications for these sessions need no further attempt.
     Notified(Vec<ConnectionId>),
     /// These events from [`Output::PresenceEvent`](super::Output::PresenceEvent) need no further attempt.
     PresenceEventsDone(Vec<NotificationKey>),
@@ -71,19 +71,20 @@ pub enum Input {
     /// Sets the epoch of the hub's log, which is part of every position. Pass this input before any socket or
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
-    /// Sequence acks or eviction work are waiting:
-    /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has completed.
+    /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has returned `Ready`: clients have acknowledged
+    /// messages, or the shard has work to do for an eviction.
     Wakeup,
     /// The process is shutting down and the log does not persist, so every session ends.
     EndAllSessions,
     /// The process is shutting down and the log persists, so pending ack floors and `Report` records must be
     /// appended.
     FlushAckFloors,
-    /// The next records from the log, in order and without gaps. They queue after any waiting records. To
-    /// keep that queue short, a driver sends none while
+    /// The next records from the log, in order and without gaps. They are queued behind any earlier records
+    /// that the shard has not applied yet. To keep that queue short, a driver sends none while
     /// [`Shard::has_pending_records`](super::Shard::has_pending_records) is true.
     Records(Vec<(Offset, Arc<Record>)>),
-    /// Continue applying the waiting records, now that other work has been served.
+    /// Continue applying the queued records. A shard interrupts that work after each batch, so that the
+    /// driver can serve other work (R15).
     Continue,
     /// An append failed. Success is not reported, because the records are read back from the log.
     AppendFailed {
@@ -126,10 +127,10 @@ pub enum AppendId {
         /// The batch's number within the session.
         number: u64,
     },
-    /// A single record outside a session's batch. A shard numbers the records that it proposes, and stores
-    /// the number as the counter in each record's key. The value is that counter.
+    /// A single record outside a session's batch. The value is the record's number among all records that
+    /// this shard has proposed (`AppendKey::counter`).
     Proposal(u64),
-    /// An `Acked` record, which lists ack floors. It is identified by the counter in the record's key.
+    /// An `Acked` record, which lists ack floors. The value is the record's number, as for `Proposal`.
     AckFloors(u64),
 }
 
@@ -170,8 +171,8 @@ pub struct NewSession {
     /// The producer epoch under which the session publishes, if one of its roles names one. See
     /// [`ProducerEpoch::from_roles`].
     pub producer: Option<ProducerEpoch>,
-    /// The time until the access token expires, in milliseconds, if the session must end then. It is a
-    /// duration because hub time can differ from the wall clock.
+    /// The time until the access token expires, in milliseconds. `None` if the session may outlive its token.
+    /// It is a duration because the token expires by the wall clock, which can differ from the hub's time.
     pub token_lifetime_ms: Option<u64>,
 }
 
@@ -184,23 +185,25 @@ pub struct ResumeRequest {
     pub connection_id: ConnectionId,
     /// The socket's subprotocol. It must match the session's.
     pub subprotocol: Subprotocol,
-    /// The token that the client presented. If the client is sent another `Connected` message, that message
-    /// contains this token.
+    /// The token that the client presented. If the session has streams from an earlier socket, the client is
+    /// sent a `Connected` message again, which must contain this token.
     pub token: ReconnectionToken,
     /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
     /// that the error asked for.
     pub has_waited: bool,
-    /// The optional parameters in the client's URL.
+    /// What the client's HTTP request says about the client.
     pub options: ResumeOptions,
 }
 
-/// What a resume's request says about the client. Its URL parameters are Oncewire extensions.
+/// What a resume's HTTP request says about the client. `acknowledges_slowly` is derived from the `User-Agent`
+/// header. The other fields come from optional URL parameters, which are Oncewire extensions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResumeOptions {
     /// A sequence ack, which takes effect before any message is sent again.
     pub acknowledged: Option<SequenceId>,
-    /// The highest sequence id that the client has received, and would therefore drop as a duplicate, if that
-    /// id is above `acknowledged`.
+    /// The highest sequence id that the client has received. The client names it if it is above
+    /// `acknowledged`. It acknowledges nothing, and only serves to detect a rollback (R12), after which the
+    /// client would drop new messages up to this id as duplicates.
     pub received: Option<SequenceId>,
     /// True if the client retries only under its original ack ids. It then needs no retry guard, which could
     /// mistake a new request for a retry.
@@ -223,8 +226,9 @@ pub enum SocketEnd {
     Lost,
     /// The client closed with a code other than 1000. It may resume.
     Closed,
-    /// The client sent a close frame without a code. It may resume, but has probably stopped. This may
-    /// follow `Closed` for the same socket, once the client has completed the close handshake.
+    /// The client sent a close frame without a code. It may resume, but has probably stopped, so its
+    /// session's retention is shortened. The driver may report such a socket twice: as `Closed` when the
+    /// frame arrives, and as `ClosedWithoutCode` once the client has completed the close handshake.
     ClosedWithoutCode,
     /// The client closed with code 1000, which ends the session.
     ClosedNormally,
@@ -286,11 +290,12 @@ pub enum Action {
     ChangeProducer(Producer),
     /// Raise the hub's feature level. See [`RulesStatus::next_action`](super::RulesStatus::next_action).
     RaiseLevel(u8),
-    /// Replace the hub's rules, unless they have changed since the record at `previous` set them.
+    /// Replace the hub's rules, unless the current ones are no longer those that `previous` identifies (R14).
     Configure {
         /// The new rules.
         rules: Rules,
-        /// The offset of the `Configured` record to replace, if any.
+        /// The offset of the `Configured` record that set the rules to be replaced. `None` if the hub has had
+        /// no such record.
         previous: Option<Offset>,
     },
     /// Add sessions to groups. If `selection` names a single session, that session must exist.
@@ -329,8 +334,9 @@ pub enum Action {
         /// True to grant, false to revoke.
         allow: bool,
     },
-    /// Refuse the request for a reason that the caller has already determined. If it duplicates an earlier
-    /// request, it gets that request's outcome instead.
+    /// Refuse the request for a reason that the caller has already determined. The caller can't just answer
+    /// it, because only the shard can tell whether it duplicates an earlier request. A duplicate gets the
+    /// earlier request's outcome and not this refusal.
     Refuse(Refusal),
 }
 

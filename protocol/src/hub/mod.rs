@@ -214,8 +214,9 @@ impl Shard {
     /// Returns the start record with which a boot joins a shared log.
     ///
     /// The driver appends it at the same point in a hub's startup as [`Shard::booted_record`]. `observed_end`
-    /// is the log's end offset just before the append. If the record has no effect
-    /// ([`Output::StartRecordStale`]), the driver appends another with a later `observed_end`.
+    /// is the log's end offset just before the append. The record has no effect if a boot of the gateway
+    /// `node` has started or ended since then. The shard reports that as [`Output::StartRecordStale`], and
+    /// the driver appends another record with a later `observed_end`.
     pub fn node_started_record(
         boot: BootId,
         node: NodeName,
@@ -232,9 +233,9 @@ impl Shard {
         self.observer = Some(observer);
     }
 
-    /// Sets the number of *steps*, the unit of a shard's work, after which applying records is interrupted,
-    /// replacing [`FOLD_STEPS_MAX`]. The limit does not affect the resulting state. Tests lower it to
-    /// interleave other inputs with that work.
+    /// Sets how much work the shard does on records before it pauses for other inputs, in *steps*, the unit
+    /// in which it counts work. The default is [`FOLD_STEPS_MAX`]. The limit does not affect the resulting
+    /// state. Tests lower it to interleave other inputs with that work.
     pub fn set_fold_steps_max(&mut self, steps_max: usize) {
         self.scheduler.steps_max = steps_max.max(1);
     }
@@ -337,8 +338,11 @@ impl Shard {
     }
 
     /// Applies waiting records until none is left or the limit on uninterrupted work ([`FOLD_STEPS_MAX`] by
-    /// default) is reached. Pruning of history that is due comes before the next record. Afterwards runs the
-    /// live side's `after_batch`, unless no work was completed.
+    /// default) is reached. An unfinished bulk record is continued first. If history buffers need pruning,
+    /// that is done before the next record is started.
+    ///
+    /// Afterwards, if a record was finished or history was pruned, calls `Dispatcher::after_batch`, which
+    /// ends overflowed and expired sessions and lets the features react.
     fn fold(&mut self, now: Time) {
         let was_live = self.role.is_live();
         let mut has_applied = false;
@@ -377,7 +381,8 @@ impl Shard {
 
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
     /// sessions or delivers many messages, is only validated and started here, and `fold` applies it in
-    /// batches. `recipients` are the sessions that match the record's selection, if it has one.
+    /// batches. If the record selects sessions, as the application's sends do, `recipients` are the selected
+    /// sessions in this shard.
     fn fold_record(&mut self, now: Time, offset: Offset, record: Arc<Record>, recipients: Vec<SessionKey>) {
         let previous_offset = self.state.applied();
         let validated = apply::validate(&mut self.state, &mut self.sessions, offset, record, recipients);

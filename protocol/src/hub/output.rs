@@ -88,9 +88,10 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Declares that the client retries each refused publish, in order and under its old ack id. If a
-    /// subscription's `backlog_max` refuses a publish, the later ones are then refused too, so that they
-    /// can't overtake it. Call this before passing any of the socket's requests to the shard.
+    /// Declares that the client retries each refused publish, in order and under its old ack id. Normally, a
+    /// publish that is refused because a subscription has reached its `backlog_max` does not affect later
+    /// ones. After this call they are refused too, so that they can't overtake its retry. Call this before
+    /// passing any of the socket's requests to the shard.
     pub fn require_strict_order(&self) {
         self.outbox.lock().is_order_strict = true;
     }
@@ -187,9 +188,11 @@ pub enum CommandOutcome {
         /// True if the command repeated the one that started the epoch.
         is_duplicate: bool,
     },
-    /// The command was executed, and the response includes the position of its record. The command published
-    /// to a group whose messages are kept, as history or in the retained log, or it added one session to a
-    /// group with history.
+    /// The command was executed, now or earlier, and the response includes the position of its record. This
+    /// is the outcome of two kinds of command:
+    ///
+    /// * One that published to a group whose messages are kept, as history or in the retained log.
+    /// * One that added a single session to a group with history.
     Positioned {
         /// The position of the command's record.
         position: Position,
@@ -303,8 +306,8 @@ pub struct SessionEnded {
     pub connection_id: ConnectionId,
     /// The session's user, or `None` if it was anonymous.
     pub user_id: Option<UserId>,
-    /// The reason for the end. `None` if a gateway's stop or restart ended the session: it was unreliable and
-    /// its holder is gone, or the log was restored from a backup.
+    /// The reason for the end. `None` if the session was unreliable and its holder is gone, or if it ended
+    /// because the log was restored from a backup.
     pub reason: Option<EndReason>,
     /// True if the reason is [`EndReason::Expired`] because the session's access token has expired.
     pub is_token_expired: bool,

@@ -10,7 +10,8 @@ use crate::log::{AckKey, Offset, Record};
 use crate::session::{Reservation, SessionCharge, UserPermit};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
-/// The unresolved proposals, by the counter in their record's key.
+/// The unresolved proposals, by their record's *counter*: the number that the shard gives to each record that
+/// it proposes, as part of the record's key (R8).
 pub type Proposals = BTreeMap<u64, Proposal>;
 
 /// An unresolved record that is not part of a session's batch.
@@ -26,12 +27,14 @@ pub struct Proposal {
 /// The reason for a proposal, which determines what happens when it is resolved.
 #[derive(Debug)]
 pub enum Purpose {
-    /// Opens a session for the waiting socket `open_id`, which gets `token` in its `connected` message.
+    /// Opens a session. `open_id` identifies the socket that waits for the outcome. That socket gets `token`
+    /// in its `connected` message.
     Open { open_id: OpenId, token: Option<ReconnectionToken>, _reservation: SessionReservation },
     /// Ends a session. After a failed append, it is retried as long as the session exists.
     End(SessionKey),
-    /// Makes this gateway the session's holder, or confirms the new socket of a session that it already
-    /// holds. The socket, or its requests, wait for the outcome.
+    /// Attaches a socket that resumes the session, in a shared log (R6). The `Attached` record makes this
+    /// gateway the session's holder, if it is not already. Until the record is resolved, the socket either
+    /// waits to be accepted, or has been accepted and its requests wait.
     Attach(ConnectionId),
     /// Executes a command, that is, a request of the application, whose caller waits for the outcome.
     /// `_memory` reserves memory for the data that the command adds to sessions.

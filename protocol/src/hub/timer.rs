@@ -24,7 +24,7 @@ pub enum Timer {
     Pause(SessionKey),
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
-    /// The access token of a session that may not outlive it has expired.
+    /// A session's access token has expired. Set only for sessions that must end when their token expires.
     TokenExpiry(SessionKey),
 }
 
@@ -47,10 +47,11 @@ pub enum FeatureTimer {
     Presence,
     /// The time for which a pull waits for messages has run out.
     Pull(CommandId),
-    /// The shard's next `Report` record is due.
+    /// The shard's next `Report` record is due. It logs facts that only this gateway has seen, such as the
+    /// requests that a pong has confirmed.
     Report,
-    /// One of a session's streams may have reached its idle timeout, or a WebSocket ping is due. The pong
-    /// proves that the client has been told of a stream's end.
+    /// One of a session's streams may have reached its idle timeout, or a WebSocket ping is due after the
+    /// client was sent the end of a stream. The pong proves that the end has arrived.
     Streams(SessionKey),
     /// A lease, a backoff or a message's retention may have ended in the subscription that was created at
     /// this offset.

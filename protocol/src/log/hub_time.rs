@@ -7,9 +7,12 @@
 //! opened.
 //!
 //! Without this correction, one timestamp from a wall clock that was briefly ahead would stall all timeouts
-//! until the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock
-//! that is ahead of the log is indistinguishable from a long downtime. Instead, the `Booted` record names the
-//! downtime, and the fold leaves it out wherever an early expiry would lose or duplicate a message.
+//! until the clock caught up with the log, even after a restart.
+//!
+//! A clock that is wrongly ahead of the log is not corrected, because that is indistinguishable from a long
+//! downtime. To limit the harm in both cases, a boot's `Booted` record states the length of the downtime. The
+//! fold does not count that time towards an age if an early expiry would lose or duplicate a message, as with
+//! remembered request ids and the messages of subscriptions.
 
 use super::Time;
 

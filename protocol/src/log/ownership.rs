@@ -67,13 +67,16 @@ impl Ownership {
         has_changed
     }
 
-    /// Passes the role of owner from `owner` to the holder. Returns true if the release took effect.
+    /// Passes the role of owner from the boot `owner` to the holder. Returns true if the release took effect.
     ///
     /// An owner releases a session once it has read another boot's `Attached` record, and none of its own
     /// appends for the session is in flight. `attach_offset` is the offset of that `Attached` record, and
-    /// `offset` that of the `Released` record. The release is ignored if `owner` is not the owner, or if
-    /// `attach_offset` is not after `owner_since`. The latter means that the session has not moved, or has
-    /// since come back to `owner`.
+    /// `offset` that of the `Released` record. The release is ignored in these cases:
+    ///
+    /// * `owner` is not the current owner.
+    /// * `attach_offset` is not after `owner_since`. Then the session has come back to `owner` since that
+    ///   attachment, or it has not moved at all: a holder also writes a `Released` record to report that it
+    ///   has lost the session's socket.
     pub fn release(&mut self, owner: BootId, attach_offset: Offset, offset: Offset) -> bool {
         let is_effective = self.is_owned_by(owner) && attach_offset > self.owner_since;
         if is_effective {

@@ -33,8 +33,11 @@ impl Proposer {
     }
 
     /// Returns the key and timestamp for a new record. The timestamp is `now`, or `last_time` if that is
-    /// later. The key's counter is unresolved until `resolve` is called. `ack` identifies the client request
-    /// that the record executes, if that request has an ack id.
+    /// later. `ack` identifies the client request that the record executes, if that request has an ack id.
+    ///
+    /// The key's counter is unresolved until `resolve` is called. The key also carries the lowest unresolved
+    /// counter, as `resolved_below`. The fold takes any later record with a lower counter for a duplicate,
+    /// and so need not remember those counters.
     pub fn next_key(&mut self, now: Time, ack: Option<AckKey>) -> (Key, Time) {
         let counter = self.next_counter;
         self.next_counter += 1;

@@ -64,7 +64,8 @@ pub enum RewindError {
     #[error("the rewind would take more than half of the free space in the connection's outbox")]
     TooLarge,
     /// The group's history does not reach back to the requested position, or that position is not from this
-    /// log. The value is the position right before the oldest message that is kept.
+    /// log. The value is a position that the client can rewind from without a gap. For a join of one group,
+    /// it is the position right before the oldest message that the group keeps.
     #[error("the history does not reach back to this position; it begins after {0}")]
     Compacted(Position),
 }

@@ -85,8 +85,9 @@ impl AckFloorQueue {
         self.0.lock().is_urgent
     }
 
-    /// Adds `session`, and marks the queue as urgent if `is_urgent` is true. `session` is `None` if the
-    /// caller's session is queued already. Wakes the shard if the queue has become non-empty or urgent.
+    /// Adds `session`, and marks the queue as urgent if `is_urgent` is true. A caller whose session is queued
+    /// already passes `None`, to change only the urgency. Wakes the shard if the queue has become non-empty
+    /// or urgent.
     fn push(&self, session: Option<Offset>, is_urgent: bool) {
         let mut state = self.0.lock();
         let is_first = session.is_some() && state.sessions.is_empty();
@@ -103,14 +104,14 @@ impl AckFloorQueue {
 /// Counts the messages that one session has freed since its last ack floor update.
 #[derive(Debug, Default)]
 pub struct AckFloorTracker {
-    /// The offset of the session's `Opened` record, and its shard's queue. `None` if the session's acks need
-    /// not be in the log.
+    /// The offset of the session's `Opened` record, and its shard's queue. `None` for a session that is not
+    /// reliable: it gets no redelivery, so it needs no ack floor in the log.
     queue: Option<(Offset, Arc<AckFloorQueue>)>,
     /// True while the session is in the shard's queue.
     is_queued: bool,
     is_urgent: bool,
-    /// The number of messages freed since the last update. `on_update_lost` also adds 1, so that an update
-    /// becomes pending.
+    /// The number of messages freed since the last update. An update is needed whenever this is above 0, so
+    /// `on_update_lost` adds 1 to force one.
     messages: usize,
     /// The size of the freed messages' payload and metadata, in bytes.
     bytes: usize,
@@ -122,8 +123,9 @@ impl AckFloorTracker {
         Self { queue: Some((session, queue)), ..Self::default() }
     }
 
-    /// Counts the payload and metadata bytes of an expired message. Its entry stays in the outbox for now,
-    /// without the content, so the message itself is counted later, by `on_freed`.
+    /// Counts the payload and metadata bytes of a message whose time-to-live has run out. The outbox drops
+    /// the content now, but keeps an empty entry. The message is added to the number of freed messages only
+    /// when that entry is removed, by `on_freed`.
     pub fn on_expired(&mut self, bytes: usize) {
         self.bytes += bytes;
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::{AckIdStatus, AckWindow, SharedMessage};
 use crate::log::{AckKey, MessageRef};
 
-/// The maximum number of executed invocation ids that a session remembers. The fold depends on this limit,
-/// `RESPONSES_MAX` and `RESPONSES_BYTES_MAX`, so they never change within a record version.
+/// The maximum number of executed invocation ids that a session remembers. The fold's result depends on this
+/// limit and on the two below, so none of the three may change within a record version.
 pub const INVOCATION_IDS_MAX: usize = 10_000;
 /// The maximum number of responses that a session stores.
 pub const RESPONSES_MAX: usize = 256;
@@ -73,8 +73,8 @@ impl Invocations {
         Self { executed, responses, response_bytes, running: Vec::new(), call_count: 0 }
     }
 
-    /// Returns the executed invocations and the stored responses, for a checkpoint. A response is the hash of
-    /// its invocation id, and the place of its body in the log if it has one.
+    /// Returns the executed invocations and the stored responses, for a checkpoint. Each response is a pair:
+    /// the hash of its invocation id, and the place of its body in the log, or `None` if it has no body.
     pub fn to_checkpoint(&self) -> (Vec<AckKey>, Vec<(u64, Option<MessageRef>)>) {
         let responses = self.responses.iter().map(|(id, body)| (*id, body.as_ref().map(|b| b.message_ref())));
         (self.executed.iter().collect(), responses.collect())
@@ -96,8 +96,8 @@ impl Invocations {
         self.response_bytes
     }
 
-    /// Returns true if the handler has answered the invocation whose id has this hash, even if its record is
-    /// still in flight.
+    /// Returns true if the handler has answered the invocation, even if its `Invoked` record is still in
+    /// flight. `id` is the hash of the invocation id.
     pub fn is_answered(&self, id: u64) -> bool {
         self.executed.contains(id)
             || self.running.iter().any(|running| running.key.ack_id == id && running.call.is_none())

@@ -6,10 +6,12 @@ use std::collections::BTreeSet;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocation_bytes};
 
-/// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
-/// entry in `Memberships`, and the session's entry in the shard's group index. The value is a compromise. A
-/// member of a large group really costs about half of this. A group's only member costs about 1.5 times this,
-/// because it alone bears the group's own entry in the index.
+/// The approximate memory of a membership in bytes. It covers the overhead of the name's allocation, the
+/// entry in `Memberships`, and the session's entry in the shard's group index, but not the name's text.
+///
+/// The value is a compromise. A member of a large group really costs about half of this. A group's only
+/// member costs about 1.5 times this, because no other member shares the cost of the group's own entry in the
+/// index.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the
@@ -110,9 +112,10 @@ pub fn membership_bytes(group: &GroupName) -> usize {
     MEMBERSHIP_BYTES + group.as_str().len()
 }
 
-/// Returns the total length of the names in bytes. A client's own joins may raise this total for its
-/// session's groups to [`GROUP_NAMES_BYTES_MAX`]. The application may add the session to groups up to twice
-/// that.
+/// Returns the total length of the names in bytes.
+///
+/// For the groups of one session, this total is limited to [`GROUP_NAMES_BYTES_MAX`] when the client joins,
+/// and to twice that when the application adds the session to groups.
 pub fn group_name_bytes<'a>(groups: impl Iterator<Item = &'a GroupName>) -> usize {
     groups.map(|group| group.as_str().len()).sum()
 }

@@ -42,12 +42,13 @@ pub struct RetryGuard {
     /// The start of the guard period. It is moved forward by the time for which the gateway had stopped
     /// reading the socket, so that this time does not count.
     period_start: Time,
-    /// `None` while no request is unconfirmed, which is always the case if the guard is off.
+    /// The unconfirmed requests, including the suspects. `None` while there are none, which is always the
+    /// case in a hub that does not use the retry guard.
     list: Option<Box<Unconfirmed>>,
     /// True while the shard has a timer set to send the session's next ping.
     pub has_timer: bool,
-    /// True if the client has turned the guard off when it last resumed. There is no guard period then, so
-    /// no suspect can be claimed, and the next pong confirms them all.
+    /// True if the client asked to turn the guard off when it last resumed. There is no guard period then, so
+    /// no suspect can be claimed, and the next pong makes the guard forget them all.
     pub is_off: bool,
 }
 
@@ -66,8 +67,9 @@ struct Unconfirmed {
 }
 
 impl RetryGuard {
-    /// Restores the unconfirmed requests from a checkpoint, all as suspects. Keeps the newest
-    /// `2 * UNCONFIRMED_MAX`. None can be claimed before `switch_socket` has changed the socket.
+    /// Restores the unconfirmed requests from a checkpoint, all as suspects. Keeps the newest `2 *
+    /// UNCONFIRMED_MAX`, because a checkpoint lists up to `UNCONFIRMED_MAX` suspects and as many requests of
+    /// the last socket. None can be claimed until `switch_socket` has been called for a new socket.
     pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
         let suspects: BTreeMap<_, _> = requests.into_iter().rev().take(2 * UNCONFIRMED_MAX).collect();
         let list =
@@ -163,8 +165,10 @@ impl RetryGuard {
         self.list.as_mut()?.unclaimed.remove(&key).map(|_| key.1)
     }
 
-    /// Returns true if `request` will claim a suspect when its turn comes. `claimed_ahead` holds the offsets
-    /// of the suspects that the requests ahead of it will claim. This request's suspect is added to it.
+    /// Predicts whether the waiting `request` will claim a suspect when it is validated, without claiming it.
+    /// `period_ms` is the length of the guard period. `claimed_ahead` holds the offsets of the suspects that
+    /// the requests ahead of it will claim. If the result is true, the offset of this request's suspect is
+    /// added to that set.
     pub fn will_claim(
         &self,
         request: &Upstream,
@@ -180,7 +184,8 @@ impl RetryGuard {
     }
 
     /// Returns the key in `Unconfirmed::unclaimed` of the oldest suspect that `request` may claim, other than
-    /// those in `excluded`.
+    /// the suspects whose offsets are in `excluded`. `fingerprint` computes the request's fingerprint.
+    /// Returns `None` if there is no such suspect, or if the request arrived after the guard period.
     #[inline]
     fn claimable(
         &self,
@@ -207,8 +212,9 @@ impl RetryGuard {
         fingerprints.into_iter().filter_map(oldest).min_by_key(|(_, offset)| *offset)
     }
 
-    /// Handles a request that was resent with its original ack id. No retry under a new id will follow, so
-    /// its suspect must not be claimed by a later message that happens to be equal.
+    /// Handles a request that was resent with its original ack id. If the original is a suspect, it can no
+    /// longer be claimed: no retry under a new id will follow, so a later request with equal content is a new
+    /// one.
     pub fn on_resent(&mut self, ack: AckKey) {
         let Some(list) = &mut self.list else { return };
         // Clients resend in order, so the suspect is the oldest with its fingerprint.
@@ -218,8 +224,9 @@ impl RetryGuard {
         }
     }
 
-    /// Handles a batch of requests that could not be appended. The client will retry them once more, so the
-    /// guard period restarts, and the suspects at the offsets in `claimed` can be claimed again.
+    /// Handles a batch of requests that could not be appended. `claimed` yields the offsets of the suspects
+    /// that the batch's requests had claimed. The client will retry those requests once more, so these
+    /// suspects can be claimed again, and the guard period restarts.
     pub fn on_append_failed(&mut self, now: Time, claimed: impl Iterator<Item = Offset>) {
         if let Some(list) = &mut self.list {
             let suspects = claimed.filter_map(|offset| list.suspects.get_key_value(&offset));
@@ -247,12 +254,13 @@ impl RetryGuard {
         Some(Ping { through: *through, sent_at: now })
     }
 
-    /// Returns the range of record offsets whose requests the pong to `ping` confirms, or `None` if it
-    /// confirms none.
+    /// Returns the range of record offsets whose requests can be forgotten now that the pong to `ping` has
+    /// arrived, or `None` if there are none. `oldest_pending` is the arrival time of the session's oldest
+    /// pending request, and `period_ms` is the length of the guard period.
     ///
-    /// The suspects are included only if no retry can claim them any more: the ping was sent after the guard
-    /// period, and no request that arrived within that period is pending. `oldest_pending` is the arrival
-    /// time of the session's oldest pending request.
+    /// The range ends no later than `ping.through`, the offset of the newest request that the ping was sent
+    /// to confirm. It includes the suspects only if no retry can claim them any more: the ping was sent after
+    /// the guard period, and no request that arrived within that period is pending.
     pub fn confirmed_by(
         &self,
         ping: Ping,

@@ -55,9 +55,10 @@ pub struct Session {
     pub expires_at: Option<Time>,
     /// Set if the session must end when its access token expires.
     pub token_expiry: Option<TokenExpiry>,
-    /// True if this gateway tried to end the session for a reason other than expiry, and a resume cancelled
-    /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
-    /// gateways could escape eviction and hold any amount of memory.
+    /// True if this gateway tried to end the session for a reason other than expiry, and the `Ended` record
+    /// was ignored because the client had resumed on another gateway first. From then on, a resume can cancel
+    /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
+    /// eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
     /// True if a `subscribe` request on the current socket has made the session a worker. When that socket
     /// ends, the session must be removed from the workers of its subscriptions.
@@ -70,19 +71,22 @@ pub struct Session {
     pub invocations: Option<Box<Invocations>>,
     /// The session's state for its streams. Created by the first stream request.
     pub streams: Option<Box<SessionStreams>>,
-    /// The token with which the current socket resumed the session. If the session has streams from an
-    /// earlier socket, the client is sent a `Connected` message again, which must contain this token. `None`
-    /// once that message is sent or can no longer be needed.
+    /// The token with which the current socket resumed the session, kept for a second `Connected` message.
+    /// That message is sent if the session has an open stream from an earlier socket, or a stream whose end
+    /// the client may have missed. The official JavaScript client waits for it before it continues its
+    /// streams. `None` once the message is sent or can no longer be needed.
     pub resume_token: Option<Box<ReconnectionToken>>,
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
-    /// The producer epoch that the session's publishes carry, if its roles name one.
+    /// The producer epoch that the session's publishes carry. Set if one of the session's roles makes it an
+    /// instance of a producer.
     pub producer: Option<ProducerEpoch>,
-    /// The basis for the number of messages that were addressed to the session, for the delivery audit.
+    /// The number of messages that were addressed to the session, for the delivery audit.
     ///
-    /// A shard counts publishes once per group, not once per member. So while the session is in a shard's
-    /// `SessionTable`, this field has no meaning by itself. `SessionTable::owed_to` adds the counts of the
-    /// session's groups to get the total.
+    /// While the session is in a shard's `SessionTable`, read that number with `SessionTable::owed_to`. The
+    /// table counts publishes once per group, not once per member, and this field then holds only the
+    /// difference between the session's number and the sum of its groups' counts. That difference may be
+    /// negative, so it wraps around.
     pub owed: u64,
     /// Detects a *reconnect loop*: a client that keeps resuming without acknowledging any message.
     pub reconnect_loop: ReconnectLoopDetector,
@@ -93,12 +97,13 @@ pub struct Session {
     /// The time at which the session was opened or last had a publish, a stream part or a request with an ack
     /// id executed. Not stored in checkpoints, so it is 0 after a restore.
     pub last_active_at: Time,
-    /// Identifies a socket that the holder has reported as lost, by the offset of the record that attached
-    /// it. `ownership.attach_offset` identifies the newest socket in the same way. If the two are equal, the
-    /// session has no socket on any gateway. Not stored in checkpoints.
+    /// The offset of the record that attached the last socket which the session's holder has reported as
+    /// lost. `ownership.attach_offset` is the offset of the record that attached the newest socket. So if the
+    /// two are equal, the session has no socket on any gateway. Not stored in checkpoints.
     pub lost_attachment: Option<Offset>,
-    /// The failed publishes that the client is expected to retry, if any. Later publishes are refused until
-    /// it does or a timeout passes, so that they can't overtake the failed ones.
+    /// The *expected retries*: the failed publishes that the client is expected to send again, in their
+    /// original order. Later publishes are refused until it has done so or a timeout passes, so that they
+    /// can't overtake the failed ones. `None` if no retry is expected.
     retry_order: Option<Box<RetryOrder>>,
     /// The memory of the session's state, as charged to the budget.
     charge: SessionCharge,
@@ -231,7 +236,9 @@ impl Session {
         let counts = owed.map(|owed| {
             let mut counts = DeliveryCounts { owed, ..outbox.counts() };
             let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
-            // The counts must still balance, so the messages left out of the checkpoint count as done.
+            // The checkpoint leaves out some messages of the outbox. The counts must still balance, so these
+            // no longer count as waiting. A reliable session omits only expired messages. An unreliable one
+            // omits all, and they count as acknowledged.
             *(if is_reliable { &mut counts.expired } else { &mut counts.acknowledged }) += omitted;
             counts
         });
@@ -363,9 +370,12 @@ impl Session {
         self.outbox.lock().is_current(attach_id)
     }
 
-    /// Refuses later publishes until those of the current batch are retried, or the wait times out. Only
-    /// publishes with an ack id are tracked. Also restarts the retry guard's period, and lets the suspects
-    /// that the batch had claimed be claimed again. Call it when the batch's append has definitely failed.
+    /// Handles the definite failure of the current batch's append:
+    ///
+    /// * Later publishes are refused until the client has retried the batch's publishes, or a timeout passes.
+    ///   Only publishes with an ack id are waited for.
+    /// * The retry guard's period restarts, and the suspects that the batch's requests were taken to be
+    ///   retries of can be matched again.
     pub fn expect_retries(&mut self, now: Time) {
         let batch = self.requests.batch_number();
         let attempt = |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
@@ -384,16 +394,20 @@ impl Session {
         self.charge_state();
     }
 
-    /// Records that all requests of the batch are answered, which may restart the timeout for expected
-    /// retries.
+    /// Records that all requests of the batch are answered. If the batch had the retry that was expected
+    /// next, this normally restarts the timeout for the remaining retries (see `retry_order`).
     pub fn on_batch_resolved(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_batch_resolved(now);
         }
     }
 
-    /// Records that a socket has resumed the session: continues the timeout for expected retries, starts the
-    /// retry guard's period, and lets the client spend the rate allowance that it saved while offline.
+    /// Records that a socket has resumed the session:
+    ///
+    /// * The retry guard's period starts.
+    /// * The timeout for retries of failed publishes, which `on_detach` paused, continues.
+    /// * If `rates` has limits, the client may catch up with what they would have let it send while it was
+    ///   offline.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
         self.retry_guard.on_resume(now);
         if let Some(order) = &mut self.retry_order {
@@ -406,7 +420,7 @@ impl Session {
         }
     }
 
-    /// Pauses the timeout for expected retries, because the session has lost its socket.
+    /// Pauses the timeout for retries of failed publishes, because the session has lost its socket.
     pub fn on_detach(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_detach(now);
@@ -477,9 +491,10 @@ impl Session {
                 let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
                 let ack = message.ack_id().map(ack_key);
                 if let Upstream::Stream { stream_id, action, ack_id } = message {
-                    // `resume_token` is kept for a second `Connected` message, which is needed only if an
-                    // earlier socket started a stream. Once a request of the current socket gets here, those
-                    // of earlier sockets are resolved and can't start a stream any more, so drop the token.
+                    // `resume_token` is kept for a second `Connected` message, which is needed only for
+                    // streams that an earlier socket started. If this request is from the current socket, all
+                    // requests of earlier sockets are resolved, so the message has been sent if it was
+                    // needed. Drop the token, so that a stream of the current socket does not trigger it.
                     resume_token.take_if(|_| outbox.lock().is_current(socket));
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
@@ -569,10 +584,14 @@ impl Session {
                 let Err(rejection) = (hub.check)(&body) else {
                     let verdict = hub.check_backlog.as_mut().map(|check| check(&body, ack.is_some()));
                     let Some(Err(error)) = verdict else { return append(ack, body) };
-                    // `TooManyRequests` means that a subscription's `backlog_max` was reached. That limit
-                    // blocks only the subscription's groups, and many clients don't retry after this error.
-                    // So in that case, later publishes wait for the retry only if the client asked for strict
-                    // order, or if they are already waiting for another retry.
+                    // A subscription's backlog is full, so the publish is refused. Normally, later publishes
+                    // are then refused until this one is retried, to keep their order.
+                    //
+                    // The exception is `TooManyRequests`, which reports the limit on the backlog's number of
+                    // messages. That limit blocks only the subscription's groups, and many clients don't
+                    // retry after this error. So the order is then kept only in two cases: the client has
+                    // asked for *strict order*, by which it promises to retry, or the session is already
+                    // waiting for the retry of another publish.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()
                         || retry_order.as_ref().is_some_and(|order| !order.is_finished(now, socket));
@@ -608,15 +627,21 @@ impl Session {
         EventSubject { identity: self.identity.clone(), state: self.events.state.clone() }
     }
 
-    /// Builds the session's `disconnected` event. `number` determines the event's id.
+    /// Builds the session's `disconnected` event. `number` is its number among the session's events, from
+    /// which its id is derived.
     pub fn disconnected_event(&self, number: u64, time: Time, reason: String) -> Disconnected {
         Disconnected { subject: self.event_subject(), number, time, reason }
     }
 
-    /// Processes the event handler's response to the event in batch `batch_number`. For a success, it returns
-    /// a `Handled` record for the caller to append, if the response has a reply or a new connection state, or
-    /// if the event had an ack id. An error becomes the event's ack, if the event had an ack id. Does nothing
-    /// if that batch no longer waits for its handler.
+    /// Processes the event handler's response to the event in batch `batch_number`. A successful `response`
+    /// holds the handler's reply to the client and the session's new connection state, both optional.
+    /// Returns:
+    ///
+    /// * `Append`, with a `Handled` record for the caller to append, if the handler succeeded and there is a
+    ///   reply, a new state or an ack id to store.
+    /// * `Resolved` if the handler succeeded and there is nothing to store.
+    /// * `Failed` if `response` is an error. The error goes into the event's ack, if the event has an ack id.
+    /// * `NotPending` if that batch no longer waits for its handler. Nothing changes then.
     pub fn complete_call(
         &mut self,
         now: Time,
@@ -652,7 +677,8 @@ impl Session {
     }
 }
 
-/// Creates an empty retry order for the publishes of `socket`.
+/// Creates a `RetryOrder` that expects no retries yet. `socket` is the socket that the failed publishes came
+/// from.
 fn new_retry_order(outbox: &SharedOutbox, socket: AttachId, now: Time) -> Box<RetryOrder> {
     let outbox = outbox.lock();
     Box::new(RetryOrder::new(now, outbox.is_attached(), outbox.is_order_strict.then_some(socket)))
@@ -665,7 +691,8 @@ pub struct NextBatch {
     pub records: Vec<Arc<Record>>,
     /// The user event whose handler is to be called, if the batch consists of one.
     pub call: Option<EventCall>,
-    /// Set if a frame was refused and no ack can report that, so the socket must be closed. The batch's
-    /// requests after that frame are dropped: they get neither a record nor a response.
+    /// Set if the socket must be closed: a raw client's frame was refused, which no ack can report, or the
+    /// client acknowledged a sequence id that the log never assigned (R12). The batch's requests after the
+    /// offending one are dropped: they get neither a record nor a response.
     pub close: Option<Close>,
 }

@@ -65,12 +65,20 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
     received
 }
 
-/// Decodes complete frames into summaries: `7 hi` for a message with sequence id 7, `hi` for one without,
-/// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`, `response id hi`, `replay id hi`, `response id NotKept`,
-/// and `ping <offset> <time>` for a WebSocket ping. A revision or the offset of a position follows after `@`,
-/// and the number of rewound messages after `+`. A subscription's message is `7 <subscription>/<attempt> hi`.
-/// For a stream `s`: `7 s#1 hi` for part 1, `8 s#2 end` or `8 s#2 end Cancelled` for its terminal message,
-/// `next s 2` for its ack, `nack s 2`, `closed s` and `closed s Forbidden`.
+/// Decodes complete frames, and returns a summary of each message:
+///
+/// * A published message: `7 hi` with sequence id 7, or `hi` without one. `@<revision>` follows if it has a
+///   revision.
+/// * A subscription's message: `7 <subscription>/<attempt> hi`.
+/// * A message of stream `s`: `7 s#1 hi` for part 1, and `8 s#2 end` or `8 s#2 end Cancelled` for the
+///   terminal message.
+/// * A response to the publisher of stream `s`: `next s 2` for an ack that expects part 2 next, `nack s 2`,
+///   `closed s` or `closed s Forbidden`.
+/// * An ack or a `connected` message: `ack 3`, `ack 3 Forbidden` or `connected`. If it has a position, `
+///   @<offset>` follows. For a rewind, ` +<messages rewound>` follows too, and ` incomplete` if it was.
+/// * The response to invocation `id`: `response id hi`, `replay id hi` for a duplicate, or `response id
+///   <error name>`.
+/// * `pong`, `disconnected <reason>`, and `ping <offset> <time>` for a WebSocket ping.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
     while !bytes.is_empty() {

@@ -87,7 +87,8 @@ impl Close {
     /// The client is so far above its rate limit that its requests can't be delayed any further.
     pub const RATE_LIMIT_EXCEEDED: Self =
         Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
-    /// A raw client has no permission to publish to its group.
+    /// A raw client has no permission to publish to its group, or that group is a companion group, to which
+    /// no client may publish.
     pub const RAW_SEND_FORBIDDEN: Self =
         Self::new(CloseCode::PolicyViolation, "The connection is not authorized for raw sendToGroup mode.");
     /// The client's message exceeds the size limit.

@@ -22,8 +22,8 @@ pub enum ErrorName {
     ///
     /// * The client is so far above its rate limit that its requests can't be delayed any further. Its
     ///   session ends.
-    /// * A subscription has `backlog_max` messages in its backlog. The session continues, and the publish may
-    ///   be retried with the same ack id.
+    /// * A subscription's backlog has as many messages as its setting `backlog_max` allows. The session
+    ///   continues, and the publish may be retried with the same ack id.
     /// * A subscription has too many workers to accept another.
     TooManyRequests,
     /// The request depends on something that has been superseded, such as a producer's epoch or a lease, and
@@ -31,8 +31,11 @@ pub enum ErrorName {
     Stale,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
     NotKept,
-    /// The session that published the stream has ended. As an Oncewire extension, also the response to a
-    /// request that waited for an invocation with the same id, if that invocation is cancelled.
+    /// Used in two cases:
+    ///
+    /// * A stream ends because the session that published it has ended.
+    /// * A client has several pending `invoke` requests with the same invocation id, and cancels that id. The
+    ///   first request gets no response, and the others get this error. An Oncewire extension.
     Cancelled,
     /// A join asked to rewind from a position that is older than the group's history, or is not from this
     /// log. The group was not joined. An Oncewire extension.

@@ -20,8 +20,10 @@ pub const METADATA_VALUE_BYTES_MAX: usize = 1024;
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = 65_536;
 /// The maximum total length of a message's metadata keys and values, in bytes.
 pub const METADATA_BYTES_MAX: usize = 8192;
-/// The bytes by which a dead letter's metadata, and each of its values, may exceed their limits. The gateway
-/// adds a percent-encoded group name, with up to 9 bytes per UTF-16 code unit, and four short entries.
+/// The number of bytes by which a dead letter's metadata may exceed `METADATA_BYTES_MAX`, and each of its
+/// values `METADATA_VALUE_BYTES_MAX`. It leaves space for the entries that the gateway adds to a dead letter:
+/// the name of the original group, percent-encoded with up to 9 bytes per UTF-16 code unit, and four short
+/// entries.
 pub const METADATA_ADDED_BYTES_MAX: usize = 9 * GROUP_NAME_UTF16_MAX + 1024;
 /// The maximum length of an invocation id or stream id, in bytes. A longer id is a decoding error. Responses
 /// echo the id, so this limits their size.

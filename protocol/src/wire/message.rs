@@ -49,8 +49,8 @@ pub enum Upstream {
         /// With the default of 0 the message does not expire.
         ttl_seconds: u16,
     },
-    /// Publishes several messages, settles deliveries from subscriptions, and acknowledges the received
-    /// messages that led to them, all or nothing. An Oncewire extension.
+    /// Publishes several messages, settles deliveries from subscriptions, and acknowledges messages that the
+    /// client has received, all or nothing. An Oncewire extension.
     Transaction {
         /// The messages, in order. Decoding keeps at most one more than
         /// [`TRANSACTION_MESSAGES_MAX`](super::limits::TRANSACTION_MESSAGES_MAX), which is enough to refuse
@@ -59,7 +59,8 @@ pub enum Upstream {
         /// Acknowledges all messages up to and including this id, if the transaction succeeds.
         sequence_id: Option<SequenceId>,
         /// The deliveries to settle. Decoding keeps at most one more than
-        /// [`TRANSACTION_SETTLEMENTS_MAX`](super::limits::TRANSACTION_SETTLEMENTS_MAX).
+        /// [`TRANSACTION_SETTLEMENTS_MAX`](super::limits::TRANSACTION_SETTLEMENTS_MAX), which is enough to
+        /// refuse the request.
         settlements: Vec<Settle>,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
@@ -204,7 +205,8 @@ impl Upstream {
 /// A control message from the gateway to one client. Control messages have no sequence id.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Downstream {
-    /// The first message of a new session. A session that has streams gets it again after a resume.
+    /// The first message of a new session. After a resume, it is sent again only if the session is publishing
+    /// a stream, or its client may have missed the end of one.
     Connected {
         /// The session's id.
         connection_id: ConnectionId,
@@ -212,7 +214,8 @@ pub enum Downstream {
         user_id: Option<UserId>,
         /// The secret needed to resume the session. Set only on reliable subprotocols.
         reconnection_token: Option<ReconnectionToken>,
-        /// Set if the client's URL asked for a rewind.
+        /// Set if the groups that the session starts in were rewound, because the client's URL asked for that
+        /// or because the hub's rules rewind them on every join.
         position: Option<Box<PositionFields>>,
     },
     /// Announces that the gateway is about to close the connection.
@@ -268,10 +271,14 @@ pub enum Downstream {
 /// The fields that an ack or a `connected` message has in groups with history. An Oncewire extension.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PositionFields {
-    /// The position of the request's record. With the error `Compacted`, it is the position right before the
-    /// oldest message that is kept.
+    /// The position at which the request took effect, or at which the session was opened. There are two
+    /// exceptions:
+    ///
+    /// * With the error `Duplicate`, it is the position of the original request or message.
+    /// * With the error `Compacted`, it is the position right before the oldest message that the group's
+    ///   history still has.
     pub position: String,
-    /// Set for a join.
+    /// The outcome of the rewind. Set for a join that took effect, and in a `connected` message.
     pub rewind: Option<RewindOutcome>,
 }
 

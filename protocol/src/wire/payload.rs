@@ -74,9 +74,12 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
     payload_bytes > COPY_BYTES_MAX && payload_bytes >= frame_bytes / 2
 }
 
-/// Returns a copy of `bytes` if it is less than half of the buffer that it is a slice of, so that it does not
-/// keep that buffer allocated. `buffer_bytes` is the size of the buffer. A larger slice is returned
-/// unchanged. So is one of at most `COPY_BYTES_MAX` bytes, because decoding copies its payload anyway.
+/// Keeps `bytes` from holding on to a much larger buffer. `bytes` is a slice of a buffer of `buffer_bytes`
+/// bytes. It is copied, except in these cases:
+///
+/// * It fills at least half of the buffer.
+/// * It has at most `COPY_BYTES_MAX` bytes. The decoders always copy a payload that small out of its frame,
+///   so a further copy is not needed.
 #[inline]
 pub fn unshare(bytes: Bytes, buffer_bytes: usize) -> Bytes {
     let is_wasteful = bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);
@@ -101,11 +104,10 @@ pub enum MetadataError {
 }
 
 /// A flat map of strings sent with a payload. Keys are case-sensitive. Entries are sorted by key, so that a
-/// resent request with the same entries in another order has the same fingerprint, and so counts as a
-/// duplicate.
+/// resent request with the same entries in another order has the same hash, and is recognised as a duplicate.
 ///
-/// The entries are packed into one block that all clones share. A map of `String`s would take about 70 bytes
-/// for a two-letter key.
+/// The entries are packed into one block that all clones share. In a map of `String`s, even an entry with a
+/// two-letter key would take about 70 bytes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Metadata(Option<Arc<PackedEntries>>);
 
@@ -134,8 +136,9 @@ impl Metadata {
         MetadataBuilder::default().build_with(entries)
     }
 
-    /// Like [`Metadata::new`], for a stored or delivered message. The size limits are higher, because the
-    /// gateway adds entries to the metadata of a dead letter.
+    /// Like [`Metadata::new`], for a message that is read from storage or received by a client. Each value,
+    /// and the total length, may be `METADATA_ADDED_BYTES_MAX` bytes above the limit for a publisher, because
+    /// the gateway adds entries to the metadata of a dead letter.
     pub(crate) fn delivered<K: AsRef<str>, V: AsRef<str>>(
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, MetadataError> {

@@ -18,11 +18,16 @@ pub enum StreamAction {
     },
     /// Restarts the stream's idle timeout, and publishes nothing.
     KeepAlive,
-    /// Ends the stream. The error, if any, is the publisher's own, and has the name `UserError`.
+    /// Ends the stream. Contains an error if the publisher says that the stream failed. The name of that
+    /// error is always `ErrorName::UserError`, which sets it apart from failures that the gateway detects.
     End(Option<Box<StreamError>>),
-    /// A start that the gateway refuses: it is a `sendToGroup` request with data, or an `event` or `invoke`
-    /// request. The variant does not record which of these it was, and is always encoded as an `event`
-    /// request.
+    /// An attempt to open a stream in a way that the gateway refuses. A client opens a stream with a
+    /// `sendToGroup` request that has a `stream` property and no data. This variant stands for:
+    ///
+    /// * such a request that does have data
+    /// * an `event` or `invoke` request with a `stream` property
+    ///
+    /// The variant does not record which it was. Encoding it always produces an `event` request.
     UnsupportedStart,
 }
 
@@ -38,7 +43,8 @@ pub struct StreamOptions {
     /// Key-value pairs sent with each message of the stream.
     pub metadata: Metadata,
     /// The time without a part or keepalive after which the gateway ends the stream, in milliseconds.
-    /// Decoding does not check its range.
+    /// Decoding accepts any value. A start with a value outside `STREAM_IDLE_MS_RANGE` is refused later, when
+    /// the session validates the request.
     pub idle_timeout_ms: u32,
 }
 
@@ -78,7 +84,7 @@ pub struct StreamError {
     pub name: ErrorName,
     /// A human-readable description.
     pub message: String,
-    /// The publisher's own code for a `UserError`.
+    /// An application-defined error code, which a publisher may give when it ends its stream with an error.
     pub user_error_code: Option<String>,
 }
 

@@ -61,8 +61,9 @@ impl Subprotocol {
     }
 }
 
-/// Selects the first known subprotocol in a `Sec-WebSocket-Protocol` header. For a resume, which needs a
-/// reliable subprotocol, selects the first reliable one if there is any.
+/// Selects a subprotocol from `offer`, the value of a client's `Sec-WebSocket-Protocol` header. The choice is
+/// the first known subprotocol. If `is_resume` is set and a reliable one is offered, the choice is the first
+/// reliable one, because only those can resume a session.
 ///
 /// Also returns the client's spelling of the name, which the response must echo because browsers compare it
 /// case-sensitively. Returns `None` if no name is known; the client is then raw.

@@ -1,8 +1,11 @@
 //! The types with which a *worker* takes messages from a durable subscription. An Oncewire extension.
 //!
 //! A worker gets a *lease* on each message that is delivered to it, and *settles* the delivery by reporting
-//! an outcome. Names and ids are plain text here. They are parsed only when the request is validated, so that
-//! an invalid one is refused without ending the session.
+//! an outcome.
+//!
+//! Subscription names and delivery ids are unchecked strings in these types, because a request that fails to
+//! decode ends the session. They are parsed later, when the request is validated, where an invalid one only
+//! causes that request to be refused.
 
 /// The lease that comes with a message from a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]

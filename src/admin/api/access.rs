@@ -1,9 +1,11 @@
 //! Authentication and the concurrency limit for the admin API.
 //!
 //! The admin key is sent in `Authorization: Bearer`, a header that browsers never add automatically. So
-//! another site cannot act for an operator, either by CSRF or by DNS rebinding. `oncewire dev` has a publicly
-//! known admin key. With that key, the API requires instead that both the peer's address and the `Host`
-//! header are loopback.
+//! another site cannot act for an operator, either by CSRF or by DNS rebinding.
+//!
+//! The admin key of `oncewire dev` is publicly known, and so protects nothing. If the gateway is configured
+//! with that key, requests need no key. They must be local instead: both the peer's address and the `Host`
+//! header must be loopback.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,7 +57,8 @@ impl Access {
     }
 
     /// Checks that the admin API is enabled, that the request is not cross-origin, and that it has the admin
-    /// key. With the public development key, the request must be local instead.
+    /// key. If the configured key is the public one of `oncewire dev`, the request needs no key, but must be
+    /// local.
     fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), AdminError> {
         let config = self.config.get();
         let key = config.admin_key.as_ref().ok_or(AdminError::Disabled)?.expose();

@@ -109,9 +109,11 @@ pub(super) async fn subscriptions(
     Json(top_rows.into_list(is_complete, subscription_row))
 }
 
-/// Handles `GET /admin/api/audits`, for the running hubs whose feature level supports the audit. Rows are
-/// sorted by *imbalance*, the number of messages that the delivery audit can't account for, and then by
-/// messages delivered. The largest comes first.
+/// Handles `GET /admin/api/audits`. Runs the delivery audit of each running hub, and returns a row per hub.
+/// Hubs whose feature level is too low for the audit are left out.
+///
+/// Rows are sorted by *imbalance*, the number of messages that the audit can't account for, and then by the
+/// number of messages delivered. The largest comes first.
 pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<HubAudit>> {
     let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
@@ -164,8 +166,8 @@ impl Lists {
         Self { engine, throttle: Mutex::default() }
     }
 
-    /// Returns the requested hubs that are running and have sessions. Other hubs are skipped, because listing
-    /// must not start a hub or keep an idle one running.
+    /// Returns the hubs that match the query's `hub` filter, are running and have sessions. Other hubs are
+    /// skipped, because listing must not start a hub or keep an idle one running.
     fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
         let hubs = self.engine.hub_counts().into_iter();
         hubs.filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub))
@@ -235,8 +237,9 @@ impl ListQuery {
         self.search.is_empty() || name.to_lowercase().contains(&self.search)
     }
 
-    /// Returns true if the search matches the user or the start of the connection id. Matching anywhere in
-    /// the id would give false hits, since short strings such as "ada" or "42" occur in many ids.
+    /// Returns true if the user id contains the search text, or the connection id starts with it. Matching
+    /// anywhere in the connection id would give false hits, since short strings such as "ada" or "42" occur
+    /// in many of them.
     fn matches_session(&self, id: &ConnectionId, user: Option<&str>) -> bool {
         id.as_str().starts_with(&self.search) || user.is_some_and(|user| self.matches_search(user))
     }

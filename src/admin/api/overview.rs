@@ -53,7 +53,8 @@ impl Sampler {
     }
 
     /// Adds a sample of the whole cluster to `history`, dropping the oldest if it is full, and updates
-    /// `by_hub`. `meter` measures the total throughput of this gateway.
+    /// `by_hub`. `meter` computes this gateway's throughput over all hubs from the message counts at the
+    /// previous call, so the caller must pass the same one each time.
     fn take_sample(&self, meter: &mut ThroughputMeter) {
         let (engine, now) = (&self.health.engine, Time(self.started_at.elapsed().as_millis() as u64));
         let (hubs, metrics) = (engine.hub_counts(), &engine.counters().metrics);

@@ -19,8 +19,8 @@ pub struct Overview {
     pub uptime_seconds: u64,
     /// The memory that messages, outboxes and pending requests use on the responding gateway, in bytes.
     pub memory_bytes: u64,
-    /// The setting `message_memory_bytes_max`. Besides `memory_bytes`, session state and partially received
-    /// messages count against it.
+    /// The memory budget, which is the setting `message_memory_bytes_max`. Not all of it is available to
+    /// `memory_bytes`, because session state and partially received messages count against it too.
     pub memory_bytes_max: u64,
     /// The number of sessions in all hubs, with or without a socket. In a cluster, it includes those that
     /// other gateways hold.
@@ -54,8 +54,8 @@ pub struct Sample {
 pub struct List<Row> {
     /// The number of matching rows.
     pub total: usize,
-    /// False if the listing timed out or a hub did not respond. Rows may then be missing, and `total` too
-    /// low.
+    /// False if the listing stopped early, because it timed out or the query of a hub failed. Rows may then
+    /// be missing, and `total` too low.
     pub is_complete: bool,
     /// The first matching rows.
     pub rows: Vec<Row>,
@@ -109,7 +109,12 @@ pub struct Connection {
     pub user: Option<String>,
     /// The subprotocol's name, or `None` for a raw client.
     pub subprotocol: Option<String>,
-    /// `connected`, `disconnected`, `remote` (on another gateway) or `ending`.
+    /// The session's state, as the responding gateway sees it:
+    ///
+    /// * `connected`: the client has a socket on this gateway.
+    /// * `disconnected`: the session waits for its client to resume.
+    /// * `remote`: another gateway holds the session.
+    /// * `ending`: the session is finishing its last requests, or ending.
     pub state: String,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<String>,
@@ -119,9 +124,9 @@ pub struct Connection {
     pub outbox_messages: usize,
     /// The size of the payloads and metadata of the messages in the outbox, in bytes.
     pub outbox_bytes: usize,
-    /// The outbox's fill level in percent. It is computed for both the message limit and the byte limit, and
-    /// this is the higher value. It can exceed 100 while the limits are doubled after a restart or a move to
-    /// another gateway (R14).
+    /// The outbox's fill level, in percent of its configured message limit or byte limit, whichever gives the
+    /// higher value. It can exceed 100 after a crash or a move to another gateway, when an outbox may hold
+    /// twice the configured amount for a while (R14).
     pub outbox_percent: f64,
 }
 
@@ -160,11 +165,13 @@ pub struct Subscription {
     pub groups: Vec<String>,
     /// The group that its dead letters are published to.
     pub dead_letter_group: Option<String>,
-    /// The number of subscribed sessions and waiting pulls.
+    /// The number of workers: the sessions that take messages from the subscription, and the pulls over HTTP
+    /// that are waiting for one.
     pub workers: u64,
     /// The number of messages that have not been delivered yet.
     pub waiting: u64,
-    /// The number of messages that are leased, in backoff, or about to become dead letters.
+    /// The number of *outstanding* messages: those that have been delivered, and are now leased, waiting for
+    /// their next attempt, or about to become dead letters.
     pub outstanding: u64,
     /// The number of outstanding messages that a worker has a lease on.
     pub leased: u64,
@@ -172,11 +179,11 @@ pub struct Subscription {
     pub in_backoff: u64,
     /// The total of messages that a worker completed.
     pub completed: u64,
-    /// The total of deliveries after a message's first.
+    /// The total of repeated deliveries. The first delivery of each message is not counted.
     pub redelivered: u64,
     /// The total of messages that were published to the dead-letter group.
     pub dead_lettered: u64,
-    /// The total of messages that were dropped without a completion or a dead letter.
+    /// The total of messages that were dropped, and so were neither completed nor published as dead letters.
     pub skipped: u64,
     /// The size of the log that is kept for the subscription, in bytes. It includes other groups' messages.
     pub backlog_bytes: u64,
@@ -201,9 +208,11 @@ pub struct SubscriptionDetails {
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OutstandingMessage {
-    /// The message's idempotency key: `EPOCH.REVISION.PART`.
+    /// An id that is the same in all deliveries of the message: `EPOCH.REVISION.PART`. It consists of the
+    /// upper 64 bits of the log's epoch, the offset of the message's record, and the message's index in that
+    /// record.
     pub id: String,
-    /// `leased`, `backoff`, or `dead` (about to become a dead letter).
+    /// `leased`, `backoff` (waiting for its next attempt), or `dead` (about to become a dead letter).
     pub state: String,
     /// The number of times that it has been delivered.
     pub attempts: u32,

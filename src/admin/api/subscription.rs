@@ -63,8 +63,8 @@ fn message_row(message: &OpenMessage, now: Time) -> OutstandingMessage {
         OpenState::Backoff { until } => ("backoff", Some(until)),
         OpenState::Dead(_) => ("dead", None),
     };
-    // Leave out the delivery id's last component, which identifies the lease. With the whole id, a caller
-    // could settle the message.
+    // A delivery id is `EPOCH.REVISION.PART.LEASE`. Leave out `LEASE`, because anyone who knows the whole id
+    // could settle the message in place of its worker.
     let delivery = message.delivery.to_string();
     OutstandingMessage {
         id: delivery.rsplit_once('.').map(|(key, _lease)| key.to_owned()).unwrap_or_default(),

@@ -48,10 +48,13 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 /// Time for which a response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Maximum number of hubs with their own series in a metric. Most metrics choose the hubs with the most
-/// sessions. `hub_damaged` lists only damaged hubs, `log_retained_bytes` lists only hubs with a retained log,
-/// `audit_imbalance` prefers hubs whose delivery audit failed, and `hub_feature_level` and `hub_rules_differ`
-/// prefer hubs whose stored rules differ from the configuration.
+/// Maximum number of hubs with their own series in a metric. If there are more hubs, most metrics choose
+/// those with the most sessions. The exceptions are:
+///
+/// * `hub_damaged` has only the damaged hubs.
+/// * `log_retained_bytes` has only the hubs with a retained log.
+/// * `audit_imbalance` prefers hubs whose last delivery audit did not balance.
+/// * `hub_feature_level` and `hub_rules_differ` prefer hubs whose stored rules differ from the configuration.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].

@@ -63,18 +63,20 @@ pub enum TokenError {
     /// `nbf` is further in the future than the allowed clock skew.
     #[error("the access token is not valid yet")]
     NotYetValid,
-    /// The user id contains control characters, which the application could mistake for the end of the HTTP
-    /// header in which it receives the id.
+    /// The user id contains control characters. The gateway sends the id to event handlers in an HTTP header,
+    /// where a character such as a line break could be mistaken for the end of the header.
     #[error("the access token names a user with control characters")]
     BadUser,
     /// `aud` is absent or names another endpoint.
     #[error("the access token is for another audience: its aud names another URL; expected: {0}")]
     WrongAudience(ExpectedAudience),
-    /// The token must be verified with an access key, but the setting `local_auth`, which allows such tokens,
-    /// is off.
+    /// The token is not from an issuer, so only an access key could verify it. But tokens signed with an
+    /// access key are disabled, because the setting `local_auth` is off.
     #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
     LocalAuthOff,
-    /// Like [`Self::UnsupportedAlgorithm`], on an endpoint that also trusts identity providers.
+    /// The algorithm is neither `HS256` nor a supported public-key algorithm, or a token with a public-key
+    /// algorithm has a `crit` parameter. Used in place of [`Self::UnsupportedAlgorithm`] on an endpoint that
+    /// also accepts tokens from issuers.
     #[error(
         "the access token has a crit header, or is not signed with RS256, RS384, RS512, PS256, PS384, PS512, ES256, \
          ES384, EdDSA or HS256"
@@ -89,11 +91,12 @@ pub enum TokenError {
     /// The issuer publishes the key that the token names, but the signature is wrong.
     #[error("the access token is not signed with a current key of its issuer: the signature is wrong")]
     BadIssuerSignature,
-    /// `aud` is absent, and the OAuth client to which the token was issued is not among the `client_ids`
-    /// configured for the issuer.
+    /// An issuer's token has no `aud`. Such a token is accepted only if the OAuth client to which it was
+    /// issued is among the `client_ids` configured for the issuer, and this one's is not.
     #[error("the access token has no aud, and was not issued to one of client_ids")]
     NoAudience,
-    /// `aud` is present, but only tokens without it are accepted from the issuer.
+    /// An issuer's token has an `aud`, but no `audiences` are configured for the issuer. Such an issuer's
+    /// tokens are accepted only if they have no `aud` and were issued to one of the configured `client_ids`.
     #[error("the access token has an aud, as ID tokens do, but audiences is empty")]
     UnexpectedAudience,
     /// One of the `required_claims` configured for the issuer is absent or has another value. Contains the
@@ -103,8 +106,8 @@ pub enum TokenError {
     /// `aud` matches none of the audiences configured for the issuer.
     #[error("the access token is for another audience; expected: {0}")]
     WrongIssuerAudience(ExpectedAudience),
-    /// The claim that is configured to hold the issuer's user ids is missing or holds no user id. Contains
-    /// the name of the claim.
+    /// The issuer's settings name the claim that holds the user id, but that claim is missing, empty, or
+    /// neither a string nor an integer. Contains the name of the claim.
     #[error("the access token names no user in its claim {0}")]
     NoUser(Box<str>),
     /// The client token is valid only for other hubs. The status is 403.

@@ -19,11 +19,13 @@ pub struct ClientAudience<'a> {
 impl ClientAudience<'_> {
     /// Returns true if a token with this audience is valid for the request.
     ///
-    /// The audience must be the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, under
-    /// one of the public URLs. `ws` and `wss` count as `http` and `https`. Without public URLs, the audience
-    /// must name the host and port of the `Host` header, and have no prefix. All four schemes are then
-    /// accepted, because a proxy that terminates TLS hides the client's scheme. In that case, the audience's
-    /// scheme only determines the default port.
+    /// The audience must be the hub's client endpoint, `{base}/client/hubs/{hub}`, where `ws` and `wss` count
+    /// as `http` and `https`. The accepted `base` depends on `public_urls`:
+    ///
+    /// * If there are any, it is one of them, with the same scheme, host, port and path prefix.
+    /// * If there are none, it has the host and port of the `Host` header, and no prefix. Any of the four
+    ///   schemes is accepted, because a proxy that terminates TLS hides the one that the client used. If the
+    ///   header has no port, it is taken to mean the default port of the audience's scheme.
     ///
     /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
     /// ports and percent-encoding. This is necessary because SDKs write the audience differently: one

@@ -16,7 +16,7 @@ pub struct RestAudience<'a> {
     /// The request path as sent, without the public URL's prefix.
     pub path: &'a str,
     /// Zero-based indexes of the segments of `path` that name a group, a user, a connection or a producer.
-    /// These are case-sensitive.
+    /// These segments are compared case-sensitively, and all others ignoring case.
     pub name_indexes: &'a [usize],
 }
 
@@ -29,8 +29,8 @@ impl RestAudience<'_> {
     /// SDKs and proxies differ in percent-encoding, case and default ports. The comparison therefore decodes
     /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment. It
     /// also ignores case, except in the segments listed in `name_indexes`: a token for group `A` must not
-    /// grant access to group `a`. The segments `.` and `..` are not resolved, because a connection may be
-    /// named `..`.
+    /// grant access to group `a`. The segments `.` and `..` are compared as ordinary text rather than
+    /// resolved as in a relative path, because a request may give `..` as a connection id.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some((scheme, after_scheme)) = audience.split_once("://") else { return false };
         let path_start = after_scheme.find(['/', '?', '#']).unwrap_or(after_scheme.len());

@@ -29,7 +29,8 @@ pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
     format!("connection string: Endpoint={endpoint};AccessKey={};Version=1.0;", access_key.expose())
 }
 
-/// Returns a client URL that is valid for a day, and allows joining and sending to every group.
+/// Returns a WebSocket URL for `hub`, with an access token that is valid for a day and allows joining and
+/// sending to every group.
 pub fn url_for_all_groups(
     keys: &AccessKeys,
     endpoint: &Url,
@@ -48,8 +49,12 @@ pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Se
     config.access_key.as_ref().ok_or_else(|| usage_failure(format!("no access key: set {sources}; {advice}")))
 }
 
-/// Refuses the publicly known access key of `oncewire dev` unless all client listeners are on loopback.
-/// Returns `config`, with `is_key_public` set if that key is in use.
+/// Checks whether the primary or secondary access key is the publicly known key of `oncewire dev`:
+///
+/// - If neither is, returns `config` unchanged.
+/// - If one is, and the HTTP and HTTPS listeners are on loopback only, returns `config` with `is_key_public`
+///   set.
+/// - Otherwise fails, because anyone who can reach the gateway could sign tokens.
 pub fn check_development_key(config: Config) -> Result<Config, Failure> {
     let is_public = |key: &Option<Secret>| key.as_ref().is_some_and(|key| key.expose() == DEVELOPMENT_KEY);
     if !is_public(&config.access_key) && !is_public(&config.secondary_access_key) {

@@ -48,8 +48,8 @@ impl PolledBar {
     }
 
     /// Creates a bar for a backup. Progress is estimated by comparing the disk usage of `destination` with
-    /// that of `source`. An exact count is not available, because a running gateway may be writing the backup
-    /// instead of this process.
+    /// that of `source`. This process cannot count the copied bytes itself, because if a gateway is running
+    /// on `source`, that gateway does the copying.
     pub fn for_backup(source: &Path, destination: &Path) -> Self {
         let (source, destination) = (source.to_owned(), destination.to_owned());
         Self::new("backing up", move || (disk_blocks(&destination), disk_blocks(&source)))

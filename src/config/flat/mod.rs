@@ -1,8 +1,8 @@
 //! The configuration as a flat list of keys and values, used to display it, compare it and find its secrets.
 //!
 //! The list is made from the serialized [`Config`], so a new key needs no code here. A secret is serialized
-//! as a `Masked` object, which omits its value. The object has a digest of the value, for comparisons, and a
-//! text that is safe to display.
+//! as a `Masked` object, and so is an event handler's URL, which may contain secrets. In place of the value,
+//! that object has a digest, for comparisons, and a text to display.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -86,8 +86,11 @@ impl FlatConfig {
             return Ok(());
         };
         let key = redacted(key).to_owned();
-        // A secret can be given as `{file:NAME}` or `{env:NAME}`, and the error text `problem` quotes NAME.
-        // If NAME looks like the secret itself, written there by mistake, return an error without that text.
+        // `problem` quotes the NAME of a reference such as `{file:NAME}` or `{env:NAME}`. If the user wrote
+        // the secret itself as NAME by mistake, the error must not include `problem`. Assume that mistake if
+        // `problem` looks like credentials, and one of these holds:
+        // - `display_text`, which normally shows the reference, looks like credentials too.
+        // - `display_text` ends with the mask, which may hide the reference, as in the query of a URL.
         let is_secret =
             has_credentials(&problem) && (has_credentials(&display_text) || display_text.ends_with(MASK));
         Err(if is_secret {
@@ -101,6 +104,7 @@ impl FlatConfig {
     /// keys for which `is_needed` returns true.
     pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let shows_credentials = |item: &Value| match as_masked(item) {
+            // Ignore the `?***` that stands for a URL's masked query, or it would count as credentials.
             Some(secret) => has_credentials(secret.display_text.trim_end_matches(MASK).trim_end_matches('?')),
             None => item.as_str().is_some_and(has_credentials),
         };
@@ -110,8 +114,8 @@ impl FlatConfig {
         }
     }
 
-    /// Returns the keys whose values differ between `self` and `other`. An array of tables is reported as one
-    /// key.
+    /// Returns the keys whose values differ between `self` and `other`. A difference inside an array of
+    /// tables is reported under the key of the array: `oidc` for `oidc[0].issuer`.
     pub(super) fn differing_keys(&self, other: &Self) -> Vec<String> {
         let differs = |key: &&String| self.non_null_value(key) != other.non_null_value(key);
         let keys = self.0.keys().chain(other.0.keys()).filter(differs);
@@ -128,7 +132,7 @@ impl FlatConfig {
         self.items().filter_map(|(key, item)| Some((key, as_masked(item)?)))
     }
 
-    /// Iterates over each value, or each item of a list, with its key.
+    /// Iterates over all `(key, value)` pairs. A key whose value is a list yields one pair per list item.
     fn items(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.0.iter().flat_map(|(key, value)| {
             let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
@@ -154,10 +158,12 @@ fn display_value(value: &Value) -> String {
     }
 }
 
-/// Masks the user, password and query of a URL. Other text is masked completely if it has credentials.
+/// Returns `text` in a form that is safe to display. In a URL, the user, password and query are masked. Any
+/// other text, including a URL with a fragment or with `@` in its path, is masked as a whole if it looks like
+/// credentials.
 fn without_credentials(text: &str) -> String {
-    // A password with `/` or `#` in it is parsed as part of the path or the fragment, so such a URL cannot be
-    // masked part by part.
+    // If a password contains `/` or `#`, the parser may take the rest of it, and the `@`, for the path or the
+    // fragment. Masking only the user, password and query would then reveal that rest.
     let is_maskable = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
     let Some(mut url) = Url::parse(text).ok().filter(is_maskable) else { return redacted(text).to_owned() };
     if !has_login(&url) && url.query().is_none() {

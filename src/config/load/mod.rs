@@ -27,9 +27,9 @@ impl Config {
         Self::from_toml(&read_optional_file(file)?, overrides)
     }
 
-    /// Loads the configuration for creating tokens. Checks only that the access key is readable and the
-    /// public URLs are valid, because other values, such as passwords, may exist only in the gateway's
-    /// environment.
+    /// Loads the configuration for a command-line tool that creates tokens. Checks only that the access key
+    /// is readable and the public URLs are valid. Other secrets may refer to files or environment variables
+    /// that only the gateway can read.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed, the access key cannot be read, or a public URL is invalid.
@@ -128,8 +128,8 @@ impl Config {
         flat.check_secrets(|_| true)?;
         config.check()?;
         // Refuse values that contain credentials, such as a URL with a password, because they could be
-        // logged. With a store other than NATS, the `nats_*` keys are exempt: the gateway does not use them,
-        // and `oncewire config show` masks credentials.
+        // logged. The `nats_*` keys are exempt unless the store is NATS: the gateway then ignores them, so
+        // only `oncewire config show` prints them, and it masks credentials.
         flat.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
         Ok(config)
     }

@@ -12,8 +12,8 @@ pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
 }
 
 /// Converts a TOML error into a `ConfigError` with only the message, key path and line number. The `toml`
-/// crate's own formatting quotes the line, which may contain an access key. Values from the file are replaced
-/// by `***` in the message.
+/// crate's own formatting is avoided because it quotes the line, which may contain an access key. If the
+/// error is about a key's value, the message may quote that value too, so it is masked with `mask_value`.
 ///
 /// `key` is the path of the key that has the error, or `""` or `"."` if the error belongs to no key. `text`
 /// is the contents of the file.
@@ -33,8 +33,8 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
             let mut values = Vec::new();
             collect_strings(rejected_text.and_then(|value| value.parse().ok()), &mut values);
             if values.is_empty() {
-                // The text that the error points to has no string value, so it is unknown which value the
-                // message may quote. Mask every string of the file.
+                // No string was found in the part of the file that the error points to, so it is unknown
+                // which value the message may quote. Mask every string of the file that occurs in it.
                 collect_strings(text.parse().ok().map(toml::Value::Table), &mut values);
             }
             // Mask longer values first, because they may contain shorter ones.

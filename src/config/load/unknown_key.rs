@@ -81,8 +81,8 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
 const NATS_SERVER_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
 
 /// Returns the environment variable in `known_names` that `unknown_name` is probably a misspelling of.
-/// Returns `None` if `unknown_name` is in `known_names`, does not start with `ONCEWIRE_`, or resembles none
-/// of them.
+/// Returns `None` if `unknown_name` is in `known_names`, does not start with `ONCEWIRE_`, resembles no known
+/// name, or is `ONCEWIRE_NATS_SERVER`, which this project's tests use.
 pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     if known_names.contains(&unknown_name)
         || unknown_name == NATS_SERVER_VARIABLE

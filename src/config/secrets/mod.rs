@@ -75,9 +75,9 @@ impl Secret {
     }
 }
 
-/// Returns true if `config_value` is probably a misspelt reference, or is the bare path of an existing file.
-/// Without this check, `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that
-/// anybody can guess.
+/// Returns true if `config_value`, which is not a valid reference, was probably meant to be one: it resembles
+/// a reference, or is the absolute path of an existing file. Without this check,
+/// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
 fn looks_like_reference(config_value: &str) -> bool {
     let is_path = config_value.starts_with('/') && Path::new(config_value).is_file();
     if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| config_value.starts_with(start)) {

@@ -17,8 +17,8 @@ use super::MASK;
 const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
 /// The length of a NATS seed, which is the private key in a NATS credentials file.
 const NATS_SEED_BYTES: usize = 58;
-/// The maximum length of a value that `is_address` accepts as a host name with its port and path. A longer
-/// value is masked, because it may contain a token.
+/// The maximum length of a host name with its port and path that error messages show unmasked. A longer value
+/// may contain a token.
 const ADDRESS_BYTES_MAX: usize = 64;
 /// The minimum length of a value that is masked wherever it occurs in a message. A shorter one could be an
 /// ordinary word, so it is masked only inside quotes or after `://`.
@@ -28,8 +28,8 @@ const UNQUOTED_BYTES_MIN: usize = 12;
 /// with a part that can hold a secret: `user:password@`, a query or a fragment. The URL need not be valid.
 pub fn has_credentials(value: &str) -> bool {
     let text_after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, tail)| tail);
-    // `user:password@` has an `@` after a colon. Requiring the colon and ignoring `/@` avoids matching
-    // `ann@example.com`, `/run/oncewire@1` or `https://example.com/@app`.
+    // Detect `user:password@` as an `@` somewhere after a colon. Requiring the colon excludes
+    // `ann@example.com` and `/run/oncewire@1`. Ignoring `/@` excludes `https://example.com/@app`.
     let has_user = text_after(":").replace("/@", "").contains('@');
     let has_query = text_after("://").contains(['?', '#']) || text_after("?").contains('=');
     let is_seed = value.len() == NATS_SEED_BYTES
@@ -62,7 +62,12 @@ pub fn redacted(text: &str) -> &str {
     if has_credentials(text) { MASK } else { text }
 }
 
-/// Returns true for a host name with a dot, `localhost` or an IP address, with or without a port and a path.
+/// Returns true if `value` is a plain address, which an error message may show:
+///
+/// - An IP address with a port.
+/// - `localhost`, a host name with a dot, or an IPv4 address, optionally with a port and a path. The host and
+///   path may contain only lowercase letters, digits, `.`, `-` and `/`, and the whole value may have at most
+///   `ADDRESS_BYTES_MAX` bytes.
 fn is_address(value: &str) -> bool {
     let is_address_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);

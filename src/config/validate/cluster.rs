@@ -57,7 +57,8 @@ pub enum ClusterConfigError {
     )]
     UncheckedSync,
     /// `nats_prefix`, which starts the names of the cluster's NATS subjects and streams, is empty, too long,
-    /// or has characters other than lowercase letters and digits.
+    /// or has characters other than lowercase letters and digits. This also covers the prefixes in
+    /// `gateway_sets`.
     #[error("nats_prefix must be 1 to {PREFIX_BYTES_MAX} lowercase letters (a to z) or digits")]
     BadPrefix,
     /// `gateway_sets` is set, but the store is not `nats`.
@@ -83,7 +84,8 @@ pub enum ClusterConfigError {
 }
 
 impl Config {
-    /// Checks the NATS settings, and the length of `reconnection_secret` with any store.
+    /// Checks the cluster settings. If the store is not NATS, checks only the length of
+    /// `reconnection_secret`, and that `nats_urls` and `gateway_sets` are empty.
     pub(in crate::config) fn check_cluster(&self) -> Result<(), ClusterConfigError> {
         use ClusterConfigError as Error;
         let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };

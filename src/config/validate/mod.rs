@@ -51,7 +51,8 @@ impl Config {
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
         self.check_message_id_keys()?;
-        // The number of hubs without their own section in the file is unknown, so assume one.
+        // Check that the hubs' history fits in the memory allowed for it. It is unknown how many hubs without
+        // their own section in the file will be created, so assume one.
         let (needed_bytes, bytes_max) = (self.history_memory_bytes(1), self.history_memory_bytes_max());
         if needed_bytes > bytes_max {
             return Err(ConfigError::HistoryMemory { needed_bytes, bytes_max });

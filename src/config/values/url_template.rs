@@ -46,7 +46,7 @@ enum Part {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadUrlTemplate {
     /// The text is not an absolute `http` or `https` URL, has a user name or a fragment, or has a `..`
-    /// segment that removes the event name, as in `/{event}/../x`.
+    /// segment that cancels an `{event}` segment, as in `/{event}/../x`.
     #[error(
         "must be an absolute http or https URL without a user or fragment, such as http://127.0.0.1:3000/eventhandler"
     )]
@@ -110,7 +110,7 @@ impl UrlTemplate {
     /// Fills in the hub name.
     ///
     /// # Errors
-    /// Fails if normalizing the URL removes the event name, as in `/{event}/../x`.
+    /// Fails if a `..` segment cancels an `{event}` segment, as in `/{event}/../x`.
     pub fn for_hub(&self, hub: &str) -> Result<EventUrl, BadUrlTemplate> {
         let occurs_in_url = |name: &str| {
             self.parts.iter().any(|part| matches!(part, Part::Text(text) if text.contains(name)))

@@ -17,9 +17,10 @@
 //! * From 98 %, nobody is admitted.
 //!
 //! WebSockets and the files of open hubs share a budget of descriptors that is lower than 95 % of the limit
-//! ([`SocketBudget`]). The descriptors between that budget and 95 % are for HTTP requests, handshakes and the
-//! process itself. So even if one principal holds all sockets, health checks are answered, and a new client
-//! can authenticate and then replace one of that principal's sockets.
+//! ([`SocketBudget`]). The descriptors between that budget and 95 % are for HTTP requests, the process
+//! itself, and *handshakes*: new connections that have yet to send a request or complete their upgrade. So
+//! even if one principal's sockets fill the budget, health checks are answered, and a new client can
+//! authenticate and then replace one of those sockets.
 
 mod pool;
 mod ranked_groups;
@@ -95,8 +96,8 @@ pub struct Admission {
 pub(super) struct SocketBudget {
     /// The number of descriptors in the budget.
     pub descriptors: usize,
-    /// Resumes may exceed `descriptors` by this many, because the sockets that they replace may still be
-    /// open.
+    /// The number of descriptors by which a resume may take the sockets over the budget. A resuming session
+    /// can briefly need two, because its previous socket may still be open.
     pub resume_reserve: usize,
     /// Returns the number of descriptors that are set aside for the open hubs.
     pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
@@ -222,10 +223,13 @@ impl Admission {
         }
     }
 
-    /// Evicts connections from the pools until enough descriptors are free to admit new sessions. If no pool
-    /// has an evictable connection, evicts sockets of a principal whose sockets take more than an eighth of
-    /// the descriptor limit. Returns true if enough descriptors are free, or will be once the evicted
-    /// connections have closed.
+    /// Evicts connections until enough descriptors are free to admit new sessions. Each eviction takes:
+    ///
+    /// * an evictable connection from a pool, if there is one;
+    /// * otherwise a socket of the principal that has the most, provided that its sockets take more than an
+    ///   eighth of the descriptor limit.
+    ///
+    /// Returns true if enough descriptors are free, or will be once the evicted connections have closed.
     pub(super) fn free_capacity(&self) -> bool {
         let Some(max) = self.descriptors_max else { return true };
         let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.evicting_count();
@@ -261,8 +265,8 @@ impl Admission {
     /// Returns the number of open descriptors.
     ///
     /// Connections are tracked exactly. The count of the other descriptors is cached for `COUNT_AGE_MAX`.
-    /// Once half of the limit `max` is in use, that count is refreshed on every call, but only on systems
-    /// where counting is cheap (see `reported_descriptor_count`).
+    /// Once half of the descriptor limit `max` is in use, that count is refreshed on every call if this is
+    /// cheap, as it is since Linux 6.2.
     fn open_descriptors(&self, max: u64) -> u64 {
         let connections = self.connections.load(Ordering::Relaxed);
         let estimate = connections + self.other_descriptors.load(Ordering::Relaxed);
@@ -305,8 +309,12 @@ fn count_descriptors() -> Option<u64> {
 }
 
 impl AddressLimiter {
-    /// Counts a connection and returns the address that it is counted under. Returns `Some(None)` for a
-    /// trusted proxy, which is exempt, and `None` if the address is at its limit.
+    /// Counts a connection from `peer`. Returns:
+    ///
+    /// * `Some(Some(address))` if it was counted under `address`, which for IPv6 is the /64 network of
+    ///   `peer`.
+    /// * `Some(None)` if `peer` is a trusted proxy, which has no limit and is not counted.
+    /// * `None` if the address is at its limit. The connection is not counted, and must be rejected.
     fn acquire(&self, peer: IpAddr) -> Option<Option<IpAddr>> {
         let peer = peer.to_canonical();
         if self.trusted_proxies.iter().any(|range| range.contains(peer)) {
@@ -334,8 +342,9 @@ impl AddressLimiter {
 }
 
 impl Permit {
-    /// Returns a permit that also counts against `client`, an address that a proxy forwarded. Returns `None`
-    /// if `is_address_limited` is true and that address is at its connection limit.
+    /// Returns another permit for this connection. `client` is the real client's address, as a proxy reported
+    /// it. If `is_address_limited` is true, the new permit also counts against `client`, and `None` is
+    /// returned if that address is at its connection limit.
     pub(super) fn for_client(&self, client: IpAddr, is_address_limited: bool) -> Option<Self> {
         let guard = self.connection.0.admission.acquire_for_address(client, is_address_limited)?;
         Some(Self { connection: Arc::clone(&self.connection), _client: Some(Arc::new(guard)) })

@@ -50,9 +50,12 @@ pub enum Stage {
     AwaitingRequest,
     /// The first request is an upgrade and is being processed.
     Upgrading,
-    /// An upgrade that counts against neither the handshake limit nor the HTTP connection limit. It is
-    /// waiting for the application's `connect` event handler, or is a resume that is delayed because its
-    /// client reconnects in a loop, or is about to get its response.
+    /// An upgrade that counts against neither the handshake limit nor the HTTP connection limit, for one of
+    /// these reasons:
+    ///
+    /// * It has had to wait for the application's `connect` event handler.
+    /// * It is a resume that the gateway has delayed, because its client reconnects in a loop.
+    /// * It has been refused, and is about to get its error response.
     Exempt,
     /// A request is being handled.
     Handling,
@@ -281,10 +284,10 @@ impl Pool {
 
     /// Evicts a connection because file descriptors are running out. Returns false if none is evictable.
     ///
-    /// Finds the address with the most evictable handshakes and the address with the most evictable HTTP
-    /// connections, and evicts the oldest connection of the larger of these two sets. If handshakes were
-    /// always evicted first, a flood of idle keep-alive connections would survive while new connections
-    /// evicted each other.
+    /// Finds the address with the most evictable connections under the handshake limit, and the address with
+    /// the most under the HTTP connection limit. Evicts the oldest connection of the larger of these two
+    /// sets. Simply evicting handshakes first would not do: a flood of idle keep-alive connections would then
+    /// survive while new connections evicted each other.
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
@@ -343,9 +346,12 @@ impl PoolHandle {
         self.set_stage(Stage::Handling)
     }
 
-    /// Records an upgrade request. If this is the connection's first request and the connection was not
-    /// evicted, moves it to `Upgrading` and returns a guard. A connection that has served earlier requests
-    /// moves to `Handling` instead, and keeps counting against the HTTP connection limit.
+    /// Records an upgrade request.
+    ///
+    /// * If it is the connection's first request, moves the connection to `Upgrading` and returns a guard.
+    /// * If the connection has served earlier requests, moves it to `Handling`, so that it keeps counting
+    ///   against the HTTP connection limit, and returns `None`.
+    /// * If the connection was evicted, returns `None`.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
             return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));

@@ -127,9 +127,12 @@ impl SocketRegistry {
         })
     }
 
-    /// Reserves a slot for a new socket, if one is free or can be taken from a principal with more sockets.
-    /// No socket is evicted before [`SocketSlot::confirm`], because the application may still refuse the
-    /// client. Returns `None` if there is no such slot, or during shutdown.
+    /// Reserves a slot for the socket of a new session, and charges it to `principal`. Returns `None` during
+    /// shutdown, or if the registry is full and no principal has more sockets than `principal` would have.
+    ///
+    /// If the registry is full, the reservation exceeds the limit for now. No socket is evicted before
+    /// [`SocketSlot::confirm`], because the application's `connect` event handler may still refuse the
+    /// client.
     pub fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
         let max = self.sockets_max.min(self.sockets_max_by_descriptors());
         let mut state = self.state.lock();
@@ -145,7 +148,8 @@ impl SocketRegistry {
     }
 
     /// Reserves a slot for a resume, even at the limit, because the session's previous socket may still hold
-    /// its slot. Returns `None` only during shutdown.
+    /// a slot. The new slot is charged to nobody until `SocketSlot::confirm_resume`. Returns `None` only
+    /// during shutdown.
     pub fn reserve_for_resume(self: &Arc<Self>) -> Option<SocketSlot> {
         let mut state = self.state.lock();
         let key = (!state.is_closing).then(|| state.slots.insert(Entry::default()))?;
@@ -207,7 +211,9 @@ impl SocketRegistry {
     /// Closes sockets with code 1001 because this gateway is isolated from its cluster. Unlike `close_all`,
     /// it does not make the registry refuse new sockets.
     ///
-    /// Unless `scope` is `All`, only the sockets that were already open at the previous call are closed.
+    /// It is called every few seconds during an isolation. With `EvacuationScope::All`, it closes all open
+    /// sockets. Otherwise it closes only those that were already open at the previous call, so that a client
+    /// that has come back to this gateway keeps its socket for a while.
     pub fn evacuate(&self, scope: EvacuationScope) {
         let outbox_to_close = |socket: &mut OpenSocket| {
             let should_close =
@@ -267,11 +273,16 @@ impl SocketRegistry {
 
 impl SocketSlot {
     /// Confirms the reservation for a new session: charges the slot to `principal`, and makes room for it.
+    /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open, which is
+    /// 0 if the hub is already open.
     ///
-    /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open. If the
-    /// slot or those descriptors would exceed the limits, other sockets are evicted. Another principal loses
-    /// a socket only if its socket count exceeds that of `principal`, including this slot, by more than
-    /// `hub_descriptors`.
+    /// While the registry is over its limits, this evicts other sockets, but at most:
+    ///
+    /// * one for this slot, if the registry was full when the slot was reserved, and
+    /// * one for each of `hub_descriptors`, if the descriptor budget is exceeded.
+    ///
+    /// Each eviction takes a socket from the principal that has the most. That principal must have more than
+    /// `principal` will use: its slots, including this one, plus `hub_descriptors`.
     ///
     /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
@@ -286,8 +297,12 @@ impl SocketSlot {
         (0..evictions_needed).all(|_| self.sockets.evict_above(own_slots + hub_descriptors))
     }
 
-    /// Like [`SocketSlot::confirm`], for a resume. `sockets_max` does not apply, and the sockets may exceed
-    /// their descriptor budget by `SocketBudget::resume_reserve` before one is evicted.
+    /// Confirms the reservation for a resume, and charges the slot to `principal`.
+    ///
+    /// `sockets_max` does not apply. Only if the sockets exceed their descriptor budget by more than
+    /// `SocketBudget::resume_reserve` is one evicted, from a principal that has more sockets than
+    /// `principal`. Returns false if that is needed but there is no such principal, or if this slot was
+    /// evicted itself.
     pub fn confirm_resume(&mut self, principal: Principal) -> bool {
         let Some((own_slots, used_slots, _)) = self.charge(principal) else { return false };
         let resume_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.resume_reserve);

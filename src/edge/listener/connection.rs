@@ -51,8 +51,8 @@ pub(super) struct Connection {
     /// The pool tracks each one's *stage*, such as idle or handling a request. To make room, it may *evict*
     /// (close) those that wait for their client.
     pub pool_handle: Arc<PoolHandle>,
-    /// The kinds of client that the free file descriptors allowed when the connection was accepted. Unless it
-    /// is `Available`, the connection may only resume a session.
+    /// Whether enough file descriptors were free when the connection was accepted. Unless this is
+    /// `Available`, the connection may only resume a session. Always `Available` on the admin listener.
     pub capacity: Capacity,
 }
 
@@ -111,8 +111,9 @@ impl Connection {
         None
     }
 
-    /// Returns a clone of this connection's permit. If a proxy forwarded a `client` address, the clone also
-    /// counts against that address, and the call fails if the address is at its connection limit.
+    /// Returns a clone of this connection's permit. `client` is the real client's address, if a proxy
+    /// reported one. On a public listener, the clone then also counts against that address, and the call
+    /// fails if the address is at its connection limit.
     fn permit_for(&self, client: Option<SocketAddr>) -> Result<Permit, Rejection> {
         let Some(client) = client else { return Ok(self.permit.clone()) };
         self.permit.for_client(client.ip(), self.listener.is_public()).ok_or(Rejection::AddressLimit)
@@ -189,7 +190,8 @@ impl Connection {
     }
 
     /// Checks and routes one request, and updates the connection's stage in the pool. The response gets
-    /// `Connection: close` if the pool can't keep the connection. A 503 gets a default `Retry-After`.
+    /// `Connection: close` if the connection has been evicted, or finds no room under `http_connections_max`.
+    /// A 503 without a `Retry-After` gets the default one.
     async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<ResponseBody>, Infallible> {
         let forwarded = proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);

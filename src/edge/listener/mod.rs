@@ -31,13 +31,13 @@ pub(super) use watched_body::watch_body;
 const LISTEN_BACKLOG: i32 = 4096;
 /// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The number of connections to accept before yielding, so that the runtime polls for I/O. Until its request
-/// has been read, a connection may be closed (*evicted*) to make room for a new one. Without yielding,
-/// connections would be evicted whose requests have arrived but have had no chance to be read.
+/// The number of connections to accept before yielding to the runtime, so that their requests get read. Until
+/// its request has been read, a connection looks idle, and may be closed (*evicted*) to make room for a new
+/// one. Without yielding, a burst of connections would evict those whose requests have already arrived.
 const ACCEPT_BATCH: usize = 8;
 
-/// Binds a listener with a backlog large enough for a burst of reconnecting clients. The address `[::]` accepts
-/// IPv4 too, and only IPv4 if the kernel has no IPv6.
+/// Binds a listener whose accept queue is large enough for a burst of reconnecting clients. The address
+/// `[::]` accepts both IPv6 and IPv4. If the kernel has no IPv6, `0.0.0.0` is bound in its place.
 ///
 /// # Errors
 /// Fails if the socket can't be created, bound to `address` or set to listen.

@@ -144,8 +144,10 @@ impl<S> TimeoutStream<S> {
 }
 
 impl<S: AsTcpStream> TimeoutStream<S> {
-    /// Limits the kernel send buffer to `SEND_BUFFER_BYTES` before the first HTTP response is written, unless
-    /// that response accepts an upgrade that was the connection's first request.
+    /// Limits the kernel send buffer to `SEND_BUFFER_BYTES` before the first HTTP response is written.
+    ///
+    /// If that response is the 101 that upgrades the connection, the stage is neither `Handling` nor `Idle`.
+    /// No limit is set then, and the WebSocket keeps the kernel's default buffer.
     fn before_write(&mut self) {
         if !self.is_send_buffer_limited && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle) {
             self.is_send_buffer_limited = true;

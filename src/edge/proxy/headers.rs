@@ -15,9 +15,11 @@ const HOPS_MAX: usize = 16;
 /// Returns the client address that `peer`, the other end of the TCP connection, reports in `headers`. The
 /// port is 0 if the header has none.
 ///
-/// Returns `None` if `client_address_from` selects neither header, or if `peer` is not a trusted proxy or
-/// forwarded no valid address. An earlier entry without a valid address ends the search, and the proxy that
-/// wrote it counts as the client.
+/// Returns `None` if `client_address_from` selects neither header, if `peer` is not a trusted proxy, or if
+/// the last entry, which `peer` wrote, is missing or has no valid address.
+///
+/// The search also stops at an earlier entry that has no valid address, and after `HOPS_MAX` entries. The
+/// result is then the last valid address that was read, although it is that of a trusted proxy.
 pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) -> Option<SocketAddr> {
     let (name, parse_address): (_, fn(&[u8]) -> _) = match config.client_address_from {
         ClientAddressFrom::Forwarded => ("forwarded", parse_for_parameter),

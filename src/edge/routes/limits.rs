@@ -64,8 +64,8 @@ async fn enforce_limits(
         return Err(limiter.reject_overloaded());
     }
     // Don't count an API request while it waits for its body, so that slow uploads can't use up
-    // `requests_max`. Such requests are still bounded: the API checks the access token before it reads a
-    // body, and the listener closes waiting connections at its connection limit.
+    // `requests_max`. Two other things restrict such uploads: the API checks the access token before it reads
+    // a body, and at `http_connections_max` the listener closes connections that wait for their client.
     if matches!(limiter.label, RequestAbort::Api) {
         request = request.map(|body| watch_body(body, move || CounterGuard::add(in_flight, -1).0));
     }

@@ -53,14 +53,16 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let HttpRoutes { probes, api, demo } = http_routes;
     let timeout = Duration::from_secs(config.request_timeout_seconds);
     let counters = shared.edge.engine.counters();
-    // Raise the limit by the number of pulls in progress, which have a limit of their own. Otherwise pulls
-    // that wait for messages could use up this limit, and workers could not settle their leases.
+    // Pulls count as API requests, but have a limit of their own. So raise the API's limit by the number of
+    // pulls in progress. Otherwise pulls that wait for messages could use it up, and workers could not make
+    // the API requests that settle their leases.
     let engine = shared.edge.engine.clone();
     let api_requests_max = move || API_REQUESTS_MAX + engine.pull_count();
     let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
     let demo = with_limits(demo, || DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters);
-    // The demo page is at `/`, which is also the default path of some MQTT clients.
+    // This middleware refuses clients of unsupported protocols, such as MQTT. Besides unknown paths, the demo
+    // needs it too, because its page is at `/`, where some MQTT clients connect by default.
     let refuse_unsupported = from_fn_with_state(Arc::clone(shared), upgrade::refuse_unsupported);
     let demo = demo.layer(refuse_unsupported.clone());
     let cors = from_fn_with_state(shared.edge.engine.current_config().clone(), apply_cors);
@@ -95,7 +97,8 @@ async fn apply_cors(State(active_config): State<ActiveConfig>, request: Request,
 fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
     let prefixes: BTreeSet<_> = public_urls.iter().map(|url| url.path().trim_end_matches('/')).collect();
     prefixes.into_iter().filter(|prefix| !prefix.is_empty()).fold(routes.clone(), |router, prefix| {
-        // Allow segments that start with `:` or `*`, which were special in axum 0.7.
+        // By default, axum panics on a path segment that starts with `:` or `*`, its syntax for parameters up
+        // to version 0.7. Turn that check off, because a public URL may have such a segment.
         let router = router.without_v07_checks().nest(prefix, routes.clone());
         // `nest` serves the root route at `/prefix` but not at `/prefix/`, so add the latter.
         let at_root = ServiceBuilder::new().map_request(|mut request: Request| {

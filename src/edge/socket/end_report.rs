@@ -30,7 +30,8 @@ struct EndReport<'a> {
     closed_by: &'static str,
     /// The code in the close frame of the side that closed first.
     code: Option<u16>,
-    /// The reason in the gateway's close frame. A client's reason is untrusted and is not logged.
+    /// The reason text of the gateway's close frame. The text of a client's close frame is untrusted and is
+    /// not logged.
     text: Option<&'a str>,
 }
 

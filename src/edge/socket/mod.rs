@@ -162,8 +162,8 @@ impl SocketSetup<'_> {
 /// `CLOSE_TIMEOUT` for the client to disconnect.
 ///
 /// The client is not authenticated, so its connection must not keep other clients from connecting. The wait
-/// therefore ends early if the listener needs room for another connection, which it signals through
-/// `pool_handle`.
+/// therefore ends early if the listener needs room for another connection. It signals that through
+/// `pool_handle`, this connection's entry in the listener's pool of open connections.
 pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
         Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,

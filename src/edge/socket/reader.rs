@@ -32,7 +32,8 @@ use crate::engine;
 
 /// The maximum number of messages to take from a socket before yielding to other tasks.
 const MESSAGES_PER_YIELD_MAX: usize = 64;
-/// Only a message of more bytes is compared with the store's limit, which keeps that off the hot path.
+/// Messages of up to this many bytes are not checked against the store's limit on message size, so that
+/// ordinary messages don't pay for looking up that limit.
 const STORE_CHECK_BYTES: usize = 16 << 10;
 
 /// Reads frames, has a `SocketReader` decode them into requests, and submits those to the engine in batches.
@@ -120,7 +121,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Returns true if the store's limit has fallen below `bytes` since the gateway started.
+    /// Returns true if a message of `bytes` bytes is too large for the store. A message within the configured
+    /// size limit can be too large only if the store's own limit was lowered after the gateway started.
     fn exceeds_store_limit(&self, bytes: usize) -> bool {
         self.info.engine.as_ref().is_some_and(|engine| bytes > engine.message_bytes_max())
     }
@@ -215,9 +217,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         is_ready
     }
 
-    /// Handles one WebSocket message. A data message is decoded into `batch`. A pong is noted in `batch.pong`
-    /// if it answers a ping of the shard. A ping makes the writer send a pong, and a close frame sets
-    /// `batch.end`.
+    /// Handles one WebSocket message:
+    ///
+    /// - A text or binary message is decoded into `batch`.
+    /// - A ping makes the writer send a pong.
+    /// - A pong is noted in `batch.pong` if it answers a ping that the shard sent to learn which acks the
+    ///   client has received. Pongs for the writer's keep-alive pings are not noted.
+    /// - A close frame sets `batch.end`.
     fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
         let (kind, data) = match message {
             Message::Text(text) => (FrameKind::Text, Bytes::from(text)),
@@ -275,10 +281,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let (end, notify_order) = end.start_close(self.socket.attachment(), &self.link);
         match notify_order {
             NotifyOrder::Immediately if end == SocketEnd::ClosedWithoutCode => {
-                // `ClosedWithoutCode` shortens the session's retention, because the client has probably
-                // stopped. But a client that misses the gateway's close frame may keep waiting for that
-                // frame, and resume only after the shorter retention has passed. So report `Closed` first,
-                // and `ClosedWithoutCode` only if the client ends the connection within `CLOSE_TIMEOUT`.
+                // The client's close frame has no code. Reporting that as `ClosedWithoutCode` shortens the
+                // session's retention, because such a client has probably stopped. But it may also be running
+                // and miss the gateway's reply to its close frame. It may then wait for that reply, and try
+                // to resume only after the shorter retention has passed. So report `Closed` first, which
+                // keeps the full retention, and `ClosedWithoutCode` only if the client ends the connection
+                // within `CLOSE_TIMEOUT`.
                 let writer_deadline = Instant::now() + CLOSE_TIMEOUT;
                 self.socket.report_end(SocketEnd::Closed).await;
                 unless_aborted(&self.link, pin!(drain(&mut self.io))).await;

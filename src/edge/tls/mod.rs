@@ -89,9 +89,13 @@ impl Tls {
         Ok(Self { acceptor, client_ca_watcher: None, certificate_watcher: None })
     }
 
-    /// Sets the policy for client certificates. `Off` requests none. The other modes accept those issued by
-    /// the CAs in `ca_file`, and `Optional` also accepts clients that send none. Without a file, `Optional`
-    /// accepts any certificate, and `Required` is an error.
+    /// Sets the policy for client certificates, according to `mode`:
+    ///
+    /// - `Off` requests no certificate.
+    /// - `Optional` accepts clients that send none. A certificate that is sent must be issued by a CA in
+    ///   `ca_file`. Without a file, any issuer is accepted.
+    /// - `Required` accepts only clients with a certificate issued by a CA in `ca_file`. Without a file, this
+    ///   call fails.
     ///
     /// # Errors
     /// Fails if the file is needed and can't be used.

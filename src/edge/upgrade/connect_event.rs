@@ -40,8 +40,8 @@ pub(super) fn build_connect_event(
     }
 }
 
-/// Returns the selection for the subprotocol `name` that the handler chose, spelled as the client offered it.
-/// If the gateway does not implement that subprotocol, the client is served as a raw client.
+/// Selects the subprotocol `name`, which the `connect` handler has chosen. The result spells the name as the
+/// client did. If the gateway does not implement that subprotocol, the client is served as a raw client.
 ///
 /// Returns `None` if `name` is not in the client's comma-separated `offer`, ignoring ASCII case, because a
 /// client that gets a subprotocol it did not offer must fail the connection (RFC 6455, section 4.1).

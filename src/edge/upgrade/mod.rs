@@ -137,9 +137,12 @@ struct Handshake {
     /// The time at which the handshake times out.
     deadline: Instant,
     /// The TCP connection's slot in the listener's limited pool of *pending handshakes*, the connections that
-    /// have yet to complete their upgrade. `None` once the slot has been given up to wait for the `connect`
-    /// handler. Also `None` if the connection has served earlier requests, and so counts against the limit on
-    /// HTTP connections instead.
+    /// have yet to complete their upgrade. `None` in two cases:
+    ///
+    /// - `without_limits` has given the slot up for a long wait: for the `connect` handler, or before a
+    ///   delayed resume.
+    /// - The connection has served earlier requests, so it counts against the limit on HTTP connections and
+    ///   has no such slot.
     pool_slot: Option<Arc<UpgradingGuard>>,
     /// Keeps the TCP connection counted against the limits on file descriptors and on connections per
     /// address. It is handed on to the socket.
@@ -203,9 +206,10 @@ impl Handshake {
         if !session.has_subprotocol() && offers_mqtt(&head.headers) {
             return Err(Refusal::Unsupported(UnsupportedProtocol::Mqtt));
         }
-        // A configuration reload may have disabled anonymous access since the request was validated. It may
-        // also have removed the `connect` handler, so that nothing has checked this client. Refuse, so that
-        // the client retries under the new configuration.
+        // A configuration reload may have disabled anonymous access since the request was validated. If the
+        // same reload removed the `connect` handler, an anonymous client would get in without any check. So
+        // refuse every client that was validated while anonymous access was allowed. It can retry under the
+        // new configuration.
         let is_anonymous = |config: &Config| config.hub(hub.as_str()).anonymous;
         if is_anonymous(&self.config) && !is_anonymous(&self.shared.edge.engine.current_config().get()) {
             return Err(Refusal::Unavailable);
@@ -228,9 +232,11 @@ impl Handshake {
     }
 
     /// Waits for the upgraded connection and starts the socket's tasks on it, or closes it with 1008 if the
-    /// resume was refused. On any failure the engine's `AttachedSocket` is dropped, which counts as a lost
-    /// socket. `_fault_guard` is `Some` if fault injection, a testing feature, is enabled. While the guard is
-    /// held, a request to inject a fault waits, so that it does not miss this socket.
+    /// resume was refused. If the upgrade fails, the `AttachedSocket` in `outcome` is dropped, which tells
+    /// the session that its socket was lost.
+    ///
+    /// `_fault_guard` is `Some` if fault injection, a testing feature, is enabled. While the guard is held, a
+    /// request to inject a fault waits, so that it does not miss this socket.
     async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome, _fault_guard: Option<TaskTrackerToken>) {
         let Self { shared, config, request_info: RequestInfo { peer, .. }, deadline, pool_slot, permit } =
             self;

@@ -170,9 +170,12 @@ impl PendingSession {
         }
     }
 
-    /// Opens the session, and its hub if necessary. First checks the group limit and charges the socket slot
-    /// to the session's principal, which the handler may have changed. A reliable session gets a reconnection
-    /// token. Returns once the session is recorded in the log.
+    /// Opens the session, and its hub if necessary. A reliable session gets a reconnection token. Returns
+    /// once the session is recorded in the log.
+    ///
+    /// Before that, it checks that the session's initial groups are within the limit per session, and charges
+    /// the socket slot to the session's principal. The `connect` handler may have changed both the groups and
+    /// the principal.
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
         let identity = self.identity();
         let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;
@@ -204,7 +207,9 @@ impl PendingSession {
             return Err(TokenError::Expired.into());
         }
         let reconnection_token = selection.subprotocol.is_reliable().then(|| {
-            // The hub refuses a late resume too, but its time may have stood still while it was not running.
+            // If the session ends when its access token expires, make the reconnection token expire then too,
+            // by the wall clock. The hub also ends the session, but by the hub's time, which may not have
+            // advanced while the hub was not running.
             let last_second = token_expiry.map(|expiry| expiry.saturating_sub(1));
             let tokens = &shared.edge.reconnection_tokens;
             ReconnectionToken(tokens.issue(
@@ -221,8 +226,9 @@ impl PendingSession {
         let result = match acceptance {
             None => handle.open_with_rewind(new_session, rewind).await,
             Some(Acceptance { disconnect_guard, .. }) => {
-                // Use a separate task, so that the guard is disarmed even if the caller is cancelled. An
-                // opened session sends its own `disconnected` event.
+                // Use a separate task, so that the guard is disarmed when the session opens, even if the
+                // caller has been cancelled. An opened session sends its own `disconnected` event, so the
+                // handler would otherwise get two.
                 let open_task = shared.tasks.spawn(async move {
                     let socket = handle.open_with_rewind(new_session, rewind).await?;
                     disconnect_guard.disarm();

@@ -160,7 +160,8 @@ pub(super) struct RequestInfo {
 }
 
 impl RequestInfo {
-    /// Extracts the fields from `request`. Without `path_hub`, the hub name is taken from the query.
+    /// Extracts the fields from `request`. `path_hub` is the hub name from the URL's path. If it is `None`,
+    /// the name is taken from the query.
     pub(super) fn from_request(request: &Request, path_hub: Option<&str>) -> Self {
         let hub_from_query =
             || Query::parse(request.uri().query().unwrap_or_default()).ok()?.hub.map(Cow::into_owned);
@@ -172,10 +173,15 @@ impl RequestInfo {
     }
 }
 
-/// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a limit on sockets,
-/// sessions, memory or hubs also log a throttled warning, and so do those caused by a missing or invalid
-/// access token or by an unsupported protocol. Also reports delayed resumes, dropped `disconnected` events,
-/// and `connect` handlers that choose a subprotocol that the client did not offer.
+/// Reports refused upgrades. Each is counted and logged at debug level. These causes also log a throttled
+/// warning:
+///
+/// - a limit on sockets, sessions, memory or hubs;
+/// - a missing or invalid access token;
+/// - an unsupported protocol.
+///
+/// Also reports delayed resumes, dropped `disconnected` events, and `connect` handlers that choose a
+/// subprotocol that the client did not offer.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
     /// Reports the refusals that are caused by a missing or invalid access token.

@@ -77,7 +77,8 @@ pub(super) struct NewSessionParams {
     /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
     /// every client, because the `connect` handler may still change the subprotocol.
     pub raw_target: Option<RawTarget>,
-    /// The Unix second at which the access token expires, if the session must end then.
+    /// The Unix second at which the access token expires, and the session must end. `None` unless the hub has
+    /// the setting `end_session_on_token_expiry` and the client has a token with an expiry.
     pub token_expiry: Option<u64>,
 }
 
@@ -106,8 +107,8 @@ pub(super) async fn validate(
     now_unix_seconds: u64,
 ) -> Result<UpgradeRequest, Refusal> {
     let websocket_key = websocket_key(request).ok_or(Refusal::NotAnUpgrade)?;
-    // Check the origin as if the client had an access token. The stricter check for anonymous clients follows
-    // in `authenticate`.
+    // Check the `Origin` header as if the client had an access token, which is what `true` means here. The
+    // stricter check for anonymous clients follows in `authenticate`.
     if !may_upgrade(&request.headers, config, true) {
         return Err(Refusal::ForeignOrigin);
     }
@@ -209,7 +210,9 @@ async fn authenticate(
     };
     let ends_with_token = |_: &&str| config.hub(hub.as_str()).end_session_on_token_expiry;
     let token_expiry = access_token(request, query).filter(ends_with_token).and_then(expiry_of);
-    // Allow no clock skew here. The session would end at once, and its client would reconnect in a loop.
+    // Authentication tolerates clock skew, so it accepts a token that has just expired. Refuse such a token
+    // if the session is to end with it: the session would end at once, and its client would reconnect in a
+    // loop.
     if token_expiry.is_some_and(|expiry| expiry <= now_unix_seconds) {
         return Err(TokenError::Expired.into());
     }

@@ -50,7 +50,7 @@ pub(super) fn acknowledges_slowly(headers: &HeaderMap) -> bool {
         .is_some_and(|text| text.contains("azsdk-java-"))
 }
 
-/// Logs and counts a resume whose request is malformed.
+/// Logs and counts a resume whose request is malformed, and returns `Outcome::ResumeRefused`.
 pub(super) fn refuse_malformed(Handshake { shared, request_info, .. }: &Handshake) -> Outcome {
     shared.edge.engine.counters().recoveries.inc(RecoveryResult::Refused);
     shared.refusals.report_refused_resume(RecoveryRefusal::Malformed, None, request_info);

@@ -165,8 +165,10 @@ impl ClusterTask<'_> {
         while node.liveness.lock().heartbeats() == 0 {
             sleep(TICK).await;
         }
-        // Hubs use the boot clock, which keeps its error if the wall clock was corrected after the start. All
-        // other gateways would follow it into the future.
+        // `clock_skew_ms` compares the wall clock with NATS. But hubs stamp their records by the boot clock,
+        // which read the wall clock once, at process start, and misses any later correction. So check the
+        // skew of the boot clock. If it were far ahead, the other gateways would advance their hubs' time to
+        // match this gateway's timestamps.
         let boot_clock_lead_ms = engine.0.clock.now().0.wrapping_sub(wall_clock().0).cast_signed();
         let skew_ms = node.clock_skew_ms().saturating_add(boot_clock_lead_ms);
         if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
@@ -258,12 +260,12 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Puts a hub that has lost history back in service. Fails if the log that lost history is still in the
-    /// store, or the store fails.
+    /// Puts a hub that has lost history back in service, provided that an operator has removed its log. Fails
+    /// if that log is still in the store, or the store fails.
     async fn restart_if_removed(self, hub: &HubName) -> Result<(), StoreError> {
         let store = &self.engine.0.store;
-        // `open` fails while the log that lost history remains. Skip the call if there is no log, because
-        // `open` would create one.
+        // If the hub has a log, it is either the one that lost history, for which `open` fails, or a new one
+        // that was created after the removal. If it has none, don't call `open`, which would create one.
         let exists = match store.exists(hub).await {
             Err(error) if error.other_set().is_some() => false,
             result => result?,

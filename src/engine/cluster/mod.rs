@@ -79,11 +79,12 @@ pub(super) struct Node {
     /// The status that each gateway reported in its latest heartbeat.
     roster: Mutex<Roster>,
     membership: watch::Sender<MembershipState>,
-    /// Changes after each round of probes.
+    /// Signals each time the other gateways have been probed, so that each hub checks for failed ones.
     probe_rounds: watch::Sender<()>,
     /// Changes whenever sockets must be closed because the gateway is isolated.
     evacuation_orders: watch::Sender<EvacuationScope>,
-    /// Notified when another gateway serves more hubs than this one.
+    /// Notified when another gateway serves more hubs than this one, to trigger a search for the missing
+    /// hubs.
     discovery_needed: Notify,
     /// Enforces `UNKNOWN_HUB_LOOKUPS_MAX`.
     pub(super) unknown_hub_lookups: Semaphore,
@@ -114,25 +115,27 @@ impl Node {
         }
     }
 
-    /// Returns true if another gateway may serve a hub that this one does not: one reports more hubs, or this
-    /// gateway has not listened long enough to know them all.
+    /// Returns true if another gateway may serve a hub that this one does not. That is so if another gateway
+    /// reports more hubs, or if this one has not read heartbeats for long enough to know all running
+    /// gateways.
     pub(super) fn may_lack_hubs(&self, now: Time) -> bool {
         let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
         !knows_all_peers || self.roster.lock().has_peer_with_more_hubs(now, &self.name)
     }
 
-    /// Returns the highest feature level that all running gateways allow, and the hash of their rules if all
-    /// report the same. Returns `None` until this gateway has listened long enough to know them all.
+    /// Returns the highest feature level that all running gateways allow, and the hash of the hub rules in
+    /// their configurations if all report the same hash. Returns `None` until this gateway has read
+    /// heartbeats for long enough to know all running gateways.
     pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
         let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
         self.roster.lock().common_level_and_rules().filter(|_| knows_all_peers)
     }
 
-    /// Fetches the end of the cluster's log, which makes the store detect and record a rollback (a loss of
-    /// the newest records).
+    /// Makes the store check whether the cluster log has been rolled back, that is, has lost its newest
+    /// records. Fetching the log's end has that effect, and the store records a rollback that it finds.
     ///
-    /// Call it before exiting after being declared gone. This gateway may be the only one that saw the lost
-    /// records, so the rollback would otherwise go unnoticed.
+    /// Call it before this gateway exits because it was declared gone. If there was a rollback, this gateway
+    /// may be the only one that saw the lost records, so no other could notice that they are missing.
     pub(super) async fn check_for_rollback(&self) {
         // The store logs a rollback itself, and other errors don't matter because the process is exiting.
         let _ = tokio::time::timeout(ROLLBACK_CHECK_TIMEOUT, self.cluster.log().fetch_end()).await;

@@ -46,8 +46,9 @@ impl Engine {
         let (mut detector, mut probe_rounds) = (HubFailureDetector::default(), node.probe_rounds.subscribe());
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {
-            // A gateway that fails to release a session is declared gone. Judge that only after reading the
-            // log to its end, because the release may be there.
+            // A gateway that takes too long to release a session that has moved here (R7) is declared gone.
+            // Judge that only after reading the log to its end, because its `Released` record may be among
+            // the unread records.
             let is_caught_up = !detector.has_pending_release() || hub.catch_up().await.is_ok();
             let Ok(Peers { live_nodes, awaited_releases, ownership }) = hub.peers().await else { return };
             let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
@@ -74,13 +75,13 @@ impl Engine {
         }
     }
 
-    /// Waits while other gateways hold sessions of a hub, and some peer is absent but not declared gone yet.
-    /// Gives up after `ABSENT_PEERS_TIMEOUT`.
+    /// Delays a hub's start as long as other gateways hold some of its sessions, and some peer is absent but
+    /// not declared gone yet. Gives up after `ABSENT_PEERS_TIMEOUT`.
     ///
-    /// This keeps a rollback detectable (R12). When a peer is declared gone, the log shows the last sequence
-    /// id of each of its sessions. A client that later acknowledges a higher id proves that records were
-    /// lost. If this gateway accepted publishes before the declaration, they would reuse the lost ids and
-    /// hide the loss.
+    /// This keeps a rollback of the log detectable (R12). A rollback is revealed by a client that
+    /// acknowledges a higher sequence id than its session had reached when its holder was declared gone. If
+    /// this gateway accepted publishes before that declaration, their messages would get the sequence ids of
+    /// the lost ones. The client's ack would then look valid, and the loss would go unnoticed.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
         let wait = async {
@@ -118,8 +119,9 @@ impl Engine {
 }
 
 impl HubHandle {
-    /// Appends the record that declares this boot gone, and waits for the shards to end, which they do on
-    /// reading it back. The shards must have finished their pending requests first.
+    /// Leaves the hub: appends the record that declares `boot` gone, which must be this gateway's own boot.
+    /// Then waits for the shards to end, which they do on reading that record back. The shards must have
+    /// finished their pending requests before this call.
     pub(in crate::engine) async fn leave(&self, boot: BootId) {
         self.declare_gone(boot).await;
         join_all(self.0.shards.iter().map(|shard| shard.closed())).await;

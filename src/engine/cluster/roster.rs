@@ -87,8 +87,9 @@ impl Roster {
         fingerprints.next().is_some_and(|first| fingerprints.any(|other| other != first))
     }
 
-    /// Returns the highest feature level that all running gateways allow, and the hash of their rules if all
-    /// report the same. Returns `None` if no gateway is known.
+    /// Returns the highest feature level that all running gateways allow, and the hash of the hub rules in
+    /// their configurations if all report the same hash. Returns `None` if no gateway has sent a heartbeat
+    /// within `REPORT_VALID_MS`.
     pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
         let running =
             self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS);

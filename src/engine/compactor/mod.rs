@@ -149,9 +149,10 @@ impl Compactor {
         }
     }
 
-    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`, into the
-    /// checkpoints of `term`. If the write allows more of the log to be trimmed, the next `step` starts that
-    /// trim.
+    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`. `term` is the
+    /// offset from which this gateway leads the hub. Each term has its own set of checkpoints, and the
+    /// changes go into that set. If the write allows more of the log to be trimmed, the next `step` starts
+    /// that trim.
     ///
     /// A failure is logged. A lack of space also triggers early trims, and a fatal store error ends the
     /// process.
@@ -180,7 +181,8 @@ impl Compactor {
         let Strategy::Checkpointed(checkpointer) = &self.strategy else { return };
         let trim_offset = checkpointer.on_write_done(self.clock.now(), shard, outcome.is_ok());
         if outcome.is_err() {
-            // Wake the other shards, so that they drop the changes they were about to write.
+            // A failed write ends the round. Wake the other shards, so that they drop the changes that they
+            // were about to write for it.
             self.wakeups.send_replace(());
         }
         if trim_offset.is_some() {
@@ -262,8 +264,8 @@ impl Compactor {
                     tokio::spawn(async move {
                         let outcome = trim.await;
                         compactor.on_trim_done(&outcome);
-                        // Retry here: a full log accepts too few records to trigger another checkpoint round,
-                        // so no further trim would be requested.
+                        // Don't leave the retry to the next checkpoint round. If the log is full, it accepts
+                        // too few records to trigger another round, so no further trim would be requested.
                         if outcome.is_err_and(|error| error.is_transient()) {
                             tokio::time::sleep(TRIM_RETRY_DELAY).await;
                             compactor.trim_state.lock().pending.get_or_insert(before);

@@ -60,8 +60,11 @@ impl StorageMonitor {
         state.hubs.push(RegisteredHub { compactor: Arc::downgrade(compactor), trim_early_until: None });
     }
 
-    /// Handles a hub's write that failed for lack of space: reports storage as full and makes all hubs trim
-    /// early, or only this hub if its log is at its own size limit. Other errors are ignored.
+    /// Handles a failed write of the hub that `compactor` belongs to. Does nothing unless the cause is a lack
+    /// of space. In that case, reports storage as full, and starts early trims:
+    ///
+    /// - in this hub only, if its log has reached its own size limit;
+    /// - in all hubs, if the whole store is full.
     pub(super) fn on_write_error(&self, compactor: &Compactor, error: &StoreError) {
         if !error.is_full() {
             return;

@@ -44,7 +44,8 @@ impl AttachedSocket {
         self.user_id.as_ref()
     }
 
-    /// Returns the session's handle and outbox.
+    /// Returns the attachment, which identifies this socket and its session to the shard, and holds the
+    /// session's outbox.
     pub fn attachment(&self) -> &Attachment {
         &self.attachment
     }

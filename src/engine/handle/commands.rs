@@ -41,7 +41,8 @@ impl CommandTarget {
     }
 
     /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the producer that the
-    /// request claims to come from, with its producer epoch, as the text `NAME@POSITION`.
+    /// request claims to come from, as the text `NAME@POSITION`: the producer's name, and the log position
+    /// that identifies its producer epoch. Text that is not valid for this hub counts as an outdated epoch.
     ///
     /// # Errors
     /// Fails if the command is refused or can't be stored.
@@ -56,7 +57,8 @@ impl CommandTarget {
                 let parse = |text| ProducerEpoch::parse(text, hub.epoch()).unwrap_or(ProducerEpoch::FENCED);
                 hub.execute_as(producer.map(parse), action, idempotency_key).await
             }
-            // A hub that does not exist has no producers, and an unknown producer counts as fenced.
+            // A hub that does not exist has no producers, and a request from an unknown producer is refused
+            // like one with an outdated producer epoch.
             Self::NoHub if producer.is_some() => Err(CommandError::ProducerFenced),
             Self::NoHub => result_without_sessions(&action),
         }
@@ -133,9 +135,9 @@ impl HubHandle {
         self.query_shard(&self.0.shards[0], move |shard| shard.is_duplicate_request(&key, shard.time())).await
     }
 
-    /// Executes a costly command, one at a time per hub on this gateway. Records are applied in log order, so
-    /// a publish waits for every costly record before it. This lock limits those to one per gateway, however
-    /// many callers there are (R15).
+    /// Executes a costly command, under a lock that lets this gateway run only one at a time per hub. Records
+    /// are applied in log order, so a publish is delayed by every costly record that precedes it. With the
+    /// lock, it waits for at most one such record per gateway, however many callers there are (R15).
     async fn execute_exclusive(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
         let guard = Arc::clone(&self.0.costly_command_lock).lock_owned().await;
         let hub = self.clone();
@@ -165,8 +167,9 @@ impl HubHandle {
                 // which must get the original response, and only the shard can detect duplicates.
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
-                    // Let a duplicate through despite the error. Memory, for example, may be short only
-                    // because the original request was executed.
+                    // The check failed, but a duplicate must still get the original response, so pass it on
+                    // to the shard. The original may even be the cause of the failure, for example if its
+                    // memberships have used up the memory.
                     self.remembers_request(idempotency_key.ok_or(error)?)
                         .await?
                         .then_some(action)
@@ -235,7 +238,8 @@ impl HubHandle {
     }
 
     /// Makes later queries wait until the shared log is applied up to its current end, which includes every
-    /// command that any gateway has acknowledged. Does nothing outside a cluster.
+    /// command that any gateway has acknowledged. Does nothing outside a cluster, where queries already wait
+    /// for every acknowledged command.
     pub(in crate::engine) async fn catch_up(&self) -> Result<(), CommandError> {
         if self.0.shared_log.is_some() { self.catch_up_with_publishes().await } else { Ok(()) }
     }
@@ -249,10 +253,17 @@ impl HubHandle {
         Ok(())
     }
 
-    /// Runs the checks that need all shards for an `Add` command, which adds sessions to groups. Returns a
-    /// refusal if the user has no session, or if a session would be in too many groups. Fails if the command
-    /// would create too many memberships, memory is short, or the hub is unavailable. The limits are not
-    /// checked here if the command affects only one shard, because that shard checks them itself.
+    /// Runs the checks that need all shards for an `Add` command, which adds the sessions in `selection` to
+    /// `groups`. Returns:
+    ///
+    /// - `Ok(Some(refusal))` if `selection` names a user who has no session, or if a session would be in too
+    ///   many groups;
+    /// - an error if the command would create too many memberships, memory is short, or the hub is
+    ///   unavailable;
+    /// - `Ok(None)` if the command may go ahead.
+    ///
+    /// The limits on groups, memberships and memory are not checked here if the hub has only one shard or
+    /// `selection` names a connection. The one shard that is affected then checks them itself.
     async fn check_add(
         &self,
         selection: &Selection,
@@ -274,9 +285,12 @@ impl HubHandle {
         Ok(results?.into_iter().flatten().next())
     }
 
-    /// Returns the shard that appends a command's record: the shard of the target session if the command
-    /// names one, shard 0 if it settles leases, and otherwise a shard that is the same for all duplicates of
-    /// the request.
+    /// Returns the shard that appends a command's record:
+    ///
+    /// - for a command that names a connection, the shard of that session;
+    /// - for a transaction that settles leases, shard 0;
+    /// - for any other command, a shard chosen by `idempotency_key`, so that all duplicates reach the same
+    ///   shard, or shard 0 if there is no key.
     fn shard_for(&self, action: &Action, idempotency_key: Option<&IdempotencyKey>) -> &Inbox {
         let connection_id = match action {
             Action::ChangePermission { connection_id, .. } => Some(connection_id),
@@ -295,9 +309,9 @@ impl HubHandle {
             return self.shard_of(connection_id);
         }
         let shard_index = |key: &IdempotencyKey| {
-            // A key has the caller's request id and a fingerprint of the request. If the key is strict,
-            // reusing the id for a different request is an error. Route by the id then, so that one shard
-            // sees both requests and can refuse the second.
+            // A key has hashes of the caller's request id and of the whole request (the fingerprint). If
+            // `is_strict` is set, reusing the id for a different request is an error. Route by the id then,
+            // so that one shard sees both requests and can refuse the second.
             let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
             (hash % self.0.shards.len() as u128) as usize
         };

@@ -34,8 +34,9 @@ impl ScanThrottle {
 }
 
 impl HubHandle {
-    /// Visits each session, or each member of `group`. In a cluster it does not wait for the log, so it also
-    /// works on an isolated gateway.
+    /// Calls `visit` for each session, or for each member of `group` if one is given. In a cluster it does
+    /// not first catch up with the end of the shared log. So it may miss the latest changes made through
+    /// other gateways, but it also works on an isolated gateway.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
@@ -83,8 +84,9 @@ impl HubHandle {
                     *member_counts.entry(group).or_default() += count;
                 }
             }
-            // Member counts are complete only up to the group name that every shard's page has reached. Later
-            // groups are read again.
+            // Each shard lists its groups in name order, and the shards' pages end at different names. Member
+            // counts are complete only up to the name that every shard's page has reached. Later groups are
+            // dropped here, and read again in the next iteration.
             cursor = next_cursors.into_iter().min();
             member_counts.retain(|group, _| cursor.as_ref().is_none_or(|end| group <= end));
             member_counts.into_iter().for_each(|(group, count)| visit(group, count));
@@ -107,8 +109,9 @@ impl HubHandle {
         self.query_shard(shard, move |shard| shard.describe_session(&connection_id)).await
     }
 
-    /// Returns a subscription with its outstanding messages, or `None` if there is no such subscription. In a
-    /// cluster it does not wait for the log.
+    /// Returns a subscription with its open messages, or `None` if there is no such subscription. In a
+    /// cluster it does not first catch up with the end of the shared log, so it may miss the latest changes
+    /// made through other gateways.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.

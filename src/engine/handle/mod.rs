@@ -28,8 +28,9 @@ use crate::store::Log;
 /// The number of times that a new session tries to evict an older one of its user. One attempt may not be
 /// enough, because another new session of the user can take the freed place.
 const SESSION_EVICTION_ATTEMPTS_MAX: usize = 5;
-/// The pause after an attempt that found no session to evict. A web page that reloads may connect before the
-/// loss of its old socket is known here.
+/// The pause before the next attempt if no session could be evicted, because all of the user's sessions have
+/// sockets. That may soon change: a web page that reloads can connect before the loss of its old socket is
+/// known here.
 const SESSION_EVICTION_PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which an evicted hub is polled until its sessions have ended.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -144,10 +145,14 @@ impl HubHandle {
         self.resume_with(connection_id, subprotocol, token, false, ResumeOptions::default()).await
     }
 
-    /// Like [`HubHandle::resume`]. `token` is the reconnection token that the client presented. If the
-    /// session has an open stream or an unconfirmed end, the client gets its `connected` message again, with
-    /// this token. `has_waited` is true if the client has waited for the delay given in
-    /// [`OpenError::TooEarly`].
+    /// Like [`HubHandle::resume`], with more details of the client's request:
+    ///
+    /// * `token` is the reconnection token that the client presented. It is used only to repeat the
+    ///   `connected` message, which happens if the session publishes a stream that is still open, or whose
+    ///   end the client may have missed.
+    /// * `has_waited` is true if an earlier attempt failed with [`OpenError::TooEarly`], and the caller has
+    ///   since waited for the delay given in that error.
+    /// * `options` is what the client's URL and headers say about the client.
     pub async fn resume_with(
         &self,
         connection_id: ConnectionId,
@@ -205,7 +210,7 @@ impl HubHandle {
     }
 
     /// Waits until the shards have finished all pending requests. In a cluster it then appends the record
-    /// that declares `boot`, this gateway's own, gone, and waits for the shards to end.
+    /// that declares `boot` gone, and waits for the shards to end. `boot` must be this gateway's own boot.
     pub(super) async fn finish_and_leave(&self, boot: BootId) {
         self.request_all(ShardMessage::Drain).await;
         if self.0.shared_log.is_some() {

@@ -33,8 +33,9 @@ impl Engine {
     /// start another hub, evicts a hub if too many are open, and then creates or starts the hub and charges
     /// it to the principal.
     ///
-    /// `reserve_descriptors` is called before the hub starts, with the number of file descriptors that
-    /// opening the hub will take, which is 0 if it is open.
+    /// `reserve_descriptors` lets the caller set aside file descriptors for the hub, or refuse the request.
+    /// It is called before the hub starts, with the number of descriptors that opening the hub will take,
+    /// which is 0 if the hub is already open.
     ///
     /// # Errors
     /// Fails if `reserve_descriptors` does, or with [`HubUnavailable`] if the hub can't be opened.
@@ -114,9 +115,16 @@ impl Engine {
         }
     }
 
-    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. Also fails at
-    /// `hubs_max` and during shutdown. Checks nothing if the number of hubs is unlimited. Evicting a hub
-    /// would not help with this limit, because an evicted hub with a persistent log still exists.
+    /// Checks that `principal` may create another hub under `hubs_max`, the limit on the hubs that exist.
+    /// Always succeeds if there is no such limit. Otherwise it fails in these cases:
+    ///
+    /// * The limit is nearly reached, and `principal` has created so many hubs that the rest is reserved for
+    ///   others.
+    /// * The configured `hubs_max` is reached.
+    /// * The gateway is shutting down.
+    ///
+    /// Evicting a hub would not help with this limit, because an evicted hub with a persistent log still
+    /// exists.
     fn check_fair_share(&self, hubs: &HubRegistry, principal: Principal) -> Result<(), HubUnavailable> {
         let config = &self.0.config;
         let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
@@ -125,18 +133,21 @@ impl Engine {
         let created_count = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
         // With nothing free, skip the fairness check and leave the decision to `check_limit` and the store.
         // In a cluster, another gateway may have created this hub already, so that it needs no new capacity.
+        //
+        // The second condition is a shortcut that avoids counting: if a principal that had created all hubs
+        // would be within its share, every principal is.
         let is_allowed = free == 0
             || is_within_fair_share(hubs.entries.len(), free)
             || is_within_fair_share(created_count(), free);
         if is_allowed { hubs.check_limit() } else { Err(HubUnavailable::TooMany(max)) }
     }
 
-    /// Counts a stored hub as open, after trying to make room for it under the limit on open hubs by closing
-    /// hubs that have no sessions. Returns at once if the hub already counts as open, as it does when it is
-    /// started for a new session.
+    /// Counts a stored hub as open. If the limit on open hubs is reached, first tries to make room by closing
+    /// hubs that have no sessions, and by waiting for other hubs that are starting or closing. Returns at
+    /// once if the hub already counts as open, as it does when it is started for a new session.
     ///
-    /// If no room can be made, the call fails, unless `may_have_sessions` is true. In that case the limit is
-    /// exceeded, so that the hub's clients can resume.
+    /// `may_have_sessions` decides what happens if no room can be made. If it is true, the hub exceeds the
+    /// limit, so that the clients of any sessions in its log can resume. If it is false, the call fails.
     pub(super) async fn wait_for_capacity(
         &self,
         name: &HubName,
@@ -203,8 +214,10 @@ impl Engine {
     }
 
     /// Ends a hub's sessions if `has_sessions` is true, and then closes the hub, or removes it if its log is
-    /// in memory. `hub` must be its only handle, so that no request is using it. The hub stays open if it
-    /// does not become empty within `EVICTION_TIMEOUT`, or if [`Keep::Open`] applies to it.
+    /// in memory. `hub` must be its only handle, so that no request is using it.
+    ///
+    /// The hub stays open if it does not become empty within `EVICTION_TIMEOUT`. It also stays open if it has
+    /// subscriptions, or lasting state in an in-memory log ([`Keep::Open`]).
     async fn evict_hub(
         self,
         name: HubName,

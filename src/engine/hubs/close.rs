@@ -118,8 +118,11 @@ impl Engine {
     }
 
     /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
-    /// `last_used_at`. If the hub has sessions, its idle time restarts. Background work, such as the
-    /// checkpoint after a start, does not restart it, and only leaves the close to a later sweep.
+    /// `last_used_at`. Otherwise the hub stays open:
+    ///
+    /// * If it has sessions, its idle time restarts.
+    /// * If it only has background work, such as the checkpoint after a start, its idle time keeps running,
+    ///   so the next sweep tries again.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
         // Check before starting the transition: most candidates are not idle, and a transition would make
         // their lookups wait.

@@ -32,18 +32,23 @@ impl Engine {
 
     /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
     ///
-    /// That is so if the log has lost history. It is also so after any other permanent error, with two
-    /// exceptions: another gateway of the cluster may still serve the hub, or the data is in a newer format,
-    /// which an upgrade can read.
+    /// * If the log has lost history, the result is true.
+    /// * If the error is temporary, it is false.
+    /// * If the data is in a newer format, it is false, because an upgraded gateway can read the data.
+    /// * After any other permanent error it is true, unless another gateway of the cluster may still serve
+    ///   the hub. That is assumed if one reports more hubs than this gateway, or if this gateway has not
+    ///   heard from all of them yet.
     pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
         let is_served_elsewhere =
             || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));
         error.is_history_lost() || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
     }
 
-    /// Takes a running hub out of service. `loss` is the error that shows that its log has lost history, and
-    /// `counts` are the statistics of the hub when it got the error. They identify that run of the hub,
-    /// because each start creates a new `LiveCounts`. Does nothing if the hub has been restarted since.
+    /// Takes a running hub out of service because its log has lost history. `loss` is the error that showed
+    /// this.
+    ///
+    /// Does nothing if the hub has stopped or been restarted since it got the error. To detect a restart, the
+    /// caller passes the `counts` of the hub that got the error: each start creates a new `LiveCounts`.
     pub(in crate::engine) async fn mark_hub_lost(
         &self,
         name: &HubName,

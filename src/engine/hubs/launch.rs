@@ -34,9 +34,9 @@ struct StartingHub {
     awaits_rules: Arc<AtomicBool>,
     /// Each shard replies with its session count once this boot's start record has taken effect.
     live_replies: ShardReplies<usize>,
-    /// The end of the log as this gateway has seen it. A `NodeStarted` record carries it as `observed_end`.
-    /// If the fold ignores that record as out of date, this offset advances, and another record must be
-    /// appended.
+    /// The end of the log as this gateway has seen it, which goes into the `NodeStarted` record that joins a
+    /// shared log. If the fold ignores that record, this offset advances, and another record must be appended
+    /// (see `join_shared_log`).
     seen_offset: watch::Receiver<Offset>,
 }
 
@@ -47,7 +47,8 @@ impl Engine {
     ///
     /// In a cluster, it also spawns the tasks that watch for failed gateways and for this gateway's
     /// isolation. If other gateways hold sessions and one of the hub's gateways has lost its connection to
-    /// NATS, the launch waits, up to a timeout, for that gateway to be declared gone.
+    /// NATS, the launch waits, up to a timeout, for that gateway to be declared gone. Otherwise, if the log
+    /// had lost its newest records, new publishes would reuse their sequence ids and hide the loss (R12).
     pub(super) async fn launch_hub(
         &self,
         name: &HubName,
@@ -127,7 +128,8 @@ impl Engine {
         Ok((handle, empty_since))
     }
 
-    /// Runs `restore_and_fold`. With a shared log, retries after an error that may come from a stale read.
+    /// Runs `restore_and_fold`. With a shared log, retries after an error that may only mean that the hub's
+    /// leader replaced the checkpoints or trimmed the log meanwhile, or that a NATS replica lags.
     async fn restore_and_fold_with_retries(
         &self,
         name: &HubName,
@@ -191,11 +193,14 @@ impl Engine {
         Ok((starting, collect_replies(folded_replies).await?))
     }
 
-    /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count. Once the
-    /// first record is stored, a store error other than lost history is fatal to the process.
+    /// Adds this boot to a shared log, by appending `NodeStarted` records until one takes effect. Returns
+    /// each shard's session count. Once the first record is stored, a store error other than lost history is
+    /// fatal to the process.
     ///
-    /// The fold ignores such a record if a gateway of the same name has joined or been declared gone since
-    /// the record's `observed_end`. So once one record has taken effect, the others are ignored.
+    /// `start_record` builds each record from the current `seen_offset`, the end of the log as this gateway
+    /// has seen it. The fold ignores the record if a gateway of the same name has joined or been declared
+    /// gone since that offset. `seen_offset` then advances, and a new record is appended. The same rule keeps
+    /// this boot from joining twice: once one of its records has taken effect, the others are ignored.
     async fn join_shared_log(
         &self,
         log: &dyn Log,

@@ -82,9 +82,11 @@ impl Engine {
         }
     }
 
-    /// Looks up a hub for a resume. Outside a cluster, fails instead of waiting if the hub is being started,
-    /// closed or removed. In a cluster, an unknown hub is looked up in the store, and the call fails if too
-    /// many such lookups are in progress.
+    /// Looks up a hub for a resume.
+    ///
+    /// * On a single gateway it never waits. It fails if the hub is being started, closed or removed.
+    /// * In a cluster it waits for such a hub. An unknown hub is looked up in the store, and the call fails
+    ///   if too many such lookups are in progress.
     async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         let Some(node) = &self.0.node else { return self.try_get_hub(name) };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
@@ -107,7 +109,8 @@ impl Engine {
     }
 
     /// Returns the hub on which to run an application command, or `NoHub` if it does not exist. Never creates
-    /// a hub, but starts a closed one, because the command may be a duplicate that its log remembers.
+    /// a hub. A closed hub is started although it has no sessions, because the command may be a retry, which
+    /// only the hub's log can recognize.
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or if the gateway can't find out whether it exists.

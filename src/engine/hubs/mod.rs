@@ -15,9 +15,11 @@
 //! therefore in its log, and a session that arrives meanwhile starts after the close.
 //!
 //! A hub has *lasting state* if it has producers or subscriptions, or if it has message ids, history or
-//! messages in its retained log that have not expired. Such a hub is never removed. If its log is in memory,
-//! it is not closed or evicted either. Neither is a hub with subscriptions, which therefore runs for as long
-//! as the gateway does.
+//! messages in its retained log that have not expired. Such a hub is never removed. In two cases it is not
+//! closed or evicted either:
+//!
+//! * Its log is in memory, so closing the hub would lose that state.
+//! * It has subscriptions, whose leases expire only while the hub runs.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!
@@ -25,7 +27,8 @@
 //! open (`capacity.rs`).
 //!
 //! In a cluster no hub is evicted, or closed or removed for being idle, because another gateway may be about
-//! to write to it. A hub that is unknown here may still exist, so the store is checked.
+//! to write to it. Another gateway may also have created a hub that is not in this registry, so a lookup of
+//! an unknown hub asks the store.
 
 mod capacity;
 mod close;
@@ -65,8 +68,9 @@ pub(super) struct HubRegistry {
     open: OpenHubs,
     /// The limit on `entries`.
     hubs_max: usize,
-    /// Held by a hub while it waits to fit under the limit on open hubs, so that such hubs take turns. Used
-    /// only for starts that no client has asked for, such as at startup.
+    /// Held by a starting hub while it waits for room under the limit on open hubs, so that such hubs take
+    /// turns (see `wait_for_capacity`). A hub that is started for a new session does not queue here, because
+    /// room is made for it before its start.
     start_queue: Arc<tokio::sync::Mutex<()>>,
     /// Limits the number of hubs that one principal starts at a time.
     start_permits: StartPermits,
@@ -144,10 +148,10 @@ struct Entry {
     boot: BootId,
     /// The last known time that the hub was used or had a session.
     last_used_at: Instant,
-    /// The last time that the hub was reopened to trim its log.
+    /// The last time that the hub was reopened so that it could trim its log and free storage space.
     reopened_at: Option<Instant>,
-    /// True until the hub is known to be in the store. A new hub is unregistered if its start fails
-    /// transiently.
+    /// True if this gateway is creating the hub, and no start of it has succeeded yet. If the start of such a
+    /// hub fails with a temporary error, the hub is unregistered.
     is_new: bool,
     /// The statistics that survive when the hub is closed and reopened.
     totals: Arc<HubTotals>,
@@ -197,8 +201,11 @@ impl Engine {
     }
 
     /// Sets the phase of a hub that was busy. Unless `phase` is `Live`, the hub stops counting as open, and
-    /// its next start gets a new boot id. If the hub was due for removal but is only closed, its idle time
-    /// restarts, which postpones the next attempt.
+    /// its next start gets a new boot id.
+    ///
+    /// If `phase` is `Closed` and the hub has been idle for long enough to be removed, it has lasting state,
+    /// or the attempt to check or remove it has failed. Its idle time then restarts, so that not every sweep
+    /// tries to remove it again.
     fn set_phase(&self, name: &HubName, phase: Phase) {
         let hubs = &mut *self.0.hubs.lock();
         if let Some(entry) = hubs.entries.get_mut(name) {

@@ -8,6 +8,7 @@
 //!
 //! If a principal may not take a free slot, a hub has to close first: one without sessions, or one whose
 //! principals all hold more hubs than the requesting principal would after opening its hub.
+//! `OpenHubs::select_victim` has the exact rules.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -85,8 +86,9 @@ impl OpenHubs {
         self.descriptors_per_hub
     }
 
-    /// Returns the descriptors to set aside for hubs. Stored hubs can exceed the limit after a restart, so
-    /// the result is capped to leave descriptors for their sockets.
+    /// Returns the file descriptors to set aside for the open hubs. After a restart, more hubs than the limit
+    /// may be open, because hubs are started so that their clients can resume. The hubs beyond the limit are
+    /// not counted, so that descriptors remain for those clients' sockets.
     pub(super) fn descriptors(&self) -> usize {
         self.principals.len().min(self.max) * self.descriptors_per_hub
     }
@@ -139,13 +141,16 @@ impl OpenHubs {
         is_within_fair_share(self.hub_count_of(principal), self.max.saturating_sub(self.principals.len()))
     }
 
-    /// Returns the hub to close so that `principal` can open one, and that hub's state. A hub qualifies if
-    /// each of its principals holds more hubs than `principal` would after opening one. An empty hub also
-    /// qualifies if `principal` holds fewer than `HUBS_PER_FREE_SLOT` hubs. If `principal` is `None`, exactly
-    /// the empty hubs qualify.
+    /// Returns the hub to close so that `principal` can open one, and that hub's state. `candidate` returns
+    /// the state of a hub, or `None` if it can't be closed now.
+    ///
+    /// If `principal` is `None`, exactly the empty hubs qualify. Otherwise a hub qualifies in either case:
+    ///
+    /// * It is charged to one or more principals, and each of them holds more hubs than `principal` would
+    ///   after opening one.
+    /// * It is empty, and `principal` holds fewer than `HUBS_PER_FREE_SLOT` hubs.
     ///
     /// Empty hubs are preferred, then those whose principals hold the most, then the least recently used.
-    /// `candidate` returns the state of a hub, or `None` if it can't be closed now.
     pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,

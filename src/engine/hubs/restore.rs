@@ -10,8 +10,9 @@ use oncewire_protocol::session::MemoryBudget;
 use crate::engine::HubUnavailable;
 use crate::store::Log;
 
-/// Restores a hub's shards to the state in its checkpoints. Messages in outboxes that the checkpoints only
-/// refer to by offset are read from the log.
+/// Restores a hub's shards to the state in its checkpoints. For most messages in outboxes, a checkpoint
+/// stores only the offset, so those messages are read from the log. `limits` sets the frequency and size of
+/// the hub's future checkpoints.
 ///
 /// # Errors
 /// Fails if the log can't be read or the checkpoints do not match it.

@@ -85,9 +85,11 @@ impl Engine {
         self.0.hubs.lock().entries.values().any(Entry::is_waiting_for_space)
     }
 
-    /// Starts some hubs that are closed or had no space to start, so that they free space: only an open hub
-    /// can trim its log. A closed hub that was reopened for this before is skipped, unless it has been used
-    /// since.
+    /// Starts up to `REOPENED_HUBS_MAX` hubs so that they free storage space: only an open hub can trim its
+    /// log. The candidates are:
+    ///
+    /// * Closed hubs, except those that an earlier call has reopened and that have not been used since.
+    /// * Hubs whose last start failed for lack of space.
     pub(in crate::engine) fn reopen_hubs_to_trim(&self) {
         let mut hubs = self.0.hubs.lock();
         if hubs.is_shutting_down {
@@ -117,7 +119,8 @@ impl Engine {
     }
 
     /// Starts a hub, and records the outcome in its registry entry. If `is_used` is true, the start resets
-    /// its idle time.
+    /// its idle time. Otherwise the idle time continues from before the hub was closed, if the log has stored
+    /// it.
     ///
     /// It first tries to make room under the limit on open hubs, and exceeds the limit if it can't. The limit
     /// is shared fairly among principals, so the hub is charged to each principal that has a session in it,
@@ -147,8 +150,10 @@ impl Engine {
             Ok((handle, empty_since)) => {
                 entry.is_new = false;
                 entry.failure = None;
-                // The idle time may be an error of the wall clock. So the hub is not removed, with the requests
-                // that it remembers, before another idempotency window has passed.
+                // The idle time that `empty_since` implies is too long if the wall clock has jumped forward.
+                // Removing the hub too early would forget the ids of recent requests, and their retries would
+                // be executed again. So cap the idle time: the hub is kept for at least one more idempotency
+                // window, the time for which it recognizes duplicate requests.
                 let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
                 let idle_max = self.removal_delay(&name).saturating_sub(Duration::from_secs(window));
                 entry.last_used_at =
@@ -205,8 +210,8 @@ impl Entry {
     }
 }
 
-/// Converts `since`, a time on the hub's clock, to an `Instant`. `now` is that clock's current time, and is
-/// used if `since` is `None`. The result is at most `elapsed_max` ago.
+/// Converts `since`, a time on the hub's clock, to an `Instant`, given that the clock now reads `now`. The
+/// result is at most `elapsed_max` ago. It is the current instant if `since` is `None`.
 fn to_instant(now: Time, since: Option<Time>, elapsed_max: Duration) -> Instant {
     let elapsed =
         Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0))).min(elapsed_max);

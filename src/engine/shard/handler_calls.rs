@@ -1,10 +1,12 @@
 //! A shard's calls to the application's event handlers, and its queues of *notifications*: `disconnected`
 //! events, and presence events.
 //!
-//! Each call whose result is awaited runs in its own task, so that no handler blocks the shard. A failed
-//! notification moves to the back of its queue, so that it does not block others. No further notification of
-//! that queue is then started until a delay, the *backoff*, has passed. The backoff ends early if a
-//! notification in flight from that queue needs no retry, or if the handler configuration changes.
+//! Each call runs in its own task, so that no handler blocks the shard.
+//!
+//! A notification that must be retried moves to the back of its queue, so that it does not block others. No
+//! further notification of that queue is then started until a delay, the *backoff*, has passed. The backoff
+//! ends early if the handler configuration changes, or if another notification of that queue, which was
+//! already in flight, succeeds or fails permanently.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -99,9 +101,11 @@ impl HandlerCalls {
         Some(Input::SetNotifyDisconnected(self.handlers.has_disconnected_handler(&self.hub)))
     }
 
-    /// Adds the results of finished tasks to `results`, up to a length of `count_max`, and then drains it
-    /// into the shard inputs that are returned. A notification that must be retried is queued again instead.
-    /// Also starts queued notifications.
+    /// Converts the results of finished tasks into inputs for the shard. `results` holds those that `wait`
+    /// has collected. More are added, up to a total of `count_max`, and `results` is left empty.
+    ///
+    /// A notification that must be retried produces no input, and is queued again. Also starts the queued
+    /// notifications that may be sent now.
     pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
         // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
         // never see them.

@@ -39,8 +39,8 @@ impl ShardMetrics {
         Self { counters, hub, queued_records: 0, pending_presence_events: 0, open_streams: 0 }
     }
 
-    /// Links the record that the shard has just created for `command` to the trace span of the application's
-    /// request.
+    /// Links the record that the shard has just proposed for `command` to `span`, the trace span of the
+    /// application's request. Does nothing if the request is not traced, or the command has no record.
     pub(super) fn on_command(&self, shard: &Shard, command: CommandId, span: Option<SpanIds>) {
         if let Some((traces, span)) = self.hub.traces.as_ref().zip(span)
             && let Some(key) = shard.last_proposed_key(command)

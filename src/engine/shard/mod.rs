@@ -95,8 +95,8 @@ pub(super) struct AttachReply {
 /// The result of a command, and the offset up to which the shard had applied the log by then.
 pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Offset>);
 
-/// A read-only query that runs once the shard is live and has applied the log up to `not_before`, if that is
-/// set.
+/// A read-only query. It runs once the shard accepts sockets and, if `not_before` is set, has applied the log
+/// up to that offset.
 pub(super) struct Query {
     pub not_before: Option<Offset>,
     pub run: Box<dyn FnOnce(&Shard) + Send>,
@@ -526,8 +526,9 @@ impl ShardTask {
         }
     }
 
-    /// Reads old records for a subscription in a new task, which then sends the scan back to the shard's
-    /// inbox. It does so after an error too: the shard uses what was read, and asks for the rest later.
+    /// Reads old records for a subscription in a new task. `scan` says where to start and collects what is
+    /// read. The task then sends `scan` back to the shard's inbox, even after an error: the shard uses what
+    /// was read, and asks for the rest later.
     fn spawn_scan(&self, mut scan: Box<LogScan>) {
         let (scanner, log) = (Arc::clone(&self.scanner), Arc::clone(&self.hub.log));
         let (inbox, fatal_errors) = (self.own_inbox.clone(), self.fatal_errors.clone());
@@ -544,8 +545,8 @@ impl ShardTask {
         });
     }
 
-    /// Advances `seen_offset` after this boot's `NodeStarted` record was ignored, so that a new one is
-    /// appended.
+    /// Handles a `NodeStarted` record of this boot that the fold has ignored as stale. Advances
+    /// `HubContext::seen_offset`, which makes the task that is starting the hub append a new record.
     fn on_stale_start(&self) {
         let shard = self.driver.shard();
         // All shards validate a `NodeStarted` record identically, so only shard 0 reports.
@@ -563,9 +564,12 @@ impl ShardTask {
         self.fatal_errors.raise(FatalError::DeclaredGone(self.hub.name.clone()));
     }
 
-    /// Starts an append, then folds any records that the log has ready. While the hub awaits its rules, fails
-    /// the append instead, unless all its records are essential. The outcome of the append goes to the
+    /// Starts an append, then folds any records that the log has ready. The outcome of the append goes to the
     /// driver. An error from this function means that the log can't be read.
+    ///
+    /// While the hub runs without its rules (`awaits_rules`), the append fails at once, unless all its
+    /// records are *essential*: they free space or keep the hub running, like those that a full log still
+    /// accepts.
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
         if self.hub.awaits_rules.load(Ordering::Acquire) && !records.iter().all(|r| r.body.is_essential()) {
             // The hub was started without its rules, usually because storage was too full to append them.

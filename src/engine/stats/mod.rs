@@ -54,7 +54,7 @@ pub struct HubClusterCounts {
     pub silent_nodes: Vec<NodeName>,
     /// True if this gateway is the hub's leader.
     pub is_leader: bool,
-    /// The numbers of sessions that are held by this gateway, by others and by nobody.
+    /// The numbers of sessions whose holder is this gateway, another gateway, or none.
     pub ownership: HolderCounts,
     /// The number of records that this gateway has not read yet.
     pub lag_records: u64,

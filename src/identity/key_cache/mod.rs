@@ -4,16 +4,18 @@
 //! does all fetching, so dropping a request never cancels a fetch. A request is handled according to whether
 //! the key that signed its token is in the cache:
 //!
-//! | Token's key | Last fetch | Request |
+//! | Token's key | State of fetching | Request |
 //! |---|---|---|
 //! | known | any | proceeds at once |
-//! | unknown | failed | fails at once as "unavailable"; the loop keeps retrying |
-//! | unknown | succeeded | triggers a fetch, or joins the pending one, and waits for it |
-//! | unknown | succeeded, and a request triggered a fetch within the cooldown | is refused at once |
+//! | unknown | the first fetch, or one that a request triggered, has not finished | waits for that fetch |
+//! | unknown | the last fetch failed | fails at once as unavailable; the loop keeps retrying |
+//! | unknown | the last fetch succeeded, and no cooldown is running | triggers a fetch and waits for it |
+//! | unknown | the last fetch succeeded, and a cooldown is running | fails at once: the token is refused |
 //!
-//! The *cooldown* is the setting `keys_cooldown_seconds`. A key counts as unknown if it was last fetched more
-//! than `KEYS_AGE_MAX` ago. A request for an unknown key also fails as "unavailable" if too many requests are
-//! already waiting.
+//! A *cooldown* starts whenever a request triggers a fetch, and lasts `keys_cooldown_seconds`. A key counts
+//! as unknown if it was last fetched more than `KEYS_AGE_MAX` ago. *Unavailable*
+//! (`TokenError::IssuerUnavailable`) means that the token can't be checked now, and may be valid. A request
+//! for an unknown key also fails in that way if too many requests are already waiting.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -135,8 +137,8 @@ impl KeyCache {
     }
 
     /// Replaces the cached keys, even with an empty set: a key that is no longer listed has been revoked.
-    /// Also updates the fetch status, which wakes the waiting requests. `previous_status` is the status from
-    /// before the fetch.
+    /// `previous_status` is the status from before the fetch. Sets the status to `Done`, which wakes the
+    /// waiting requests, unless a request has asked for another fetch while this one was in flight.
     fn store_keys(&self, keys: PublicKeys, previous_status: FetchStatus) {
         let (issuer, ids) = (&self.issuer, keys.ids());
         let count = ids.len();

@@ -3,15 +3,16 @@
 //! Each hub's backup is crash-consistent: it has the checkpoints from one point in time and the log up to a
 //! later one. Different hubs are captured at different times.
 //!
-//! A gateway that starts from a backup must not continue its sessions, because it could reuse sequence ids
-//! that were assigned after the backup was made (R1). Each hub's `meta.redb` therefore gets a backup flag,
-//! which makes the first start begin a new epoch and end the sessions. The secret that signs reconnection
-//! tokens is not copied.
+//! A gateway that starts from a backup must not continue the sessions in it. They may have received further
+//! messages after the backup was made, and the gateway would assign those sequence ids again (R1). So in each
+//! hub's copy of `meta.redb`, the file with its checkpoints and epoch, a *backup flag* is set. It makes the
+//! first start begin a new epoch and end the sessions. The secret that signs reconnection tokens is not
+//! copied.
 //!
 //! Files are written in this order:
 //!
 //! 1. The marker file `copying`, and the lock file `lock`.
-//! 2. For each hub, `meta.redb` (its checkpoints and epoch) with the flag, and then the segments.
+//! 2. For each hub, `meta.redb` with the backup flag, and then the segments.
 //! 3. The self-signed certificate's files, if there are any.
 //! 4. `format`, which holds the directory's version, after which `copying` is removed.
 //!
@@ -44,7 +45,8 @@ use super::segments::{record_batch, segment};
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 
-/// The size at which one read from a segment stops, in bytes. The last record batch of a read may exceed it.
+/// The size at which one read from a segment stops, in bytes. A read returns whole *record batches*, the runs
+/// of records that a segment stores as one value, so it may exceed this size by part of a batch.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The result of backing up one hub.
@@ -65,8 +67,8 @@ pub struct Backup<'a> {
     pub target: &'a Path,
     /// Set to cancel the backup.
     pub is_cancelled: &'a AtomicBool,
-    /// The current kernel boot id, if the system has one. If a closed log has unsynced writes from before the
-    /// machine restarted, they may be lost, so that log is not copied.
+    /// The current kernel boot id, if the system has one. `copy_closed_hub` uses it to detect that the
+    /// machine has restarted while a log had unsynced writes.
     pub boot_id: Option<&'a str>,
 }
 
@@ -143,9 +145,11 @@ impl Backup<'_> {
         result
     }
 
-    /// Copies a hub whose log is closed. Returns the number of records copied, or `None` without copying
-    /// anything if a restart of the machine may have lost unsynced data. Such a hub would restart empty
-    /// anyway.
+    /// Copies a hub whose log no gateway has open. Returns the number of records copied.
+    ///
+    /// Returns `None`, and copies nothing, if the log had unsynced writes and the machine may have restarted
+    /// since, so that those writes may be lost. A gateway would not use such a log either: it would start the
+    /// hub empty.
     pub fn copy_closed_hub(&self, hub: &HubName) -> Result<Option<u64>> {
         let path = self.source.hub_path(hub);
         let meta_path = path.join(META_FILE);
@@ -186,11 +190,14 @@ impl Backup<'_> {
         self.copy_segments(&directory, &bases, end, read_batches).map(Some)
     }
 
-    /// Copies the log up to `end`, keeping each segment's *base*, the offset of its first record. Then syncs
+    /// Copies the log's records before `end` to `directory`, the hub's directory in the backup. Then syncs
     /// the copy and its `meta.redb`. Returns the number of records.
     ///
-    /// `read_batches(base, from, until)` returns the first record batches that start in `from..until`, from
-    /// the source segment at `base`. It returns an empty list if there are none.
+    /// `bases` has the *base* of each source segment: the offset of its first record. The copy is divided
+    /// into segments at the same offsets.
+    ///
+    /// `read_batches(base, from, until)` reads from the source segment at `base`. Of the record batches that
+    /// start in `from..until`, it returns one or more from the beginning, or an empty list if there are none.
     fn copy_segments(
         &self,
         directory: &Path,

@@ -113,7 +113,9 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Checks the version in the `format` file. If `may_create` is true, a new directory gets that file.
+    /// Checks the version in the `format` file. If the file is missing, it is created if `may_create` is true
+    /// and the directory is new, meaning that it has no `hubs/`. Fails if the directory is an unfinished
+    /// backup.
     fn check_format(&self, may_create: bool) -> Result<()> {
         let path = self.path.join(FORMAT_FILE);
         if !path.exists() && self.path.join(BACKUP_MARKER_FILE).exists() {
@@ -273,8 +275,11 @@ impl DataDirectory {
         if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
     }
 
-    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged. Normally works even on
-    /// a full disk, because it only renames and deletes files, unless `meta.redb` is missing.
+    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged.
+    ///
+    /// It first renames `meta.redb` to `removed.redb`, after which the hub counts as removed, and then
+    /// deletes the files. That needs no space, so it normally works on a full disk. Only if `meta.redb` is
+    /// missing must `removed.redb` be created as a new file.
     ///
     /// If interrupted, the hub is either intact or counts as removed. In the latter case the next start, or
     /// the next use of the hub, deletes the remaining files.

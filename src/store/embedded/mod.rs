@@ -1,7 +1,9 @@
 //! The embedded store, which keeps each hub's log on local disk, or in memory if the hub's durability is
 //! `memory`.
 //!
-//! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`.
+//! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`. On disk,
+//! durability `sync` syncs each commit, whereas `os` only hands it to the operating system. Logs and
+//! checkpoints are kept in files of redb, an embedded database.
 //!
 //! # Layout
 //!

@@ -127,7 +127,8 @@ pub enum ScanItem<'a> {
 struct LogRequirements {
     /// True if at least one segment must exist.
     has_segments: bool,
-    /// True if the log must reach its high-water mark. False if the next start begins a new epoch anyway.
+    /// True if the log must reach its high-water mark. False if the next start begins a new epoch anyway,
+    /// because the hub is a backup or a reboot may have lost its unsynced writes.
     must_reach_high_water: bool,
 }
 

@@ -5,7 +5,7 @@
 //! only after its sequence ack or the end of its session is recorded. So every write *claims* (reserves) its
 //! space first, and must leave an amount free that depends on its [`Priority`]. *Essential* writes, which
 //! free space or keep a hub running, may use all free space. The *reserve* is a quarter of the space that the
-//! store can use, between 1 and 256 MiB:
+//! store can use (the free space plus the size of its own files), but between 1 and 256 MiB:
 //!
 //! | Free space below | Effect |
 //! |---|---|
@@ -212,8 +212,9 @@ impl SpaceTracker {
         }
     }
 
-    /// Measures the free space. If that alone does not put the reserve at its maximum, also measures the size
-    /// of the store's own files to update `capacity`, at most once per `SCAN_INTERVAL`.
+    /// Measures the free space, and updates `capacity`, from which the reserve is computed. That needs the
+    /// size of the store's own files, which is slow to measure. So they are measured at most once per
+    /// `SCAN_INTERVAL`, and not at all while so much space is free that the reserve is at its maximum anyway.
     fn measure_capacity(&self) {
         let mut state = self.state.lock();
         self.measure(&mut state);

@@ -40,9 +40,9 @@ pub struct NatsCluster {
 }
 
 impl NatsCluster {
-    /// Starts to answer the probes addressed to `boot` or to any gateway, until the heartbeat log is closed.
-    /// They are answered on the main connection to NATS and on the *standbys*, the idle connections to each
-    /// configured server.
+    /// Starts to answer the probes addressed to any gateway or to `boot`, this gateway's own id, until the
+    /// heartbeat log is closed. They are answered on the main connection to NATS and on the *standbys*, the
+    /// idle connections to each configured server.
     pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
         self.answer_probes_on(&self.connection.client, boot).await?;
         for standby in &self.connection.standbys {
@@ -171,7 +171,8 @@ fn add_stream(
     let problems = &mut report.problems;
     problems.extend(kind.check_settings(&connection.settings, &info).err().map(|error| error.to_string()));
     let has_leader = info.is_from_leader();
-    // A server that is out of space stops replicating, which looks as if it were down.
+    // A server that is out of space stops replicating, which looks as if it were down. So while storage is
+    // exhausted, don't report a missing leader or a silent replica as a server that is down.
     let is_out_of_space = connection.space.is_exhausted();
     if !has_leader && !is_out_of_space {
         problems.push(format!(

@@ -39,9 +39,12 @@ impl KeyValueStore {
         Self { stream: StreamKind::Keys.stream(connection) }
     }
 
-    /// Reads the reconnection secret, or creates it if there is none. If the secret is missing from a stream
-    /// that has been written to, first forces leader elections to look for it on other replicas. Does not
-    /// retry after an error, and fails if another gateway creates the secret first.
+    /// Reads the reconnection secret, or creates it if there is none. Does not retry after an error, and
+    /// fails if another gateway creates the secret first.
+    ///
+    /// If the secret is missing from a stream that has been written to, only the leader's replica may have
+    /// lost it. So before creating a new one, this forces leader elections to look for the secret on other
+    /// replicas.
     pub async fn secret(&self) -> Result<[u8; 32]> {
         let subject = self.subject("reconnection");
         let mut message = self.stream.last_message(&subject).await?;

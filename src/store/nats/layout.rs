@@ -23,8 +23,10 @@ const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 const UNLIMITED: i64 = -1;
 const MIB: u64 = 1 << 20;
 /// The size of a log's reserve: the number of bytes by which *essential* records, such as those that move or
-/// end sessions, may exceed the log's size limit. The queue of appends that wait to be sent to NATS has the
-/// same reserve. The records of subscription workers may use half of it.
+/// end sessions, may exceed the log's size limit. The records of subscription workers may use half of the
+/// reserve. `LogLimit::new` gives a smaller reserve to a log whose stream has a small `max_bytes`.
+///
+/// The queue of appends that wait to be sent to NATS has a reserve of this size too.
 pub const RESERVE_BYTES: u64 = 64 * MIB;
 /// The storage that is divided among the streams if each needs a size limit (`max_bytes`), but the total
 /// storage of NATS is unknown or unlimited. In bytes.
@@ -46,8 +48,9 @@ impl LogLimit {
     /// Returns the limit of a log. `hub_log_bytes_max` is the configured limit. `max_bytes` is the limit that
     /// NATS enforces on the log's stream, and is negative if there is none.
     ///
-    /// The result stays below `max_bytes` by twice the reserve: once for essential records, and once for
-    /// other gateways' writes in flight, which this gateway can't see.
+    /// The result's `bytes_max` is at most `hub_log_bytes_max`, and stays below `max_bytes` by twice the
+    /// reserve: once for essential records, and once for other gateways' writes in flight, which this gateway
+    /// can't see. The reserve is `RESERVE_BYTES` or a quarter of `max_bytes`, whichever is smaller.
     pub fn new(hub_log_bytes_max: u64, max_bytes: i64) -> Self {
         let max_bytes = u64::try_from(max_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
         let reserve_bytes = RESERVE_BYTES.min(max_bytes.div_ceil(4));
@@ -64,8 +67,8 @@ pub enum StreamKind {
     Heartbeats,
     /// The checkpoints of all logs.
     Checkpoints,
-    /// The key-value stream for the secret that signs reconnection tokens, high-water marks and the entries
-    /// that mark hubs as lost.
+    /// The key-value stream. It holds the secret that signs reconnection tokens, the logs' high-water marks,
+    /// and the entries that mark hubs as lost.
     Keys,
 }
 
@@ -120,8 +123,8 @@ impl StreamKind {
         }
     }
 
-    /// Returns the subject prefix of a log's checkpoints. The heartbeat log uses `_` in place of a hub name,
-    /// which can't collide, because no hub name starts with `_`.
+    /// Returns the subject prefix of the checkpoints of this stream's log. The prefix ends with the hub's
+    /// name, or with `_` for the heartbeat log. The two can't collide, because no hub name starts with `_`.
     pub fn checkpoint_subject(&self, settings: &NatsSettings) -> String {
         let token = if let Self::Hub(hub) = self { hub_token(hub) } else { "_".to_owned() };
         settings.subject(&format!("cp.{token}"))
@@ -133,7 +136,8 @@ impl StreamKind {
         matches!(self, Self::Hub(_)).then_some(settings.hub_log_bytes_max)
     }
 
-    /// Creates the stream with a new epoch if it does not exist, then checks its settings.
+    /// Creates the stream with a new epoch if it does not exist. In either case, checks the stream's settings
+    /// and returns its state.
     pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<StreamInfo> {
         self.ensure_with_generation(connection, 0).await
     }

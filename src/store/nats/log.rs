@@ -58,8 +58,9 @@ impl NatsLog {
         }
         let fetcher_task = run_fetcher(Arc::clone(&fetcher), subscription, kind.clone(), Arc::clone(losses));
         // Run the fetcher and the batcher in one task. The batcher sends a batch only after the fetcher has
-        // seen the previous one. Sharing a task lets the batcher send at once, without waiting for the
-        // shards' tasks that the fetcher has woken.
+        // seen the previous one, at which point the fetcher wakes both the batcher and the shards. In a task
+        // of its own, the batcher might be scheduled after the shards. In the fetcher's task, it sends at
+        // once.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
         let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
         let checkpoint_sets =
@@ -83,8 +84,11 @@ impl NatsLog {
 }
 
 /// Runs a fetcher until it stops, then fails the log with the fetcher's error. `subscription` receives the
-/// copy that NATS sends of each newly stored message. If the error is lost history, a gateway tries to record
-/// that in NATS before it fails the log. A loss that callers have seen is then still known after a restart.
+/// copy that NATS sends of each newly stored message.
+///
+/// If the error is lost history, a gateway tries to record the loss in NATS before it fails the log. This
+/// order ensures that a loss which the log's users have seen is still known after a restart, provided that
+/// NATS accepts the entry.
 async fn run_fetcher(
     fetcher: Arc<Fetcher>,
     subscription: Subscriber,
@@ -141,7 +145,8 @@ impl Log for NatsLog {
         let task = tokio::spawn(timeout(time_limit, async move {
             let mut last_end_query = last_end_query.lock().await;
             let sequence = match *last_end_query {
-                // Reuse the response to a request that was sent after this call started.
+                // Another call may have asked the leader while this one waited for the lock. If it sent its
+                // request after this call started, the response is recent enough to reuse.
                 Some((requested_at, sequence)) if requested_at > called_at => sequence,
                 _ => last_end_query.insert((Instant::now(), last_sequence(&fetcher).await?)).1,
             };

@@ -51,7 +51,8 @@ pub struct LossTracker {
     /// The highest generation seen.
     generation: AtomicU64,
     /// The generation when the cluster stream was last known to be intact. If this gateway finds a rollback
-    /// and the stored generation is higher, another gateway has already recorded that rollback.
+    /// and the generation in NATS is already higher than this one, another gateway has recorded that
+    /// rollback, and the generation is not raised again.
     intact_generation: AtomicU64,
     /// The losses that this process has found or read.
     known_losses: Mutex<BTreeMap<HubName, Loss>>,
@@ -97,7 +98,8 @@ impl LossTracker {
         Err(error)
     }
 
-    /// Raises the generation if the cluster stream was rolled back while no gateway ran.
+    /// Raises the generation if the cluster stream was rolled back while no gateway ran, which its high-water
+    /// mark reveals. Call it at startup.
     pub async fn check_cluster(&self) -> Result<()> {
         let generation = self.generation().await?;
         if let Err((_, error)) = self.check_high_water_mark(&StreamKind::Heartbeats).await? {
@@ -173,9 +175,11 @@ impl LossTracker {
         Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
     }
 
-    /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, and marks the
-    /// hub's epochs as retired. `deleted_epoch` is the epoch that the stream had, or `None` if that is
-    /// unknown.
+    /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, so that the hub
+    /// can be created again. `deleted_epoch` is the epoch that the stream had, or `None` if that is unknown.
+    ///
+    /// First marks `deleted_epoch`, and the epochs named in the loss and in the high-water mark, as retired.
+    /// This keeps a gateway that still remembers the old log from treating the hub as lost.
     pub async fn retire(&self, hub: &HubName, deleted_epoch: Option<LogEpoch>) -> Result<()> {
         let kind = StreamKind::Hub(hub.clone());
         let mark_epoch = self.keys.high_water_mark(&kind).await?.map(|(epoch, _)| epoch);
@@ -191,9 +195,12 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Returns the hub's loss, if it is recorded in NATS or in `known_losses`. If only one of the two has it,
-    /// copies it to the other. A command-line tool writes nothing to NATS. A loss in a retired epoch is
-    /// forgotten instead.
+    /// Returns the hub's loss as a `HistoryLost` error, if one is recorded in NATS or in `known_losses`. Also
+    /// brings the two in line:
+    ///
+    /// * A loss in a retired epoch is ignored, and removed from `known_losses`.
+    /// * A loss that only NATS has is added to `known_losses`.
+    /// * A loss that only `known_losses` has is written to NATS, except by a command-line tool.
     pub async fn sync_hub(&self, hub: &HubName) -> Result<Option<StoreError>> {
         let known_loss = self.known_losses.lock().get(hub).cloned();
         let stored_loss = self.read_loss(hub).await?;
@@ -225,8 +232,8 @@ impl LossTracker {
             }
         }
         for hub in self.hubs().await? {
-            // Get the fetcher before reading the loss, because a fetcher that is opened later may belong to
-            // the hub's next epoch.
+            // Get the fetcher before reading the loss. In between, an operator may clear the loss, and the
+            // hub may be opened with a new log. The fetcher of that log must not be stopped for the old loss.
             let fetcher = self.open_fetchers.lock().get(&hub).and_then(|(fetcher, _)| fetcher.upgrade());
             if let Some((loss, fetcher)) = self.sync_hub(&hub).await?.zip(fetcher) {
                 fetcher.report_loss(loss);
@@ -235,9 +242,13 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Compares a stream with its high-water mark. Returns the stream's state if it is intact, or `None` if
-    /// it does not exist and that is no loss. The inner error is a loss, with the epoch that it happened in.
-    /// The outer error means that the check itself failed.
+    /// Compares a stream with its high-water mark. Returns one of:
+    ///
+    /// * `Ok(Ok(Some(info)))`: the stream's state. No loss was found.
+    /// * `Ok(Ok(None))`: the stream does not exist, and that is no loss, because it has no mark or the mark's
+    ///   epoch is retired.
+    /// * `Ok(Err((epoch, error)))`: the log of `epoch` has lost history.
+    /// * `Err(_)`: the check itself failed.
     async fn check_high_water_mark(
         &self,
         kind: &StreamKind,
@@ -260,7 +271,8 @@ impl LossTracker {
         }
     }
 
-    /// Records a hub's loss. If NATS does not accept the entry now, the next sync stores it.
+    /// Records a hub's loss in `known_losses` and in NATS. If NATS does not accept the entry now, the next
+    /// call of `sync` stores it. Does nothing unless `error` is `HistoryLost`.
     async fn record_hub(&self, hub: &HubName, epoch: LogEpoch, error: &StoreError) {
         let StoreErrorCause::HistoryLost { detail: evidence, .. } = &error.cause else { return };
         let evidence = strip_loss_advice(evidence).to_owned();

@@ -71,17 +71,18 @@ pub struct NatsStore {
     is_gateway: bool,
     /// The open logs, or `None` once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
-    /// Held from counting the hubs until a new hub's stream is created, so that concurrent calls can't exceed
-    /// `hubs_max`.
+    /// Held from counting the hubs until a new hub's stream is created, so that concurrent calls of `create`
+    /// can't exceed `hubs_max`.
     create_lock: tokio::sync::Mutex<()>,
     /// Limits concurrent calls of `exists` to `LOOKUPS_MAX`.
     lookup_permits: tokio::sync::Semaphore,
 }
 
 impl NatsStore {
-    /// Connects to NATS as the gateway with boot id `boot`, checks the servers, and creates the streams that
-    /// belong to no hub. Then checks the heartbeat log for a rollback, and starts the tasks that answer
-    /// probes, track lost hubs and update that log's high-water mark.
+    /// Connects to NATS as the gateway with boot id `boot`, checks the servers, and creates the missing
+    /// streams that belong to no hub. If the heartbeat log has been rolled back, marks all existing hubs as
+    /// lost. Then starts the tasks that answer probes, track lost hubs and update the heartbeat log's
+    /// high-water mark.
     ///
     /// # Errors
     /// `Unreachable` if NATS does not respond within 15 s.
@@ -110,7 +111,8 @@ impl NatsStore {
         connection.unless_denied(open).await
     }
 
-    /// Returns true if a gateway answers a probe, or if the probe is inconclusive.
+    /// Returns true if a gateway may be running: one answers a probe, or all probes fail or time out. Returns
+    /// false only if NATS reports that no gateway listens for probes.
     pub async fn has_gateways(&self) -> bool {
         let attempt = || async {
             match self.cluster.send_probe(None).await {
@@ -185,9 +187,11 @@ impl NatsStore {
         self.with_logs(|logs| Arc::clone(logs.entry(hub).or_insert(log)))
     }
 
-    /// Makes one attempt to open a hub's log. Fails if the hub is lost. A gateway, unlike a command-line
-    /// tool, also creates the stream if it is missing, checks the stream's settings, and starts to maintain
-    /// its high-water mark.
+    /// Makes one attempt to open a hub's log. Fails if the hub is lost.
+    ///
+    /// A command-line tool fails with `NoSuchHub` if the hub has no stream. A gateway creates the stream in
+    /// that case. A gateway also checks that no other gateway set stores the hub, checks the stream's
+    /// settings, and starts to maintain the log's high-water mark.
     async fn try_open(&self, hub: &HubName) -> Result<Arc<NatsLog>> {
         let kind = StreamKind::Hub(hub.clone());
         let info = match self.losses.check_hub(hub).await? {

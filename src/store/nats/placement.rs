@@ -1,5 +1,5 @@
-//! Keeps each hub in one *set* of gateways, where several sets share a NATS cluster and each has its own
-//! `nats_prefix`.
+//! Ensures that each hub is served by only one *set* of gateways. This matters if several sets share a NATS
+//! cluster, each with its own `nats_prefix`.
 //!
 //! Two copies of a hub would each acknowledge messages that the other's sessions never get. So a hub belongs
 //! to the set that has its stream, and the configuration decides only where a new hub is created.

@@ -58,7 +58,8 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     // limit separately.
     let connected_result = check_server(settings, &server.server_name, &server.version, usize::MAX)
         .and_then(|()| check_max_payload(connection));
-    // The connected server is usually monitored too. Report its problem only once.
+    // The connected server usually has a monitoring URL too. To avoid reporting its problem twice, leave out
+    // `connected_result` if any monitored server has a wrong setting.
     let is_reported =
         monitored_results.iter().any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_transient()));
     let connected_result = Some(connected_result).filter(|_| !is_reported);

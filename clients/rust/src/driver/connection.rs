@@ -12,7 +12,8 @@ use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use crate::event::Direction;
 use crate::socket::{Dialer, Resume, Socket, SocketEvent};
 
-/// The longest pause before an attempt to connect grows by this much with each failed attempt.
+/// The pause before an attempt to connect is random, between zero and a bound. That bound grows by this much
+/// with each failed attempt, up to `BACKOFF_MAX`.
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
 /// The upper bound of the pause before an attempt to connect.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -31,10 +32,11 @@ pub(super) struct Connection {
     attempts: u32,
     /// Why the last socket or attempt ended, as human-readable text.
     pub reason: String,
-    /// True if `reason` says why the gateway has ended the session. Later failures then don't overwrite
-    /// `reason`, because the refusal of the next resume would be less informative.
+    /// True if `reason` says why the gateway has ended the session. The client still tries to resume, and is
+    /// refused with a less informative reason, which must not overwrite `reason`.
     is_reason_final: bool,
-    /// The text of the gateway's `disconnected` message on this socket.
+    /// The text of the `disconnected` message, in which the gateway says why it is about to close this
+    /// socket.
     pub disconnect_message: Option<String>,
     on_frame: Option<FrameCallback>,
 }

@@ -6,9 +6,9 @@
 //! Messages that such a rewind repeats are dropped here.
 //!
 //! The client can save its state in a *store*, from which a later process continues the session. But how far
-//! a group was read is kept only in memory. A saved position could be older than what the application had
-//! committed before a crash, and rewinding from there would repeat messages. So a process rewinds only from a
-//! message or a join that it has seen itself.
+//! a group was read is kept only in memory. If it were saved, then after a crash it could lag behind the
+//! messages that the application has already processed, and a rewind from there would repeat them. So a
+//! process rewinds only from a message or a join that it has seen itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +31,9 @@ struct Cursor {
     /// one revision, so a session can be lost after only some of them have arrived.
     checksums: Vec<u32>,
     /// True if `checksums` is known to list every message of this revision that the session has received.
-    /// Otherwise, an earlier process may have received some of them. It is known if this process has seen an
-    /// earlier revision, or if the revision is that of the join.
+    /// That is the case if this process has seen an earlier revision of the group, or if the revision is that
+    /// of the join. Otherwise an earlier process may have received the first messages of this revision, and
+    /// `checksums` would lack those.
     is_exact: bool,
 }
 
@@ -45,7 +46,9 @@ struct Repeat {
     revision: u64,
     #[prost(fixed32, tag = 2)]
     checksum: u32,
-    /// The message's sequence id in the current session, once it has arrived again.
+    /// The message's sequence id in the current session, once it has arrived again. From then on, only a
+    /// message with this id matches. So an equal message of the same revision is not dropped too, but the
+    /// repeat is dropped again if the gateway resends it after a restart of the client.
     #[prost(uint64, optional, tag = 3)]
     sequence_id: Option<u64>,
 }
@@ -103,8 +106,8 @@ pub(super) struct Groups {
     groups: BTreeMap<GroupName, Group>,
     /// How far each group has been read. A group has no entry while this process does not know that.
     cursors: BTreeMap<GroupName, Cursor>,
-    /// The groups whose rejoin rewinds to exactly where the lost session stopped, so that the rewind can
-    /// supply every message that was missed.
+    /// The groups whose next rejoin can be reported as complete (`Event::Rejoined`): it rewinds to exactly
+    /// where the lost session stopped, and no earlier rejoin may have left a gap unreported.
     exact_rejoins: BTreeSet<GroupName>,
     /// The groups whose first join an earlier process has submitted, without saving its outcome.
     restored_joins: BTreeSet<GroupName>,
@@ -126,10 +129,12 @@ impl Groups {
         }
     }
 
-    /// Returns the groups to save in the client's store. `has_unprocessed_messages` is true if the
-    /// application has yet to process messages of a lost session. The next process would not get those, so
-    /// each joined group is saved as needing a rejoin. That rejoin's `Event::Rejoined` tells the application
-    /// that messages may be missing.
+    /// Returns the groups to save in the client's store.
+    ///
+    /// `has_unprocessed_messages` is true if the application has yet to process messages of a lost session.
+    /// Those messages exist only in this process, so a crash would lose them. Each joined group is then saved
+    /// as needing a rejoin, even if it has been rejoined already, so that the next process gets an
+    /// `Event::Rejoined` which says that messages may be missing.
     pub fn stored(&self, has_unprocessed_messages: bool) -> BTreeMap<GroupName, Group> {
         let mut groups = self.groups.clone();
         for group in groups.values_mut() {
@@ -165,7 +170,8 @@ impl Groups {
             Ok(ack) => {
                 let is_first = !group.is_joined;
                 if ack.rewind.is_some_and(|rewind| rewind.rewound > 0) {
-                    // The application has asked for these messages.
+                    // The application has asked for this rewind, so don't drop its messages as repeats, even
+                    // if they were received before.
                     group.first_new_revision = 0;
                     group.repeats.clear();
                 }
@@ -235,8 +241,8 @@ impl Groups {
     }
 
     /// Marks each joined group for a rejoin, and notes the messages that the rejoin will repeat. The rejoin
-    /// continues after the last message *received*, not the last one processed, because the application still
-    /// gets the messages that the lost session has received.
+    /// continues after the last message *received*, not the last one processed, because messages that were
+    /// received but not processed stay in memory, and still reach the application.
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();
         self.initial_epoch = None;
@@ -247,8 +253,9 @@ impl Groups {
             if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
                 let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
                 group.repeats.extend(checksums.iter().map(repeat));
-                // If the previous rejoin was never answered, its rewind may have been incomplete. Messages
-                // before the cursor may then be missing, so the group does not belong in `exact_rejoins`.
+                // If `needs_rejoin` is still set, the session was lost before its own rejoin was answered.
+                // That rejoin's rewind may have skipped messages and still advanced the cursor. The next
+                // rejoin would not bring those, so it must not be reported as complete.
                 if group.is_joined && !group.needs_rejoin && group.epoch.is_some() {
                     self.exact_rejoins.insert(name.clone());
                 }
@@ -282,9 +289,13 @@ impl Groups {
         }
     }
 
-    /// Handles the outcome of a rejoin. A success is reported as `Event::Rejoined`. If the rewind was
-    /// refused, the rejoin is submitted again with a shorter rewind or none. Any other refusal is reported as
-    /// `Event::Failed`, and the group is forgotten.
+    /// Handles the outcome of a rejoin:
+    ///
+    /// * A success is reported as `Event::Rejoined`.
+    /// * If the rewind was refused, because its position is no longer in the history (`Compacted`) or it is
+    ///   invalid or too large (`BadRequest`), the rejoin is submitted again with a shorter rewind or none.
+    /// * Any other refusal is reported as `Event::Failed`, and the group is forgotten.
+    /// * After any other error, such as the loss of the session, the group still needs a rejoin.
     pub fn on_rejoined(&mut self, session: &mut Session, request: Upstream, result: Result<Ack, Error>) {
         let Upstream::JoinGroup { group: name, rewind, .. } = &request else { return };
         let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
@@ -303,14 +314,16 @@ impl Groups {
             {
                 group.repeats.clear();
                 self.cursors.remove(name);
-                // A `Compacted` refusal names the oldest position that the history still has. Rewind from
-                // there only if the refused rejoin was in `exact_rejoins`. It has now been removed from that
-                // set, so this is tried only once. More tries might never end, because a busy group may prune
-                // its oldest message before each rejoin arrives.
+                // Choose the next rewind. The first of these that applies is used:
                 //
-                // Don't use the position if its epoch differs: the log may then be a restored backup, whose
-                // messages the application has already seen. The fallback is `NO_MESSAGES`, and if that was
-                // refused too, a join without a rewind.
+                // * The oldest position that the history still has, which a `Compacted` refusal names. This
+                //   needs `is_exact`, which is true only for the first try, because the group was removed
+                //   from `exact_rejoins` above. More tries might never end: a busy group may prune its oldest
+                //   message before each rejoin arrives. The position must also have the group's epoch.
+                //   Otherwise the log may be a restored backup, whose messages the application has already
+                //   seen.
+                // * `NO_MESSAGES`, unless that is what was refused.
+                // * No rewind.
                 let oldest = position.as_deref().filter(|position| {
                     is_exact && parse_position(position).map(|(epoch, _)| epoch) == group.epoch.as_deref()
                 });
@@ -333,9 +346,11 @@ impl Groups {
         let position = ack.position.as_deref().and_then(parse_position);
         (group.is_joined, group.needs_rejoin) = (true, false);
         group.epoch = position.map(|(epoch, _)| epoch.to_owned());
-        // If the group has no cursor, start one at the join's position, except in two cases: a rewind is
-        // about to deliver earlier messages, or an earlier process sent the join and may have received later
-        // messages.
+        // If the group has no cursor, start one at the join's position, except in two cases in which that is
+        // not how far the group has been read:
+        //
+        // * An earlier process sent the join, and may have received later messages.
+        // * The join's rewind is about to deliver earlier messages.
         if !self.restored_joins.remove(name)
             && let Some((_, revision)) = position
             && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)

@@ -40,8 +40,9 @@ pub(super) struct Inbox {
     /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes` falls below a quarter of
     /// `bytes_max`.
     has_warned: bool,
-    /// The unprocessed messages of the last lost session, called *leftovers* here. The gateway won't send them
-    /// again, so they exist only in this process.
+    /// The unprocessed messages of the last lost session, called *leftovers* here. The gateway won't send
+    /// them again, so they exist only in this process. They are tracked so that the client's store can tell
+    /// the next process that messages may be missing.
     leftovers: HashSet<Watermark>,
     /// True if another session was lost while an earlier one still had leftovers. To bound the memory, those
     /// earlier leftovers are no longer tracked.
@@ -108,8 +109,9 @@ impl Inbox {
         session.notify(move || drop(messages.send((received, unread))));
     }
 
-    /// Marks a message as processed, and schedules a sequence ack for all messages before the first
-    /// unprocessed one. Wakes the transaction that waits to process that first one, if any.
+    /// Marks a message as processed, and schedules a sequence ack for all messages before the first one that
+    /// is still unprocessed. If a transaction has that unprocessed message as its input and is waiting in
+    /// `await_turn`, wakes the transaction.
     ///
     /// `state` is the application's state after `message`, and is saved once all earlier messages are
     /// processed too. If `message` is already acknowledged or belongs to a lost session, `state` goes into
@@ -144,8 +146,9 @@ impl Inbox {
         }
     }
 
-    /// Replies once all messages before `message` are processed. Replies with an error if `message` is
-    /// already acknowledged, its session is lost, or another transaction is waiting for it.
+    /// Replies once all messages before `message` are processed, so that a transaction may acknowledge
+    /// `message` as its input. Replies with an error if `message` is already acknowledged, its session is
+    /// lost, or another transaction is already waiting with the same input.
     pub fn await_turn(&mut self, session: &Session, message: &Watermark, reply: Reply<()>) {
         let result = match self.find(session, message) {
             Ok(0) => Ok(()),
@@ -178,8 +181,9 @@ impl Inbox {
             .collect();
     }
 
-    /// Clears `entries`, keeps the last state that the application gave with one of them, and fails the
-    /// waiting transactions with `error`. Messages that the application has not taken yet still reach it.
+    /// Clears `entries`, and fails the waiting transactions with `error`. If any entries have a `state`, the
+    /// last of those becomes `Inbox::state`, although earlier messages are unprocessed. Messages that the
+    /// application has not taken yet still reach it.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) {
         for entry in std::mem::take(&mut self.entries) {
             self.set_state(session, entry.state);

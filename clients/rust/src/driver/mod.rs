@@ -113,7 +113,8 @@ pub(crate) struct Driver {
     timer: Pin<Box<Sleep>>,
     /// The reply to `Builder::connect` (see `Setup::ready`). Taken when the first socket is established.
     ready: Option<Reply<bool>>,
-    /// The requests whose outcome has become unknown, for the event that reports the lost session.
+    /// The application's requests that may or may not have been executed when the session was lost. They are
+    /// collected here until `Event::SessionLost` reports them.
     unknown: Vec<Upstream>,
     /// True if a message on the current socket was ignored because the inbox is full. All later ones must be
     /// ignored too, until a resume brings them again.
@@ -180,8 +181,8 @@ impl Driver {
     /// there were none.
     fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_worked = false;
-        // Read from the socket before the timers fire, or a process that was paused would conclude that its
-        // socket is dead.
+        // Read from the socket before the timers fire. Otherwise a process that was paused would find its
+        // timeouts expired and conclude that the socket is dead, although frames are waiting to be read.
         for _ in 0..INPUTS_PER_TURN_MAX {
             let Poll::Ready((socket, event)) = self.connection.poll(context) else { break };
             self.on_socket_event(socket, event);
@@ -345,7 +346,8 @@ impl Driver {
         }
     }
 
-    /// Acknowledges what is processed, fails the outstanding requests, and forgets the session.
+    /// Prepares the end of the session: queues a sequence ack for the processed messages, fails the
+    /// outstanding requests with `reason`, and forgets the session and its groups. Does not close the socket.
     fn give_up_session(&mut self, reason: &Error) {
         if self.inbox.processed > 0 {
             self.session.send(Upstream::SequenceAck { sequence_id: self.inbox.processed });

@@ -53,8 +53,9 @@ impl Driver {
         let mut token = None;
         match &received {
             ServerMessage::Message { .. } if self.is_ignoring_messages || self.inbox.is_full() => {
-                // Ignore the message instead of pausing the socket, because the application may be waiting
-                // for an ack behind this message. A later resume delivers the message again.
+                // There is no room for this message. Ignore it, but keep reading from the socket, because the
+                // application may be waiting for an ack that comes after it. The state machine sees only an
+                // unknown frame, so the message is not acknowledged, and a later resume delivers it again.
                 self.is_ignoring_messages = true;
                 received = ServerMessage::Unknown;
             }
@@ -149,10 +150,14 @@ impl Driver {
         }
     }
 
-    /// Handles a failed attempt to connect. If the client has a session, this only reports the failure,
-    /// because a failed attempt does not show that the session has ended (R10). A client without a session
-    /// stops if the gateway has rejected its URL or token. While it opens its first session, it also stops
-    /// after any other failure, unless the gateway is busy and the timeout has not passed.
+    /// Handles a failed attempt to connect. The client stops in these two cases:
+    ///
+    /// * It has no session, and the gateway has rejected its URL or token.
+    /// * It has no session, `Builder::connect` is still waiting, and either the failure is not that of a busy
+    ///   gateway, or the time for opening the first session has run out.
+    ///
+    /// Otherwise the failure is only reported, as `Event::ConnectFailed`. In particular, a failed attempt
+    /// does not show that an existing session has ended (R10).
     fn on_connect_failed(&mut self, error: ConnectError) {
         self.lose_socket(|connection| connection.drop_socket(&error.to_string()));
         let timeout = self.settings.reconnect_timeout.unwrap_or(FIRST_SESSION_TIMEOUT);
@@ -216,8 +221,10 @@ impl Driver {
         let received = Received { message, frame, watermark: watermark.clone(), position };
         self.inbox.track(&mut self.session, &received);
         match delivery {
-            // A job is acknowledged on receipt, because its lease protects it. Otherwise a job that crashes
-            // its worker would come back with the session forever, without using up its attempts.
+            // A job is acknowledged on receipt. That can't lose it, because the subscription delivers it
+            // again if its lease runs out. If it stayed unacknowledged, a job that crashes this process would
+            // be resent on every resume, and as those resends don't count as attempts, it might never become
+            // a dead letter.
             Some(delivery) => self.workers.on_delivery(&mut self.session, received, delivery),
             None if is_presence || is_repeat => {}
             None => return self.inbox.deliver(&mut self.session, received),
@@ -236,14 +243,16 @@ impl Driver {
         let result = match outcome {
             Outcome::Done => success(false),
             Outcome::Duplicate => success(true),
-            // An earlier process has committed a transaction with different content for the same input
-            // message. The input is thus processed, so this counts as a duplicate.
+            // `PayloadMismatch` says that the ack id was already used for a different request. This ack id is
+            // derived from the transaction's input, so an earlier process has committed another transaction
+            // for the same input. The input is thus processed, and this counts as a duplicate.
             Outcome::Refused { error, .. } if has_input && error.name == ErrorName::PayloadMismatch => {
                 success(true)
             }
-            // `may_have_happened` says that another copy of the request is unanswered. If that copy had been
-            // executed, the gateway would have answered `Duplicate` instead of refusing this one. So the
-            // outcome is in doubt only after `InternalServerError`, which does not rule that out.
+            // `may_have_happened` says that the request was sent more than once, and one of the copies is
+            // unanswered. A refusal normally proves that this copy was not executed either, or the gateway
+            // would have answered `Duplicate`. The exception is `InternalServerError`, a temporary failure
+            // that says nothing about other copies. Only then is the outcome in doubt.
             Outcome::Refused { error, may_have_happened } => {
                 let is_in_doubt = may_have_happened && error.name == ErrorName::InternalServerError;
                 Err(Error::Refused { name: error.name, message: error.message, position }

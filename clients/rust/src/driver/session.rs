@@ -135,7 +135,8 @@ impl Session {
         // This can't fail: the id is free, and the state machine's limits on pending requests are disabled
         // (see `Settings::for_protocol`).
         let _ = self.protocol.request(self.now(), request.clone());
-        // A transaction with an input changes neither the stored requests nor the ack id counter.
+        // The store must be written, except for a transaction with an input. Such a request is not saved, and
+        // its ack id is derived from the input, so the saved `next_ack_id` does not change either.
         self.is_dirty |= !matches!(origin, Origin::Application { input: Some(_), .. });
         self.outstanding.insert(ack_id, Outstanding { request, origin, position: None });
     }

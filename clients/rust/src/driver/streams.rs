@@ -46,8 +46,8 @@ impl Stream {
     }
 
     /// Sends the end if the application has asked for it, and the gateway has confirmed the start and all
-    /// parts. The end must wait for them because it has no part number, so the gateway could not tell if it
-    /// had overtaken a refused part.
+    /// parts. The end carries no part number, so the gateway can't tell whether parts are missing before it.
+    /// If it were sent earlier and a part were refused, the stream would end without that part.
     fn send_end_if_due(&self, session: &mut Session) {
         if let Some((error, _)) = self.end.as_ref().filter(|_| self.start.is_none() && self.parts.is_empty())
         {

@@ -8,8 +8,11 @@ use tokio::sync::watch;
 use crate::error::Error;
 use crate::roster::Roster;
 
-/// The rosters by companion group. The value is `None` if only an earlier process has watched the group, or
-/// if the session is about to leave it. The group's messages are then dropped.
+/// The rosters by companion group. A value of `None` means that the session may be in the companion group,
+/// but nobody reads its messages, so they are dropped. That happens in two cases:
+///
+/// * An earlier process watched the group, and this process has not called `Client::watch` for it.
+/// * The application has dropped its `Presence`, and the request to leave has no outcome yet.
 pub(super) struct Watchers(BTreeMap<GroupName, Option<watch::Sender<Roster>>>);
 
 impl Watchers {
@@ -51,7 +54,8 @@ impl Watchers {
         closed.collect()
     }
 
-    /// Forgets a companion group that the session has left, unless it has a roster again.
+    /// Forgets a companion group that the session has left, unless it has a roster. It has one if the
+    /// application has started to watch the group in the meantime.
     pub fn on_left(&mut self, group: &GroupName) {
         if self.0.get(group).is_some_and(Option::is_none) {
             self.0.remove(group);

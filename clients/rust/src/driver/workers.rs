@@ -10,8 +10,8 @@ use super::session::{Origin, Session};
 use crate::command::{Ack, Lease, Received, Reply};
 use crate::error::Error;
 
-/// A lease is renewed this many times within its duration. After a renewal is due, the rest of the lease thus
-/// leaves time for a slow response and a resume.
+/// A lease is renewed this many times within its duration. So when a renewal is due, most of the lease is
+/// left, which allows for a slow response and a resume.
 const RENEWALS_PER_LEASE: u64 = 3;
 
 struct Worker {
@@ -79,9 +79,11 @@ impl Workers {
         self.leases.iter().map(|(id, lease)| (id.clone(), lease.delivery.subscription.clone())).collect()
     }
 
-    /// Adds a worker for the subscription `name`, and subscribes it now if the client is connected. Renews
-    /// the leases of jobs that arrived before there was a worker, so that it gets them. Replies with an error
-    /// if the subscription already has a worker.
+    /// Adds a worker for the subscription `name`, and subscribes it now if the client is connected. Replies
+    /// with an error if the subscription already has a worker.
+    ///
+    /// Jobs of the subscription may have arrived before there was a worker, as after a restart. This renews
+    /// their leases, and the worker gets each job whose renewal succeeds.
     pub fn subscribe(
         &mut self,
         session: &mut Session,
@@ -129,7 +131,8 @@ impl Workers {
         let result = match result {
             Ok(_) => Ok(()),
             Err(error @ Error::Refused { .. }) => Err(error),
-            // The next session subscribes again.
+            // The session was lost or the outcome is unknown. `resubscribe` sends a new request when the next
+            // socket is established.
             Err(_) => return,
         };
         worker.is_subscribed = true;
@@ -165,8 +168,12 @@ impl Workers {
         self.leases.insert(lease.delivery.id.clone(), lease);
     }
 
-    /// Handles the outcome of a renewal. A success schedules the next renewal, and passes a withheld job to
-    /// its worker, or abandons that job if the worker is gone. A final refusal cancels the job.
+    /// Handles the outcome of a renewal:
+    ///
+    /// * A success schedules the next renewal. If the job was withheld, it is passed to its worker, or
+    ///   abandoned if the worker is gone.
+    /// * A refusal cancels the job, unless it is the temporary `InternalServerError`.
+    /// * After any other error, the renewal is repeated.
     pub fn on_renewed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
         let Upstream::Settle { settle: Settle { delivery: id, .. }, .. } = request else { return };
         let Some(lease) = self.leases.get_mut(id) else { return };
@@ -194,7 +201,8 @@ impl Workers {
     }
 
     /// Handles the outcome of one of the application's requests, if that request settles jobs. A success ends
-    /// their leases. After the error `Stale`, the leases are renewed to find out which are lost.
+    /// their leases. After the error `Stale`, which suggests that a lease was lost, the leases are renewed.
+    /// Each job whose renewal is refused is then cancelled.
     pub fn on_outcome(&mut self, session: &mut Session, request: &Upstream, result: &Result<Ack, Error>) {
         let settlements = match request {
             Upstream::Settle { settle, .. } => std::slice::from_ref(settle),
@@ -208,8 +216,9 @@ impl Workers {
                         lease.is_settled.send_replace(true);
                     }
                 }
-                // The error does not say which lease is stale, and may be about a producer epoch instead.
-                // Renew each lease to find out.
+                // The error does not say which lease is lost. Perhaps none is: the gateway also answers
+                // `Stale` if this session publishes as a producer that a newer instance has replaced. Renew
+                // each lease to find out.
                 Err(error) if error.name() == Some(ErrorName::Stale) => {
                     if let Some(lease @ HeldLease { timer: Timer::RenewAt(_), .. }) = self.leases.get_mut(id)
                     {
@@ -239,8 +248,11 @@ impl Workers {
         self.next_deadline
     }
 
-    /// Does nothing before `next_deadline`. From then on, renews the leases that are due, abandons jobs whose
-    /// receiver is gone, and forgets unclaimed jobs whose leases have run out.
+    /// Does nothing before `next_deadline`. From then on:
+    ///
+    /// * abandons each job that was sent to a `Subscription` which the application had already dropped;
+    /// * renews the leases that are due;
+    /// * forgets each job that no worker has claimed before its lease ran out.
     pub fn fire_timers(&mut self, session: &mut Session) {
         let now = session.now();
         if self.next_deadline.is_none_or(|deadline| now < deadline) {

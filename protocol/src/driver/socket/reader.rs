@@ -22,8 +22,9 @@ pub struct SocketReader {
 pub struct ReadBatch {
     /// The requests to pass to the shard, in order.
     pub requests: Vec<Request>,
-    /// The latest of the shard's pings that the client answered in this read. The shard sends pings to learn
-    /// which acks and stream ends have reached the client. Pass this one to the shard after `requests`.
+    /// The latest of the shard's WebSocket pings that the client answered in this read. The shard queues a
+    /// ping behind replies such as acks, so the pong proves that they have reached the client. The caller
+    /// must pass this to the shard after `requests`.
     pub pong: Option<Ping>,
     /// Set if this was the last read.
     pub end: Option<ReadEnd>,
@@ -44,8 +45,9 @@ pub enum ReadEnd {
 
 /// The point at which the shard is notified that a socket has ended.
 ///
-/// If the client may still be sending, its remaining input is read and discarded until the writer finishes.
-/// Closing a connection with unread bytes would reset it, and the client could lose the close frame.
+/// If the client may still be sending, the reader *drains* the connection: it reads and discards the
+/// remaining input until the writer finishes. Closing a connection with unread bytes would reset it, and the
+/// client could lose the close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotifyOrder {
     /// Notify immediately and stop reading.
@@ -57,9 +59,12 @@ pub enum NotifyOrder {
 }
 
 impl SocketReader {
-    /// Decodes one complete client message and adds it to `batch`. The subprotocol's `ping` messages and
-    /// sequence acks are instead handled immediately, without the shard. The exception is a sequence ack of
-    /// an id that the log never assigned. It is a sign of lost history (R12), so it goes to the shard.
+    /// Decodes one complete client message and adds it to `batch`, for the shard. Two kinds of message are
+    /// not added, but handled immediately:
+    ///
+    /// * A `ping` message of the subprotocol.
+    /// * A sequence ack, unless it names an id that the log never assigned. That is a sign of lost history
+    ///   (R12), which the shard must handle.
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
@@ -116,8 +121,8 @@ impl ReadEnd {
                     Some(code) if code == CloseCode::Normal as u16 => SocketEnd::ClosedNormally,
                     Some(_) => SocketEnd::Closed,
                 };
-                // Notify the shard before replying, so that a client that has received the reply cannot find
-                // its session still open.
+                // Notify the shard before the writer echoes the close frame. Otherwise a client that has
+                // received the echo could find its session still open.
                 (end, NotifyOrder::Immediately)
             }
             Self::Aborted => {

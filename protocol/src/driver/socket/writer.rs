@@ -10,8 +10,8 @@
 //! * `Close`: sends the close frame, and waits for the client to close its side.
 //! * `Abort`: drops the connection, after echoing the client's close frame if it sent one.
 //!
-//! The writer shares a `Link` with the socket's reader. The writer also stops waiting when the reader queues
-//! a pong, when the reader finishes, and when a ping is due.
+//! The writer shares a `Link` with the socket's reader. Any of the waits for the outbox or for a writable
+//! connection also ends when the reader queues a pong, when the reader finishes, and when a ping is due.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -105,9 +105,9 @@ pub struct SocketWriter {
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
-    /// The time until which the outbox withholds messages after a resume, if it does. The wait lets the
-    /// client's first sequence ack arrive before new messages are sent. That ack may reveal lost history
-    /// (R12).
+    /// The time until which the outbox withholds new messages, if it does. After a resume, it may wait for
+    /// the client's first sequence ack. If that ack names an id that the log has not assigned, the log has
+    /// lost history (R12). Sending new messages first could make the id look valid, and hide the loss.
     timeout: Option<Time>,
 }
 
@@ -179,9 +179,10 @@ impl SocketWriter {
     }
 
     /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has
-    /// been silent for too long. While backpressure pauses reading, the client can't be heard, so its silence
-    /// is not counted. It is counted anyway if writes are blocked too, because the client is then not reading
-    /// either.
+    /// shown no sign of life for `SILENT_INTERVALS_MAX` intervals in a row.
+    ///
+    /// While backpressure pauses reading, the client can't be heard, so it counts as alive. The exception is
+    /// when writes are blocked too, which shows that the client is not reading.
     pub fn tick(&mut self) -> Option<CloseMode> {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_activity() || is_silence_expected;
@@ -229,9 +230,10 @@ impl SocketWriter {
         }
     }
 
-    /// Returns the close mode after the session has requested an immediate close.
+    /// Returns the close mode for a blocked write that is given up, because the session wants the socket
+    /// closed immediately or the socket is no longer attached.
     fn requested_close_mode(&self, now: impl CurrentTime, context: &Context<'_>) -> CloseMode {
-        // Once a close is requested, `transmit` only reports the close and produces no frames.
+        // In both cases, `transmit` only reports how to close, and produces no frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         match self.outbox.lock().transmit(self.attach_id, now, 0, &mut out, &mut sent, context.waker()) {
             TransmitStatus::Close(close) => CloseMode::Close(frames::close(&close)),
@@ -367,8 +369,9 @@ impl SocketWriter {
         WriteStep::Wrote
     }
 
-    /// Stops writing, and records in the link why the gateway ended the socket. A broken connection is not
-    /// recorded, because the reader detects it too. Returns the closing handshake to run, if any.
+    /// Stops writing. If it is the gateway that ends the socket, records the cause in the link, for the
+    /// reader to report. A broken connection needs no such record, because the reader detects it too. Returns
+    /// the closing handshake to run, or `None` for `CloseMode::Abort`.
     pub fn end(self, close_mode: CloseMode) -> Option<CloseHandshake> {
         let cause = match &close_mode {
             CloseMode::Close(frame) => Some(GatewayCloseCause::Closed(frame.clone())),
@@ -438,9 +441,12 @@ impl CloseHandshake {
 /// Finds what is left to send after the first `written` bytes of a buffer were written. The buffer holds
 /// `control_bytes` of pings and pongs, followed by the frames of the items in `sent`.
 ///
-/// Returns the byte range that completes a partially written item, and the items not yet started. If the
-/// write ended within the pings and pongs, the range is the rest of those, because the outbox cannot produce
-/// them again.
+/// Returns a range of the buffer that must be written next, and the items of which no byte was written. The
+/// range depends on where the write ended:
+///
+/// * Within an item: it is the rest of that item.
+/// * Within the pings and pongs: it is the rest of them, because the outbox cannot produce them again.
+/// * Anywhere else: it is empty.
 fn split_unwritten(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
     if written < control_bytes {
         return (written..control_bytes, sent);

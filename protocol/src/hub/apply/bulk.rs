@@ -19,7 +19,8 @@ const LOOKUP_STEPS: usize = 5;
 /// The change that a bulk record makes to each selected session.
 #[derive(Debug, Clone, Copy)]
 pub enum BulkChange<'a> {
-    /// The session gets the record's rewind, if there is one, and joins these groups.
+    /// The session joins these groups. If the record asks for a rewind, the session first receives the
+    /// groups' earlier messages.
     Join(&'a [GroupName]),
     /// The session leaves these groups, or all of its groups if the list is empty.
     Leave(&'a [GroupName]),
@@ -39,7 +40,8 @@ pub struct BulkProgress {
     /// Set if the sessions end. Holds the message for their clients, and a flag that is true if the
     /// application is notified.
     close: Option<(String, bool)>,
-    /// The index in `ApplyContext::recipients` of the next session to change.
+    /// The next session to change, as an index into `ApplyContext::recipients`, which lists the sessions that
+    /// the record selects.
     next_recipient: usize,
     /// The session that is being changed, and the groups that it has yet to join or leave.
     current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
@@ -62,7 +64,8 @@ impl BulkChange<'_> {
 }
 
 impl BulkProgress {
-    /// Continues applying the record until `steps` runs out. Returns true when it is complete.
+    /// Continues applying the record, and subtracts the work done from the budget `steps`. Returns true if
+    /// the record is now fully applied, and false if the budget ran out first.
     pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
         loop {
             let Some((key, groups)) = &mut self.current else {

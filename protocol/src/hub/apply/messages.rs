@@ -1,7 +1,8 @@
 //! Builds messages from records.
 //!
-//! A message depends only on its record and on whether its group had a history rule, so it can be rebuilt
-//! later. In particular, its time-to-live counts from the record's timestamp.
+//! A message depends only on its record and on whether its group had a history rule, which decides whether it
+//! has a revision. So a restore can rebuild it later. In particular, its time-to-live counts from the
+//! record's timestamp.
 
 use std::sync::Arc;
 

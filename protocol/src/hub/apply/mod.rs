@@ -47,16 +47,17 @@ pub fn validate(
     ValidatedRecord { offset, record, verdict, session, recipients, gone_boot }
 }
 
-/// Returns `Verdict::Ignored` if the record's session has already executed the record's ack id, or does not
-/// meet the record's condition. The verdict matters only in the shard that has the session.
+/// Checks a record against the session that it names. Returns `Verdict::Ignored` if the session has already
+/// executed the record's ack id, or if the record has a `Condition` that the session does not meet. The
+/// verdict matters only in the shard that has the session.
 ///
-/// `session` is `None` if the record has no session in this shard, or if the session's restored checkpoint
-/// already includes the record. Without a session, no condition counts as met.
+/// `session` is `None` if this shard has no such session, or if the session was restored from a checkpoint
+/// that already includes the record. A record with a condition is then ignored, and the ack id is not
+/// checked.
 ///
-/// For a session whose checkpoint includes the record, the duplicate check must be skipped. The session
-/// already lists the record's own ack id as executed, so the record would look like a duplicate, and its
-/// other recipients would not get it. Skipping the check is safe, because a real duplicate is caught before
-/// the append (R7).
+/// The ack id must not be checked for such a restored session, which already lists the record's own ack id as
+/// executed. The record would look like a duplicate, and recipients whose checkpoint does not include it yet
+/// would never get it. Skipping the check is safe, because a real duplicate is caught before the append (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);
@@ -86,10 +87,13 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
     }
 }
 
-/// Completes a record whose body has been applied. Passes its request to the retry guard, and remembers its
-/// ack id. A receipt is kept with the ack id if the record has a rewind outcome, or added a message to a
-/// history buffer. Also charges the current size of the record's session to the memory budget. A record with
-/// an ack id counts as activity of that session.
+/// Completes a record whose body has been applied, by updating the session that the record names:
+///
+/// * Lets the retry guard track the record's request as unconfirmed.
+/// * If the record has an ack id, remembers the id as executed, and updates the time of the session's last
+///   activity. If the record also carried out a rewind or added a message to a history buffer, keeps a
+///   receipt with the id.
+/// * Charges the session's current size to the memory budget.
 pub fn finish_record(ctx: &mut ApplyContext) {
     retry_guard::apply_request(ctx);
     let (record, offset, rewind) = (ctx.record, ctx.offset, ctx.rewind_outcome);

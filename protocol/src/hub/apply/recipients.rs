@@ -15,10 +15,13 @@ use crate::hub::{SessionKey, SessionTable};
 use crate::log::{Audience, Selection};
 use crate::session::Session;
 
-/// The size of a *window*: a run of sessions whose group memberships are looked up together. Each group that
-/// the filter names is scanned once per window. The size is a multiple of [`SUBJECTS_MAX`], the number of
-/// sessions for which a filter is evaluated at once. Limiting the size bounds the membership bitmasks, which
-/// take 128 bytes per session for a filter that names a thousand groups.
+/// The number of sessions in a *window*: a run of sessions whose group memberships are looked up together.
+/// Each group that the filter names is scanned once per window, and the result is kept as one bit per session
+/// and group. The window's size bounds that memory, which is 128 bytes per session for a filter that names a
+/// thousand groups.
+///
+/// The size is a multiple of [`SUBJECTS_MAX`], the number of sessions for which a filter is evaluated at
+/// once.
 const WINDOW_SESSIONS: usize = 16 * 1024;
 
 /// An incremental search for the sessions that a selection matches.
@@ -45,8 +48,9 @@ struct Window {
     indexes: IndexMap<SessionKey, usize, BuildHasherDefault<DefaultHasher>>,
     /// The number of the filter's groups looked up so far.
     groups_done: usize,
-    /// Membership bitmasks. For each block of [`SUBJECTS_MAX`] candidates in turn, there is one per group
-    /// that the filter names. Bit `i` is set if the block's candidate `i` is in that group.
+    /// Membership bitmasks. The window is divided into *blocks* of [`SUBJECTS_MAX`] candidates. The list has
+    /// the masks of the first block, one per group that the filter names, then those of the second block, and
+    /// so on. Bit `i` of a mask is set if the block's candidate `i` is in that group.
     membership_masks: Vec<u64>,
 }
 

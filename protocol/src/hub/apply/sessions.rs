@@ -5,9 +5,9 @@ use crate::hub::features::history;
 use crate::hub::{ApplyContext, Change, EndCause};
 use crate::log::{Opened, Ownership, Published, Release};
 
-/// Creates a session, held and owned by the boot that appended the record, and delivers the record's rewind
-/// to it. Does nothing if the session already exists or belongs to another shard, or if the restored
-/// checkpoint includes the record.
+/// Creates a session, held and owned by the boot that appended the record. If the record has a rewind for the
+/// session's initial groups, delivers it. Does nothing if the session already exists or belongs to another
+/// shard, or if its chunk was restored from a checkpoint that already includes the record.
 pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else { return };
     session.last_active_at = ctx.record.time;
@@ -46,10 +46,12 @@ pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
     ctx.report(Change::BootsChanged { gone_boot: None });
 }
 
-/// Applies a change in the boots that share a log. If a boot is gone, the reliable sessions that it held
-/// become *orphans*, which have no holder, and its unreliable ones end. If it still owned a session that had
-/// moved away, that session's holder becomes the owner. With `notify`, the application is notified of the
-/// sessions that end.
+/// Applies a change in the boots that share a log. If the record makes a boot gone, that boot's sessions
+/// change as follows:
+///
+/// * A reliable session that it held becomes an *orphan*, which has no holder.
+/// * An unreliable session that it held ends. With `notify`, the application is notified.
+/// * A session that it owned but no longer held gets its holder, if any, as the new owner.
 pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     if let Some(gone_boot) = ctx.gone_boot {
         for key in ctx.sessions.keys() {
@@ -80,8 +82,12 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
 }
 
 /// Applies a `Released` record, with which the boot that appended it passes the ownership of sessions to
-/// their holders. A release is ignored if that boot does not own the session, or if the session has attached
-/// to that boot again since the `Attached` record that the release names.
+/// their holders. Each release names the `Attached` record that it responds to. A release is ignored in these
+/// cases:
+///
+/// * The boot does not own the session.
+/// * The session has come back to the boot since that `Attached` record.
+/// * The session never left the boot, which only reports that the session has lost its socket.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
     for Release { connection_id, attach_offset } in releases {

@@ -34,7 +34,7 @@ pub struct HubState {
     applied_bytes: u64,
     /// The fold's time.
     time: Time,
-    /// The record keys and application requests seen so far, for detecting duplicates (R8).
+    /// The recent appends and application requests, for detecting duplicates (R8).
     dedup: Dedup,
     /// The boots that share the log. Empty if the log is not shared.
     nodes: Nodes,
@@ -54,15 +54,16 @@ pub struct HubState {
 }
 
 impl HubState {
-    /// Returns the state before the first record, for a shard of `boot`.
+    /// Returns the state before the first record. `boot`, this gateway's boot, only seeds a hash function.
     pub fn new(boot: BootId) -> Self {
         Self { message_ids: MessageIds::restore(RequestPages::default(), 0, boot), ..Self::default() }
     }
 
-    /// Restores the state from `stored`, the hub part of a checkpoint taken at `applied`, for a shard of
-    /// `boot`. `pages` holds the application requests and message ids that are remembered for deduplication.
-    /// A checkpoint stores those separately, in runs called *pages*, as it does the history in
-    /// `history_pages`. Returns `None` if a page is missing or invalid.
+    /// Restores the state from `stored`, the hub part of a checkpoint taken at offset `applied`.
+    ///
+    /// A checkpoint stores some of the state outside its hub part, in runs called *pages*. `pages` holds the
+    /// application requests and message ids that are remembered for deduplication, and `history_pages` the
+    /// history. `boot` is as for `new`. Returns `None` if a page is missing or invalid.
     pub fn restore(
         applied: Offset,
         stored: &HubCheckpoint,
@@ -132,8 +133,9 @@ impl HubState {
         self.applied_bytes
     }
 
-    /// Returns the fold's time: the latest record timestamp so far, not counting records of gone boots or an
-    /// ignored `NodeStarted`. It never decreases, even with clock skew.
+    /// Returns the fold's time: the latest record timestamp so far. In a shared log, only the records of live
+    /// boots count, including the `NodeStarted` that makes a boot live. The time never decreases, even with
+    /// clock skew.
     pub fn time(&self) -> Time {
         self.time
     }
@@ -171,13 +173,13 @@ impl HubState {
         self.subscriptions.as_deref()
     }
 
-    /// Returns the approximate size of the log that a subscription keeps from being trimmed, in bytes.
-    /// Records count as larger if `is_log_in_memory`.
+    /// Returns the size of a subscription's backlog, as counted against its `backlog_bytes_max`. This is the
+    /// larger of two amounts, both for the part of the log that the subscription keeps from being trimmed:
     ///
-    /// That part of the log also has a skip list (the ranges of ignored records), which takes memory. So that
-    /// the backlog limit bounds the skip list too, the result is never less than a fixed size per range. That
-    /// size is chosen so that `SKIPPED_RANGES_MAX` ranges equal half of the subscription's
-    /// `backlog_bytes_max`.
+    /// * The approximate size of that part, in bytes. If `is_log_in_memory`, each record has an overhead.
+    /// * A charge for each range of ignored records in that part. The skip list keeps these ranges in memory,
+    ///   and the charge makes the backlog limit bound their number too. `SKIPPED_RANGES_MAX` ranges are
+    ///   charged half of `backlog_bytes_max`.
     pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
         let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else { return 0 };
         let range_bytes = subscription.settings().backlog_bytes_max.div_ceil(2 * SKIPPED_RANGES_MAX as u64);
@@ -245,12 +247,15 @@ impl HubState {
         version <= self.rules.level() || matches!(body, Body::Level(_))
     }
 
-    /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if a
-    /// client publishes to a companion group, if the message's id is known and has not expired by `now`, or
-    /// if there is no memory for the hub-wide state that the record adds. That state is a message id, a
-    /// stream, a subscription, the presence messages of a join, or the retained log's note that a group's
-    /// history was deleted. The fold checks the message id again, because another shard or gateway may be
-    /// appending the same id.
+    /// Checks a request's record before it is appended (R4). Fails in these cases:
+    ///
+    /// * The hub's feature level is too low for the record.
+    /// * A client publishes to a companion group.
+    /// * The record's message id has been used, and has not expired by `now`. The fold checks the id again,
+    ///   because another shard or gateway may be appending the same id.
+    /// * The memory for hub-wide state is full, and the record would add to that state. It does so if it has
+    ///   a new message id, starts a stream, creates or enlarges a subscription, is a join in a hub with
+    ///   presence rules, or deletes a group's history, which a retained log must remember.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if self.rules.level() < RECORD_VERSION && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
@@ -323,8 +328,9 @@ impl HubState {
         match (&mut self.retained_log, rule.is_some() || self.subscriptions.is_some()) {
             (None, false) => {}
             (Some(log), true) => {
-                // `period_ms` estimates how long records stay in the log. A subscription may keep them for
-                // much longer than log retention does, so the age of the oldest record counts too.
+                // `period_ms` estimates how long records stay in the log, from which the retained log derives
+                // the duration of its spans. A subscription may keep records for much longer than log
+                // retention does, so the age of the oldest record counts too.
                 let oldest = log.oldest_time().filter(|_| self.subscriptions.is_some());
                 let age_ms = oldest.map_or(0, |oldest| self.time.0.saturating_sub(oldest.0));
                 let period_ms = age_ms.max(u64::from(rule.unwrap_or_default().seconds) * 1_000);
@@ -374,9 +380,12 @@ impl HubState {
         Verdict::TakesEffect
     }
 
-    /// Checks the conditions of a live boot's record, and applies it if all hold. Its append key is
-    /// remembered even if they don't. Duplicates are recognised first, so that the retry of a successful
-    /// publish is reported as a duplicate even if its producer has been fenced since.
+    /// Checks the conditions of a record, and applies it if all hold. The caller has checked that the
+    /// record's boot is not gone. The append is remembered even if a condition fails, so that a second copy
+    /// of the record is ignored as a duplicate.
+    ///
+    /// Duplicates are recognised first, so that the retry of a successful publish is reported as a duplicate
+    /// even if its producer has been fenced since.
     fn apply(&mut self, offset: Offset, record: &Record) -> Result<(), IgnoreReason> {
         self.dedup.validate(record, self.time, self.is_shared())?;
         if let Some((messages, _)) = record.body.published() {
@@ -413,8 +422,9 @@ impl HubState {
             Body::NotificationsSent(sent) => self.suspended_groups.apply(sent)?,
             Body::HistoryDeleted(group) => {
                 self.history.delete(group);
-                // The retained log normally notes only a group's latest deletion. Keep the previous one too,
-                // because a subscription that starts in the past may not have read up to it yet.
+                // The retained log normally remembers only a group's latest deletion. Keep the previous one
+                // too. A subscription may start at an offset before its creation, and then leaves out the
+                // messages that were deleted before it was created. It may not have read those messages yet.
                 if let (Some(log), Some(_)) = (&mut self.retained_log, &self.subscriptions) {
                     log.keep_deletion(group);
                 }
@@ -451,13 +461,20 @@ impl HubState {
         Ok(())
     }
 
-    /// Notes the downtime and the epoch that the `Booted` record at `offset` ends.
+    /// Applies the `Booted` record at `offset`.
+    ///
+    /// `ended_epoch_prefix` is set if the log was restored from a backup. It holds the upper 64 bits of the
+    /// epoch that ends here, which subscriptions still use in the idempotency keys of earlier messages.
+    ///
+    /// `downtime_ms` is excluded from the age of remembered requests, message ids, leases and the messages of
+    /// subscriptions.
     #[cold]
     fn apply_booted(&mut self, offset: Offset, downtime_ms: u64, ended_epoch_prefix: Option<u64>) {
         if let Some((log, prefix)) = self.retained_log.as_mut().zip(ended_epoch_prefix) {
             log.restarts.end_epoch(offset, prefix);
         }
-        // Below this level, an older release may fold the log, and must reach the same verdicts.
+        // Below this level, the downtime must have no effect: an older release, which ignores it, may fold
+        // the log too, and must reach the same verdicts.
         if downtime_ms > 0 && self.rules.level() >= LEVEL_SUBSCRIPTIONS {
             self.dedup.add_downtime(downtime_ms);
             self.message_ids.add_downtime(downtime_ms);
@@ -468,7 +485,9 @@ impl HubState {
         }
     }
 
-    /// Checks the conditions that a transaction has on subscriptions. Other records have none.
+    /// Checks a transaction against the subscriptions. The leases that it settles must still be valid. If it
+    /// is the leader's record that publishes a subscription's dead letters, it must name the leader's
+    /// previous record for that subscription (R14). Other records always pass.
     #[inline]
     fn check_settlements(&self, body: &Body) -> Result<(), IgnoreReason> {
         let Body::Transaction(transaction) = body else { return Ok(()) };

@@ -27,9 +27,10 @@ impl ValidatedRecord {
         self.verdict == Verdict::TakesEffect
     }
 
-    /// Returns true if this shard appended the record and may act on the verdict. `proposer` is this shard's
-    /// generator of record keys. The shard may not act if the log has declared its boot gone: the session's
-    /// next owner answers the pending requests instead.
+    /// Returns true if this shard appended the record and may act on the verdict, for example by answering
+    /// the request. `proposer` is this shard's generator of record keys. Returns false if the record was
+    /// ignored because this boot is gone. The boot's pending requests are then left to the next owner of
+    /// their session.
     pub fn resolves_append_of(&self, proposer: &Proposer) -> bool {
         proposer.is_own_key(&self.record.key.append)
             && self.verdict != Verdict::Ignored(IgnoreReason::GoneBoot)
@@ -48,13 +49,13 @@ pub enum Verdict {
 /// The reason for ignoring a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IgnoreReason {
-    /// The record is a second copy of an append.
+    /// The record is a second copy of an earlier record, stored because its append was retried.
     DuplicateAppend,
     /// The record repeats an application request. Contains the original's refusal, or `None` if the original
     /// was executed.
     DuplicateRequest(Option<Refusal>),
-    /// A different request with the same id has already been executed, and this request forbids reusing an id
-    /// (see `IdempotencyKey::is_strict`).
+    /// The hub remembers a different request with the same id, and this request forbids reusing an id: it is
+    /// repeatable, or has `IdempotencyKey::is_strict` set.
     IdConflict,
     /// The request may have been executed, but the hub no longer remembers requests that old.
     OutcomeUnknown,

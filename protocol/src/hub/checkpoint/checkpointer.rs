@@ -11,10 +11,11 @@
 //! H(k-1)  the same for the previous round; after round k, the log is trimmed up to here
 //! V(n)    the offset at which this round visits and saves chunk n
 //! ```
-//! 1. Each shard snapshots the *hub part*, the state that belongs to no session. The snapshot with the lowest
-//!    offset, H(k), is used. This state is the same function of the log in every shard. It includes the
-//!    application requests that are remembered for deduplication. They are kept in runs called *request
-//!    pages*, which the snapshot shares rather than copies. It shares the pages of the history likewise.
+//! 1. Each shard snapshots the *hub part*, the state that belongs to no session. All shards compute the same
+//!    such state, but may be at different offsets. The snapshot with the lowest offset, H(k), is used. The
+//!    history, and the application requests that are remembered for deduplication, are kept in runs called
+//!    *pages*. The snapshot shares these pages with the shard rather than copying them, and each page is
+//!    stored as a separate part.
 //! 2. Each shard visits its chunks. It records the offset V of the visit, and writes the chunk unless the
 //!    store already has the same bytes. It also copies into the checkpoint any message up to H(k-1) that its
 //!    sessions still need and that has no copy yet.
@@ -28,22 +29,26 @@
 //! The store only has to replace each part atomically. After a crash between any two writes, it holds the hub
 //! part of the last completed round, at offset H. Each chunk is either from that round or from a later visit.
 //!
-//! * *The fold.* Replay starts after H with the hub-wide state at H, so a duplicate append is recognized
-//!   wherever its original is. A restored chunk skips the records up to its V, which is at least H. A chunk
-//!   that was written after the hub part carries its own V. For any other chunk, the V in the hub part
-//!   applies, because the chunk had the same bytes at that visit. Sessions in different chunks never depend
-//!   on each other's state: a message goes to every member of its group, and a publish is validated before it
-//!   is appended. Each chunk therefore passes through the same states as before the crash.
+//! * *The fold.* Replay starts after H with the hub-wide state at H, so a retried append is recognized as a
+//!   duplicate even if its first copy is before H. A restored chunk skips the records up to its V, which is
+//!   at least H. A chunk that was written after the hub part carries its own V. For any other chunk, the V in
+//!   the hub part applies, because the chunk had the same bytes at that visit.
+//! * *Independence of chunks.* During replay, chunks are at different offsets. That is harmless, because a
+//!   record's effect on a session never depends on the sessions of other chunks. For example, a publisher's
+//!   permission is checked before the append, and delivery depends only on each recipient's own groups. Each
+//!   chunk therefore passes through the same states as before the crash.
 //! * *Messages.* Every message that a stored chunk refers to is in the log or has a copy. The last round
 //!   copied the needed messages up to the previous round's H, and the log is trimmed only that far. A copy is
 //!   deleted only after a round has visited and stored all chunks, and found no session that needs the
 //!   message.
-//! * *Requests.* A page only grows. The stored hub part says which of a page's requests existed at H, and
-//!   later ones are ignored. A page is deleted only when no stored part uses it.
+//! * *Requests.* A page of requests only grows, so a later round may have stored a longer version. The stored
+//!   hub part says which of the page's requests existed at H, and a restore ignores the others. A page is
+//!   deleted only when the stored hub part does not use it.
 //! * *History.* A stored page never changes, and is deleted only when the stored hub part does not list it.
-//!   A rewind can put a message into an outbox long after its record was trimmed, and the chunk may be stored
-//!   before the message's copy. But a message that was rewound after H was in the history at H, or was
-//!   published after H. So a restore finds it in a history page or in the log.
+//! * *Rewinds.* A rewind can put a message into an outbox long after its record was trimmed. After a crash,
+//!   the store may then have a chunk that refers to the message, but no copy of the message yet. Such a
+//!   rewind happened after H, or the completed round would have made the copy. So the message was in the
+//!   history at H, or was published after H, and a restore finds it in a history page or in the log.
 //! * *The log.* It is trimmed only up to the H of the round before, so replay finds every record after H.
 //!
 //! A write that fails, or whose result is unknown, aborts the round safely, because these guarantees hold
@@ -56,9 +61,9 @@
 //! became leader. A starting gateway reads the completed set with the highest term. A new leader acts as if a
 //! round had ended at its term with nothing stored, so its set needs no record before its term.
 //!
-//! A former leader may not know yet that it was replaced. In that case it has not applied the log up to the
-//! new term, so it can't trim records that the new set needs. It also writes only into its own set. Trimming
-//! therefore needs no coordination through the log.
+//! A former leader may not know yet that it was replaced. In that case its fold has not reached the new
+//! leader's term. It trims only records that it has applied, so it can't trim any that the new set needs. It
+//! also writes only into its own set. Trimming therefore needs no coordination through the log.
 //!
 //! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
 //! a record before it is trimmed. While storage is full, the pause is a third as long. A failed round is
@@ -71,8 +76,9 @@
 //!
 //! # Sessions that are ending
 //!
-//! In a single gateway's log, a session whose `Ended` record is not yet in the log is saved as ending, and
-//! the next boot appends that record.
+//! A gateway may have decided to end a session whose `Ended` record is not in the log yet. A single gateway
+//! saves such a session as ending, and after a restore the next boot appends the record. In a shared log, the
+//! session is saved as live, because other gateways restore the checkpoint too.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -112,8 +118,9 @@ struct ShardState {
     /// The hash and size of each of the shard's chunks, as last stored. Entry `i` is chunk `shard index + i *
     /// shard count`.
     chunks: Vec<StoredChunk>,
-    /// The size of the records applied ([`Shard::applied_bytes`]) at the start of the latest round, and at
-    /// the start of the last completed round before it.
+    /// Two readings of [`Shard::applied_bytes`], the total size of the records applied. The first is from the
+    /// start of the latest round, and measures the log's growth since then. The second is from the start of
+    /// the last completed round before that one, and measures how much of the log is still untrimmed.
     round_start_bytes: [u64; 2],
     /// The number of completed rounds ([`Rounds::completed`]) at the start of the latest round.
     completed_rounds: u64,
@@ -209,8 +216,9 @@ impl Checkpointer {
         if rounds.number() != shard_state.progress.round {
             rounds.snapshot_hub_state(&shard.state);
             shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
-            // A failed round trimmed nothing, so it must not count as the previous round. The round that
-            // retries it overwrites the first entry of `round_start_bytes`, and keeps the second.
+            // If no round has completed since this shard joined the last one, that round failed and this one
+            // is its retry. A failed round trims nothing, so the retry replaces it as the first entry of
+            // `round_start_bytes`, and the second entry stays.
             let is_retry = shard_state.completed_rounds == rounds.completed();
             shard_state.completed_rounds = rounds.completed();
             let [last, previous] = shard_state.round_start_bytes;

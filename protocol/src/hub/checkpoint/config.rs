@@ -6,24 +6,25 @@
 pub struct CheckpointConfig {
     /// The log growth since the last round started, in bytes, that triggers a new round.
     pub log_bytes_min: u64,
-    /// Raises `log_bytes_min` to this multiple of the size of all stored chunks, so that checkpoints do not
-    /// dominate writes.
+    /// The log must also have grown by this multiple of the size of all stored chunks before its growth
+    /// triggers a round, so that checkpoints do not dominate writes.
     pub log_bytes_per_state_byte: u64,
     /// The log size at which appends are refused, in bytes. Growth by a quarter of this triggers a round even
     /// if the other thresholds are higher.
     pub log_bytes_max: u64,
-    /// The log size, in bytes, above which a round is run to reclaim disk space even though the log has grown
-    /// too little to trigger one. The log must also be larger than all stored chunks together. The round
-    /// starts `idle_delay_ms` after the previous round, or immediately if nothing has been appended since the
-    /// previous round started.
+    /// The size of the untrimmed log, in bytes, above which a round is run to reclaim disk space even though
+    /// the log has not grown by `log_bytes_min`. The log must also be larger than all stored chunks together.
+    /// The round starts `idle_delay_ms` after the previous round, or immediately if nothing has been appended
+    /// since the previous round started.
     pub idle_log_bytes_min: u64,
     /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
     pub idle_delay_ms: u64,
     /// The delay before a new round after a failed write, in milliseconds.
     pub retry_ms: u64,
-    /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
-    /// in milliseconds. It shrinks to a third while storage is full. A gateway that lags behind the log by
-    /// more than this delay may find the log trimmed, and must restart.
+    /// In a shared log, the minimum time from the end of a round, or from becoming leader, to the start of
+    /// the next round, in milliseconds. It gives the other gateways time to read records before they are
+    /// trimmed, and shrinks to a third while storage is full. A gateway that lags behind the log by more than
+    /// this time may find the log trimmed, and must restart.
     pub shared_pause_ms: u64,
     /// The approximate size of one write of checkpoint parts to the store, in bytes.
     pub write_bytes: usize,

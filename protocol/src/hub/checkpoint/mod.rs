@@ -16,11 +16,12 @@ use crate::log::{ChunkCheckpoint, HubCheckpoint, Offset};
 use crate::session::{Session, SharedMessage};
 
 impl Shard {
-    /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the sessions' counts
-    /// for the delivery audit are left out, because the holder learns of acks and pongs before the other
-    /// gateways do. Returns `None` while a record has been applied to some sessions but not to others (see
-    /// `is_at_single_offset`).
+    /// Returns the state on which all gateways sharing a log must agree at a given offset, for tests to
+    /// compare. It has the hub part, and those of this shard's chunks that belong to `shard_id`. Returns
+    /// `None` unless `is_at_single_offset` holds, for example while a record is partly applied.
+    ///
+    /// Unacknowledged messages, unconfirmed requests and the sessions' counts for the delivery audit are left
+    /// out, because the holder learns of acks and pongs before the other gateways do.
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();
@@ -92,10 +93,11 @@ impl Shard {
         self.role.leader_since().unwrap_or(Offset(0))
     }
 
-    /// Returns true if all sessions reflect the same offset. They don't after a restore, until the fold has
-    /// passed the offset at which each chunk was saved. They also don't while a record that affects many
-    /// sessions is partly applied. Also returns false while history buffers still hold messages that must be
-    /// pruned before the next record.
+    /// Returns true if the shard's whole state reflects the same offset. That is not so in these cases:
+    ///
+    /// * After a restore, some chunks were saved at an offset that the fold has not reached again yet.
+    /// * A bulk record is partly applied.
+    /// * History buffers still hold messages that must be pruned before the next record.
     fn is_at_single_offset(&self) -> bool {
         !self.sessions.is_catching_up() && self.scheduler.bulk.is_none() && !self.state.needs_pruning()
     }

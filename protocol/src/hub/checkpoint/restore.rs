@@ -104,8 +104,8 @@ impl CheckpointLoader {
     /// belong to this log.
     ///
     /// # Errors
-    /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
-    /// refers to an offset at or after `log_end`.
+    /// Fails if a part cannot be decoded, if a chunk is missing or older than the version that the hub part
+    /// refers to, or if the checkpoint covers or refers to an offset at or after `log_end`.
     pub fn into_resolver(
         mut self,
         config: &ShardConfig,
@@ -148,8 +148,10 @@ impl CheckpointLoader {
         Ok(MessageResolver { shards, parts: self })
     }
 
-    /// Returns the offset of the last record that each chunk includes. The hub part lists an offset for every
-    /// chunk. A chunk that was stored after the hub part carries its own offset.
+    /// Returns the offset of the last record that each chunk includes. That is the later of two offsets: the
+    /// one that the hub part lists for the chunk, and the one stored with the chunk. The first is later if
+    /// the chunk was unchanged and so not written again, and the second if an unfinished round has written
+    /// it.
     fn coverage(&self) -> Coverage {
         // A *visit* is a chunk's number, with the offset that the hub part lists for that chunk.
         let visits = (0..).zip(self.hub.iter().flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()));
@@ -343,9 +345,9 @@ impl NeededMessages {
 struct BucketIndex {
     /// The offset at which the first bucket starts.
     first: Offset,
-    /// The base-2 logarithm of the bucket width, in offsets. It is always below 64, and so a valid shift: it
-    /// is the bit length of the offset range divided by the number of references, and a range that is not
-    /// zero has at least two references.
+    /// The base-2 logarithm of the bucket width, in offsets. It is the bit length of `(last offset - first
+    /// offset) / number of references`. That quotient is 0 for one reference, and below 2^63 for more. So
+    /// this value is always below 64, and is a valid shift.
     bucket_bits: u32,
     /// The start index of each bucket, followed by the end of the last bucket.
     bucket_starts: Vec<usize>,

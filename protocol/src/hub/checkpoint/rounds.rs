@@ -80,7 +80,8 @@ struct Round {
     needed_messages: BTreeSet<MessageRef>,
     /// Shards that have visited all their chunks. Their last write may still be in flight.
     done_shards: BTreeSet<usize>,
-    /// The last message copy that has been examined, in order to delete the copies that are no longer needed.
+    /// The round goes through the stored message copies in order, and deletes those that are no longer
+    /// needed. This is the last copy that it has examined.
     examined_up_to: Option<MessageRef>,
     /// For each `RequestKind`, the number of the first request page that this round's hub part needs.
     first_needed_pages: [u64; 3],
@@ -95,7 +96,7 @@ struct HubSnapshot {
     state: HubCheckpoint,
     /// The requests and message ids remembered for deduplication, in the order of `RequestKind::ALL`.
     pages: [RequestPages; 3],
-    /// The history pages that the round has yet to look at.
+    /// The history pages that the round has yet to write, or to skip because they are already stored.
     history_pages: Vec<Arc<Page>>,
 }
 
@@ -187,8 +188,10 @@ impl Rounds {
     }
 
     /// Records that this boot leads a shared log from offset `term`. Earlier leaders may still trim
-    /// everything before that offset, so it counts as the offset of the last round. Also starts the pause
-    /// before the first round. Later calls do nothing.
+    /// everything before that offset, so this leader's checkpoints must not need those records. `term` is
+    /// therefore treated as the offset of the last completed round, which makes the first round copy the
+    /// older messages that sessions need. Also starts the pause before the first round. Later calls do
+    /// nothing.
     pub fn become_leader(&mut self, now: Time, term: Offset) {
         if !std::mem::replace(&mut self.is_leader, true) {
             self.applied = Some(term);
@@ -399,9 +402,16 @@ impl Rounds {
         self.applied.replace(applied).map(|last| Offset(last.0 + 1))
     }
 
-    /// Returns true if a round should start. `applied_bytes` is the size of the records that the shard has
-    /// applied. `round_start_bytes` is the shard's `applied_bytes` at the start of the last round and of the
-    /// round before it.
+    /// Returns true if a round should start. A round is due in these cases, but never before
+    /// `earliest_start`:
+    ///
+    /// * The last round has failed.
+    /// * The log has grown enough since the last round started (see `CheckpointConfig`).
+    /// * `is_worth_a_round` holds, and `idle_delay_ms` has passed since the last round completed.
+    ///
+    /// `applied_bytes` is the total size of the records that the shard has applied. `round_start_bytes` holds
+    /// the shard's `applied_bytes` at the start of the last round, and at the start of the last completed
+    /// round before that one.
     pub fn is_due(&self, now: Time, applied_bytes: u64, round_start_bytes: [u64; 2]) -> bool {
         if self.earliest_start().is_some_and(|earliest| now < earliest) {
             return false;
@@ -428,18 +438,23 @@ impl Rounds {
         Some(self.earliest_start().map_or(due_at, |earliest| earliest.max(due_at)))
     }
 
-    /// Returns the delay before a round that is due only because `is_worth_a_round` holds. It is zero if no
-    /// record has arrived since the last round started: another round then rewrites few chunks, and allows
-    /// the whole log to be trimmed.
+    /// Returns the delay before a round that is due only because `is_worth_a_round` holds. `last_start_bytes`
+    /// is the shard's `applied_bytes` at the start of the last round. If the two are equal, no record has
+    /// arrived since, and the delay is zero. Another round then rewrites few chunks, and allows the rest of
+    /// the log to be trimmed, as trimming lags one round behind.
     fn idle_delay_ms(&self, applied_bytes: u64, last_start_bytes: u64) -> u64 {
         let is_idle = last_start_bytes > 0 && applied_bytes == last_start_bytes;
         if is_idle { 0 } else { self.delay_ms(self.config.idle_delay_ms) }
     }
 
-    /// Returns true if trimming is worth a round even though the log has grown little: the log may have
-    /// records that an earlier boot checkpointed, storage is full and any record is untrimmed, or the
-    /// untrimmed records are larger than both `idle_log_bytes_min` and the stored chunks. Untrimmed records
-    /// above a quarter of `log_bytes_max` always suffice.
+    /// Returns true if a round is worth running for the records that it allows to be trimmed, even though the
+    /// log has grown little. The arguments are as for `is_due`. Any of these suffices:
+    ///
+    /// * No round has completed since the restore, so the log may still have records that the restored
+    ///   checkpoint includes.
+    /// * Storage is full, and some record is untrimmed.
+    /// * The untrimmed records are larger than both `idle_log_bytes_min` and all stored chunks together.
+    /// * The untrimmed records are larger than a quarter of `log_bytes_max`.
     fn is_worth_a_round(&self, applied_bytes: u64, [_, previous_start_bytes]: [u64; 2]) -> bool {
         let untrimmed_bytes = applied_bytes - previous_start_bytes;
         self.has_old_log

@@ -25,8 +25,9 @@ pub const ACK_FLOOR_DELAY_MS: u64 = 1_000;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::AckFloors);
 
-/// Applies an `Acked` record: removes the acknowledged messages from the sessions' outboxes, and updates each
-/// session's count of expired messages.
+/// Applies an `Acked` record: removes the acknowledged messages from the sessions' outboxes. Also updates
+/// each session's count of expired messages for the delivery audit. The record carries that count because
+/// only the session's holder sees a message expire.
 pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
     for ack_floor in ack_floors {
         if let Some(session) = ctx.sessions.find_by_opened_offset(ack_floor.session) {
@@ -54,7 +55,7 @@ pub struct AckFloors {
 /// An `Acked` record that is being appended.
 #[derive(Debug)]
 struct InFlight {
-    /// The counter in the record's key.
+    /// The record's *counter*: its number among this shard's appends.
     counter: u64,
     /// The sessions that it lists, each identified by the offset of its `Opened` record.
     sessions: Vec<Offset>,
@@ -123,9 +124,10 @@ impl AckFloors {
         }
     }
 
-    /// Handles the failed append of the record whose key has `counter`. Ends the round, and queues the
-    /// record's sessions for a later round. If the process is stopping, all unwritten floors are dropped
-    /// instead, and the next boot redelivers the messages.
+    /// Handles the failed append of the `Acked` record that has number `counter` among this shard's appends.
+    /// Ends the round, and queues the record's sessions for a later round. If the process is stopping, there
+    /// is no later round: all unwritten floors are dropped, and the next boot redelivers the messages that
+    /// they cover.
     pub fn on_failed(&mut self, ctx: &mut LiveContext, counter: u64) {
         let Some(failed) = self.in_flight.take_if(|in_flight| in_flight.counter == counter) else { return };
         ctx.proposer.resolve(counter);

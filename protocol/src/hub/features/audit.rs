@@ -30,10 +30,13 @@ const AUDIT_STEPS_MAX: usize = 10_000;
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
-    /// Resets the counts when the hub reaches feature level 3, at which the audit starts. Chunks whose
-    /// restored checkpoint already includes the record keep theirs. The new counts start with the messages
-    /// that are in the outboxes at that moment. Earlier counts differ between gateways: checkpoints of a
-    /// lower level don't store them, so each gateway has counted from the checkpoint that it restored.
+    /// Applies the record that raises the hub to feature level 3, at which the audit starts. Resets all
+    /// counts, so that they start with the messages that are now in the outboxes. The earlier counts differ
+    /// between gateways: checkpoints of a lower level don't store them, so each gateway has counted only
+    /// since its own restore.
+    ///
+    /// A chunk that was restored from a checkpoint that already includes this record keeps its counts,
+    /// because they were reset before that checkpoint.
     pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
         self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
         for key in ctx.sessions.keys() {

@@ -8,12 +8,18 @@
 //! ```
 //! The client gives each invocation an id, by which a retry is recognised. Only the gateway that both holds
 //! and owns a session looks up ids and calls the handler. It releases the session only when no `Invoked`
-//! record is in flight (R7), so the next owner sees every stored response. If a crash or a move comes between
-//! the call and the record, the client's retry calls the handler again with the same event id.
+//! record is in flight (R7), so the next owner sees every stored response.
+//!
+//! If the gateway crashes or the session moves after the call but before the record is stored, the client's
+//! retry calls the handler again. Both calls have the same event id (`ce-id`), so the handler can recognise
+//! the repeat.
+//!
+//! A session identifies an invocation by an `AckKey`: the hash of the client's id, and a fingerprint of the
+//! request's content.
 //!
 //! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`, which continues the
-//! session's queue of requests. That function starts the next invocation, or releases a session that has
-//! moved away.
+//! session's queue of requests. It is `append_next_batch` that starts the next invocation, or releases a
+//! session that has moved away.
 
 use std::collections::BTreeMap;
 
@@ -45,9 +51,10 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
     });
 }
 
-/// Answers or starts the session's waiting invocations in order, up to the limit in flight. A known id needs
-/// no call, so it does not wait for that limit. Does nothing unless this gateway holds and owns the session,
-/// and the `Attached` record of the session's socket has been applied (R6).
+/// Answers or starts the session's waiting invocations in order, until `RUNNING_INVOCATIONS_MAX` are in
+/// flight. An invocation whose id is stored or in flight needs no call of its own, so that limit does not
+/// delay it. Does nothing unless this gateway holds and owns the session, and the `Attached` record of the
+/// session's socket has been applied (R6).
 pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     if !ctx.sessions.get(key).is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
         || ctx.is_unconfirmed(key)
@@ -60,8 +67,9 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
             break;
         }
     }
-    // The remaining invocations can't call the handler yet, but those with a known id need no call. Check
-    // only the newly queued ones, so that the queue is not searched again whenever a call ends (R15).
+    // Any invocations still in the queue can't call the handler yet, but those with a known id need no call.
+    // Look for them only among the invocations queued since the last search, so that the whole queue is not
+    // searched again whenever a call ends (R15).
     let requests = &mut ctx.sessions[key].requests;
     let unchecked = std::mem::take(&mut requests.unchecked_invocations) as usize;
     let first_unchecked = requests.invocations.len().saturating_sub(unchecked);
@@ -71,10 +79,16 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Calls the handler for an invocation with a new id. A duplicate of an invocation in flight shares that
-/// one's response. Any other invocation with a known id is answered at once, and so is every invocation while
-/// the hub's feature level is too low. Returns the request if it must wait because of
-/// `RUNNING_INVOCATIONS_MAX`.
+/// Handles one `invoke` request. The first case that applies decides:
+///
+/// * The hub's feature level is too low for invocations: answers with an error.
+/// * The same invocation is in flight: the request will get that invocation's response too.
+/// * A different invocation has used the id: answers with an error.
+/// * The invocation has been executed: answers with the stored response, or with an error if the response was
+///   not kept.
+/// * `RUNNING_INVOCATIONS_MAX` invocations are in flight: returns the request, which must wait. All other
+///   cases return `None`.
+/// * Otherwise calls the handler.
 fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Request> {
     let Upstream::Invoke { invocation_id, event, payload, metadata } = &request.message else { return None };
     if !ctx.state.rules().has_exactly_once_features() {
@@ -121,9 +135,14 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
     None
 }
 
-/// Proposes the `Invoked` record for a handler's response, or reports the handler's failure to the client. An
-/// unusable response also gets a record, but one without a reply. Does nothing if the call was cancelled or
-/// dropped.
+/// Handles the end of a call of the handler:
+///
+/// * If the handler has executed the invocation, proposes the `Invoked` record. If the handler's reply is
+///   invalid, is too large or does not fit in memory, the record stores the invocation's id without the
+///   reply.
+/// * If the call has failed, reports the error to the client, and stores nothing.
+/// * If the call has been aborted, because the client cancelled it or the session moved or ended, does
+///   nothing.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let Some(session) = ctx.sessions.get_mut(call.session) else { return };
     let mut running = session.invocations.iter_mut().flat_map(|invocations| &mut invocations.running);
@@ -156,8 +175,9 @@ pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, i
     finish(ctx, key, invocation, outcome);
 }
 
-/// Removes a running invocation, and answers it and its duplicates: from what the session has stored for `id`
-/// if `outcome` is `Ok`, or else with the error. Sends nothing while the session's socket is unconfirmed.
+/// Removes the running invocation `id`, and answers its request and the duplicates that wait for it. If
+/// `outcome` is `Ok`, the answer is what the session has stored for `id`. Otherwise it is the error in
+/// `outcome`. Sends nothing while the session's socket is unconfirmed.
 fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<(), AckError>) {
     let Some(invocations) = ctx.sessions.get_mut(key).and_then(|session| session.invocations.as_mut()) else {
         return;
@@ -166,9 +186,10 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
         return;
     };
     let status = invocations.look_up(id);
-    // Send no response while the session's socket is unconfirmed (R6). The requests then came from an older
-    // socket, and the client may have repeated them on another gateway since. If so, the client already has a
-    // response, and must not get a second one that is not marked as a duplicate.
+    // Send no response while the session's socket is unconfirmed (R6). Such a socket starts no invocations,
+    // so the requests came from an older socket. Between the two sockets, the client may have been on another
+    // gateway and repeated the requests there. If so, it already has a response, and must not get a second
+    // one that is not marked as a duplicate.
     let is_unconfirmed = ctx.is_unconfirmed(key);
     for (index, bytes) in running.request_bytes.into_iter().enumerate() {
         match &outcome {
@@ -181,16 +202,19 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
 
 /// Carries out the `cancelInvocation` requests from one read of a socket, and removes them from `requests`.
 ///
-/// A cancel applies to the earlier invocations with its id, unless the handler has already answered. The
-/// first of those invocations gets no response, and its duplicates get `Cancelled`. Nothing is stored, so the
-/// id may be used again. Cancels bypass the rate limits, so their cost must be low: all cancels in `requests`
-/// share one pass over the pending requests (R15).
+/// A cancel applies to the `invoke` requests with its id that arrived before it: those that are running,
+/// queued, delayed by a rate limit, or earlier in `requests`. It has no effect if the handler has already
+/// answered. The first cancelled request with an id gets no response, and any further ones get the error
+/// `Cancelled`. Nothing is stored, so the id may be used again.
+///
+/// Cancels bypass the rate limits, so their cost must be low: all cancels in `requests` share one pass over
+/// the pending requests (R15).
 pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
     if !requests.iter().any(|request| matches!(request.message, Upstream::CancelInvocation { .. })) {
         return;
     }
-    // Maps each cancelled id to the position of its last cancel: the number of earlier requests in this read,
-    // not counting cancels.
+    // Maps each cancelled id to the number of requests, not counting cancels, that precede its last cancel in
+    // this read. The cancel applies only to those requests, and to requests from earlier reads.
     let mut cancels = BTreeMap::new();
     let mut position = 0;
     requests.retain(|request| {
@@ -262,7 +286,8 @@ fn abort_calls(
 
 /// Answers an invocation from `status`, which is what the session has stored for its id. The answer is the
 /// stored response, or an error if the response was not kept or the id belongs to a different invocation.
-/// `bytes` is the request's size. `is_duplicate` is true if an earlier request called the handler.
+/// `bytes` is the request's size. `is_duplicate` is false only for the request that caused the call of the
+/// handler.
 fn answer(
     ctx: &mut LiveContext,
     key: SessionKey,

@@ -1,7 +1,7 @@
 //! The hub's features, and the dispatch of records, changes and timers to them.
 //!
-//! A feature is a module, usually with a struct whose fields are private. It never sees the shard, only an
-//! `ApplyContext` (the apply side) or a `LiveContext` (the live side):
+//! A feature is a module, usually with a struct whose fields are private. It has no access to the whole
+//! shard, only to an `ApplyContext` (the apply side) or a `LiveContext` (the live side):
 //!
 //! * On the apply side it changes the state that all gateways share. That state is either *per chunk*, stored
 //!   with the chunk's sessions and independent of other chunks, or *hub-wide*. Hub-wide state depends only on
@@ -57,7 +57,8 @@ pub enum RecordClass<'a> {
     Plain,
     /// The record is ignored unless a condition on its session holds.
     Conditional(Condition),
-    /// The record contains messages, which a restore from a checkpoint must be able to rebuild.
+    /// The record contains messages. A checkpoint may refer to such a message by its place in the log, so a
+    /// restore must be able to rebuild the message from the record.
     Delivery(MessageSource<'a>),
     /// The record changes each selected session. It is applied in batches, a limited number of sessions at a
     /// time, and not by [`Features::apply`].
@@ -65,8 +66,9 @@ pub enum RecordClass<'a> {
 }
 
 impl<'a> RecordClass<'a> {
-    /// Returns the record's *selection*, its description of the sessions that it addresses. Those sessions
-    /// must be found before the record is applied.
+    /// Returns the record's *selection*, if it has one: the application's description of the sessions that
+    /// the record addresses, such as all sessions of a user. Those sessions must be found before the record
+    /// is applied.
     pub fn selection(self) -> Option<&'a Selection> {
         match self {
             Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
@@ -160,7 +162,7 @@ impl Features {
     }
 
     /// Applies the body of a record that takes effect to the sessions and to the features' per-chunk state.
-    /// Does nothing for bulk records, which `BulkApply` applies.
+    /// Does nothing for bulk records, which are applied in batches by `BulkApply`.
     pub fn apply(&mut self, ctx: &mut ApplyContext) {
         match &ctx.record.body {
             Body::Opened(opened) => sessions::apply_opened(ctx, opened),
@@ -261,7 +263,7 @@ impl Features {
     }
 
     /// Reacts to a record that this shard proposed, after it was applied or ignored. If a retried append
-    /// stored the record twice, only the first copy counts.
+    /// stored the record twice, this is called only for the first copy.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.ack_floors.on_resolved(ctx, validated);
         self.presence.on_resolved(ctx, validated);

@@ -1,11 +1,14 @@
-//! Producer fencing: once a producer has a new epoch, records that present an older one are ignored.
+//! Producer fencing: once a producer has a new epoch, records that carry an older epoch of that producer are
+//! ignored.
 //!
 //! A producer's epoch is the offset of the `Producer` record that started it.
 //!
 //! The epoch is checked only by the fold, and not before the append, because a gateway may lag behind the
-//! log. An epoch that looks wrong to the gateway may be a new one whose record it has not read yet. A request
-//! with an old epoch may also be a retry, whose original succeeded in a record that the gateway has not read
-//! yet.
+//! log. A lagging gateway could refuse a request wrongly in two ways:
+//!
+//! * The request's epoch is new, and the gateway has not yet read the record that started it.
+//! * The request's epoch is old, but the request is the retry of one that succeeded, in a record that the
+//!   gateway has not read yet. It must be answered as a duplicate.
 
 use std::collections::BTreeMap;
 

@@ -14,10 +14,13 @@ use crate::session::Ping;
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
 pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
 
-/// Adds the record's request to a reliable session's list of unconfirmed requests, if it has an ack id. This
-/// applies to publishes, transactions and events while the guard is on, and always to `RetrySuppressed`
-/// records. Such a record logs a retry that the guard has recognised, and that is therefore not executed. The
-/// retry replaces its original in the list, because the retry's ack can be lost too.
+/// Adds the record's request to its session's unconfirmed requests, if the session is reliable and the
+/// request has an ack id. Two kinds of record are tracked:
+///
+/// * While the guard is on: publishes, transactions, and events that a handler has handled.
+/// * Even if it is off: `RetrySuppressed` records. Such a record logs a retry that the guard has recognised,
+///   and that is therefore not executed. The retry replaces its original among the unconfirmed requests,
+///   because the retry's ack can be lost too.
 pub fn apply_request(ctx: &mut ApplyContext) {
     let (record, offset) = (ctx.record, ctx.offset);
     let original = match record.body {
@@ -68,9 +71,13 @@ pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Sends a ping if its pong would confirm a request, provided that this gateway holds and owns the session
-/// and its socket is confirmed (R6). Also tells the guard which socket is current, and whether the gateway
-/// has stopped reading from it. Restarts the timer while the session has a socket and unconfirmed requests.
+/// Handles the session's ping timer. If the session has a socket:
+///
+/// * Tells the guard whether the gateway has stopped reading the socket because of backpressure. The guard
+///   period is paused meanwhile, because a retry may be waiting unread.
+/// * Sends a ping if its pong would confirm a request. This requires that this gateway holds and owns the
+///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
+/// * Restarts the timer if the session has unconfirmed requests.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     let (is_unconfirmed, period_ms) = (ctx.is_unconfirmed(key), ctx.state.rules().guard_period_ms());
     let Some(session) = ctx.sessions.get_mut(key) else { return };

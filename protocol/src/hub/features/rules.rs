@@ -148,7 +148,7 @@ impl HubRules {
         is_wanted && !self.is_companion(group)
     }
 
-    /// Returns the group whose members are reported to `companion`, if any.
+    /// Returns the watched group whose companion group is `companion`, if there is one.
     pub fn watched_by<'a>(&self, companion: &'a str) -> Option<&'a str> {
         self.rules.presence.iter().find_map(|rule| {
             let watched = companion.strip_suffix(&rule.suffix)?;
@@ -201,8 +201,9 @@ impl HubRules {
         Ok(())
     }
 
-    /// Applies the `Configured` record at `offset`, and returns the rules that it replaces. Fails unless
-    /// `previous` is the offset of the last such record that took effect.
+    /// Applies the `Configured` record at `offset`, which sets `rules`, and returns the old rules. `previous`
+    /// is the offset of the `Configured` record that this one expects to replace, or `None` if it expects to
+    /// be the first. Fails if that is not the last one that took effect (R14).
     pub fn configure(
         &mut self,
         offset: Offset,
@@ -268,10 +269,12 @@ impl RulesStatus {
     /// Returns the command that brings the hub a step closer to `wanted`, if this gateway may issue one. Ask
     /// again with a new status after the command.
     ///
-    /// Only the leader acts. A hub with a shared log gets its first rules at once. Any other change waits
-    /// until all gateways are configured alike. It therefore takes effect at the end of a rolling restart,
-    /// and not whenever a differently configured gateway becomes the leader. A change that deletes data also
-    /// needs `wanted.may_delete`.
+    /// Only the leader acts. It raises the feature level first, and then sets the rules:
+    ///
+    /// * A hub with a shared log gets its first rules at once.
+    /// * Any other change waits for `wanted.is_agreed`. It therefore takes effect at the end of a rolling
+    ///   restart, and not whenever a differently configured gateway becomes the leader.
+    /// * A change that deletes data also needs `wanted.may_delete`.
     pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
         let level = wanted.level.min(self.readable_max.unwrap_or(RECORD_VERSION));
         if !self.is_leader {
@@ -303,9 +306,13 @@ impl Rules {
         self.loses_message_ids_to(new) || self.loses_history_to(new) || self.loses_retained_log_to(new)
     }
 
-    /// Returns true if `new` lowers a limit of history, changes the list of the history rules' group
-    /// patterns other than by appending to it, or has a new presence suffix in which the name of a group with
-    /// history may end. Such a group would become a companion group, which keeps no history.
+    /// Returns true if changing to `new` may delete messages from history buffers. That is the case if `new`:
+    ///
+    /// * lowers a limit of history;
+    /// * removes or reorders history rules, or changes a rule's group pattern (appending a rule is harmless);
+    ///   or
+    /// * adds a presence suffix in which the name of a group with history may end. That group would become a
+    ///   companion group, which keeps no history.
     pub fn loses_history_to(&self, new: &Self) -> bool {
         let keeps_less = |(old, new): (&HistoryRule, &HistoryRule)| {
             new.groups != old.groups || new.messages_max < old.messages_max || new.seconds < old.seconds

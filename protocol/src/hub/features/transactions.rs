@@ -1,5 +1,5 @@
-//! Applies transactions: their messages in order, and then the acknowledgement of their *input*, the received
-//! messages that the publisher has processed.
+//! Applies transactions. A transaction's messages are delivered in order. Then its *input* is acknowledged:
+//! the messages in the publisher's own outbox, up to the sequence id that the transaction names.
 //!
 //! A transaction can be a hundred times the work of a publish, so it is applied in batches (R15). No other
 //! record is applied in between, which keeps each receiver's messages contiguous.
@@ -8,9 +8,9 @@ use crate::hub::ApplyContext;
 use crate::hub::apply::messages::MessageSource;
 use crate::log::{Audience, Body};
 
-/// Delivers a transaction's messages from index `next_part` on, until `steps`, the work left in this batch,
-/// runs out. Updates both values. Once all messages are delivered, acknowledges the transaction's input, if
-/// it names any, and returns true.
+/// Delivers a transaction's messages from index `next_part` on, and updates `next_part` and `steps`, the work
+/// left in this batch. Returns false if `steps` runs out first, and must then be called again. Once all
+/// messages are delivered, acknowledges the transaction's input, if it names any, and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
     let Body::Transaction(transaction) = &ctx.record.body else { return true };
     let source = MessageSource::Transaction(transaction);

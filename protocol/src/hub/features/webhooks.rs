@@ -9,7 +9,7 @@
 //!
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
-//! it as complete.
+//! it as *complete*: it needs no further attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +25,19 @@ use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
 
 /// The limit on pending `disconnected` notifications per shard. At this limit, or when they fill their share
-/// of the memory budget, further sessions end without a notification. Ending many sessions at once, as a
-/// shutdown does, can exceed the limit.
+/// of the memory budget, further sessions end without a notification.
+///
+/// The limit is checked when a session's end is proposed, but the notification counts only once that record
+/// is applied. So ending many sessions at once, as a shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Handles the result of a user event's call. A success is appended as a `Handled` record, unless there is no
-/// reply, new connection state or ack id. A failure, which includes a reply that is too large for the outbox,
-/// is reported in the event's ack, if it has one, and may end the session. The result is ignored if the
-/// session has ended or is ending.
+/// Handles the result of a user event's call:
+///
+/// * If the session has ended or is ending, or no longer waits for this call, the result is ignored.
+/// * A success is appended as a `Handled` record. No record is needed if the response has neither a reply nor
+///   a new connection state, and the event has no ack id.
+/// * A failure is reported in the event's ack, if the event has an ack id, and may end the session (see
+///   `on_event_failed`). A reply that is too large for the outbox counts as a failure.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let CallId { session: key, number: batch, .. } = call;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -118,9 +123,12 @@ pub struct Notifications {
 #[derive(Debug)]
 struct PendingNotification {
     disconnected: Disconnected,
-    /// The boot that sends the notification. `None` if it was restored from a checkpoint, which does not
-    /// store the notifier. The restoring boot sends such a notification once it is the hub's leader. By then
-    /// the original notifier, an older boot, is gone.
+    /// The boot that sends the notification. If it is `None`, this boot sends the notification once it is the
+    /// hub's leader. It is `None` in two cases:
+    ///
+    /// * The session ended without a holder, and the hub had no leader.
+    /// * The notification was restored from a checkpoint, which does not store the notifier. The original
+    ///   notifier is older than this boot, so it is gone by the time this boot leads.
     notifier: Option<BootId>,
 }
 
@@ -258,10 +266,12 @@ impl EventError {
 /// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be
 /// notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
-    // The event needs a number that no other event of the session has. An `Ended` record carries one. Other
-    // records that end a session don't, and only the holder knows which numbers are used. Each boot that
-    // serves the session has its own range of numbers, so take the last number of the current range, which
-    // the holder's other events don't reach.
+    // The event's id is made from a number that no other event of the session may have. Only the holder knows
+    // which numbers are used, but every gateway must compute the same one here:
+    //
+    // * An `Ended` record (`Decided`) carries the number, or `None` if there is to be no notification.
+    // * Other records that end a session carry no number. Each boot that serves a session numbers its events
+    //   from a range of its own, and never uses the last number of that range. So take that last number.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
         EndCause::Decided { event_number, .. } if ended.is_for_token_expiry() => {

@@ -56,9 +56,9 @@ pub struct SessionSummary {
     pub outbox_messages: usize,
     /// The payload and metadata in the outbox, in bytes.
     pub outbox_bytes: usize,
-    /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller. It is
-    /// relative to the configured limits. It can exceed a million after a crash, when an outbox may hold
-    /// twice as much for a while (R14).
+    /// The outbox's fill level, in millionths of the configured message limit or byte limit, whichever gives
+    /// the higher value. It can exceed a million after a crash or a move to another gateway, when an outbox
+    /// may hold twice as much for a while (R14).
     pub outbox_millionths: u64,
 }
 

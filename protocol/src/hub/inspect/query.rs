@@ -68,9 +68,11 @@ impl Shard {
     /// Returns the log start, or `None` if the hub has neither log retention nor subscriptions. The log must
     /// not be trimmed past it (R13).
     ///
-    /// The caller may trim up to the log start or up to this shard's applied offset, whichever is lower. That
-    /// stays safe whatever records follow. The log start never decreases, and if a later record gives the hub
-    /// a log start, the log start is after that record.
+    /// The caller may trim up to this shard's applied offset, or up to the log start if there is one and it
+    /// is lower. Records that this shard has not applied yet can't make that unsafe:
+    ///
+    /// * An existing log start never decreases.
+    /// * If a later record gives the hub a log start, that start is not before the record.
     #[inline]
     pub fn log_start(&self) -> Option<Offset> {
         self.state.readable_log().map(|log| log.start())
@@ -82,10 +84,12 @@ impl Shard {
         self.state.readable_log().map_or(0, |log| log.bytes())
     }
 
-    /// Fills the page of a group's history that `reader` is collecting. Takes the page's next messages from
-    /// the group's history buffer, if the buffer has them. Returns `None` if the page is then complete.
-    /// Otherwise returns an offset: the caller must pass the log's records from there on to
-    /// [`PageReader::read`] until that returns false, and then call this again.
+    /// Continues the page of a group's history that `reader` is collecting. If the page's next messages are
+    /// in the group's history buffer, adds them to the page. Then returns:
+    ///
+    /// * `None` if the page is complete.
+    /// * An offset if the page needs messages from the log. The caller must pass the log's records from that
+    ///   offset on to [`PageReader::read`] until that returns false, and then call this again.
     ///
     /// # Errors
     /// Fails if the group's messages are not kept, or do not reach back to the page's start.
@@ -147,7 +151,8 @@ impl Shard {
 
     /// Returns this shard's contribution to the delivery audit's counts of published messages and duplicate
     /// requests. The caller adds up the results of all shards. Only shard 0 includes the counts from the log,
-    /// which are equal in all shards. Every shard adds the duplicates that it has not logged yet.
+    /// which are equal in all shards. Every shard adds the duplicates that it has answered without a record,
+    /// and has not yet logged in a `Report` record.
     pub fn audit_hub(&self) -> PublishCounts {
         let logged = if self.id().index == 0 { self.state.counts() } else { PublishCounts::default() };
         PublishCounts {
@@ -262,9 +267,10 @@ impl Shard {
         commands::check_memberships(&self.sessions, &self.budget, selection, groups)
     }
 
-    /// Returns the key of the record that is being appended for a command that was just handled, or `None` if
-    /// the command was answered without a record or is a duplicate that waits for the original request's
-    /// outcome.
+    /// Returns the `AppendKey` that identifies the record which the shard has proposed for the command `id`.
+    /// Call it right after passing the command to `handle`, because only the newest proposed record is
+    /// examined. Returns `None` if the command has no record of its own: it was answered at once, or is a
+    /// duplicate that waits for the original request's outcome.
     pub fn last_proposed_key(&self, id: CommandId) -> Option<AppendKey> {
         let (_, last) = self.proposals.last_key_value()?;
         matches!(last.purpose, Purpose::Command { command, .. } if command == id)
@@ -313,7 +319,8 @@ impl Shard {
         self.sessions.ownership().counts()
     }
 
-    /// Returns true if this boot holds the session, so that a resume need not wait for the log.
+    /// Returns true if this boot is the session's holder. A resume can then usually be accepted without
+    /// waiting for an append.
     pub fn is_holder_of(&self, connection_id: &ConnectionId) -> bool {
         self.sessions.key_if_held_by(connection_id, self.proposer.boot()).is_some()
     }

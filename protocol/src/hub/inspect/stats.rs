@@ -94,8 +94,8 @@ pub struct Stats {
     pub presence_messages: u64,
     /// Suspensions of a group's presence messages.
     pub presence_suspensions: u64,
-    /// Presence events that were dropped because too many were waiting for event handlers, or their memory
-    /// was full.
+    /// Presence events that were dropped because those already waiting for event handlers had reached the
+    /// limit on their number or memory.
     pub presence_events_dropped: u64,
     /// Transactions that took effect.
     pub transactions: u64,

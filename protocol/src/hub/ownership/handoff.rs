@@ -26,14 +26,17 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     }
 }
 
-/// Reacts to an applied `Attached` record. Counts the session against its user's session limit. Starts the
-/// resume check if the session has moved here from another holder, and cancels the check if another gateway
-/// holds the session. `previous_holder` is the holder before the record, or `None` if the session was an
-/// orphan.
+/// Reacts to an applied `Attached` record, which has made its author the session's holder. `previous_holder`
+/// is the holder before the record, or `None` if the session was an orphan.
 ///
-/// If the holder has changed, also doubles the outbox limits (R14), cancels the retention timer and queues
-/// the session for `process_ownership_changes`. If the new holder is another gateway, drops the local socket,
-/// unless that socket's own `Attached` record is still in flight.
+/// * The session counts against its user's session limit, if it did not already.
+/// * If the session has moved here from another holder, the resume check starts. An orphan's check is running
+///   already.
+/// * If the holder is another gateway, the resume check is cancelled.
+/// * If the holder has changed, the outbox limits are doubled (R14), the retention timer is cancelled, and
+///   the session is queued for `process_ownership_changes`.
+/// * If the holder has changed to another gateway, the session's socket on this gateway is dropped, unless
+///   that socket's own `Attached` record is still in flight.
 pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Option<BootId>) {
     let session = &mut ctx.sessions[key];
     // This gateway may have tried to end the session to make space for another of the same user, and stopped
@@ -87,7 +90,8 @@ pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
 /// hold messages that the client acknowledged after the log's last ack floor. Also starts the resume check.
-/// `may_be_rolled_back` is true if the log may have lost messages that the client has received.
+/// `may_be_rolled_back` is true if the log may have lost messages that the client has received. The check
+/// then also holds new messages back for a while, until the client's first sequence ack.
 fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_back: bool) {
     let mut outbox = ctx.sessions[key].outbox.lock();
     outbox.release_socket();
@@ -97,13 +101,15 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
     outbox.start_resume_check(may_be_rolled_back);
 }
 
-/// Handles a record that has been read back:
+/// Handles a record that has been read back. Any of these cases may apply:
 ///
-/// * A `Released` record from a session's current holder means that the holder has lost the session's socket.
-///   This is noted in `Session::lost_attachment`.
-/// * If this shard proposed a `Released` record, the record's releases are marked as resolved.
-/// * If the record is a request that another boot appended for a session now held here, and it takes effect,
-///   its ack is sent. No ack is sent while this boot has an `Attached` record in flight for the session.
+/// * It is a `Released` record in which a session's holder names the session's current attachment. The
+///   session has not moved, and the holder is reporting that it has lost the socket. This is noted in
+///   `Session::lost_attachment`, so that any gateway may end the session to make space for its user (R5).
+/// * It is a `Released` record that this shard proposed. Its releases are no longer tracked as in flight.
+/// * It is a client's request that takes effect, and another boot appended it before handing the session over
+///   to this one. The request's ack is sent from here, unless this boot has an `Attached` record in flight
+///   for the session.
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;
@@ -139,10 +145,17 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     }
 }
 
-/// Acts on all pending ownership changes: stops serving the sessions that have moved away, and starts
-/// enforcing limits and retention for those that this boot is now responsible for (R5). For each changed
-/// session, also answers the requests whose outcome is known, and tells the other gateways if the session is
-/// held here but has lost its socket.
+/// Acts on the sessions that `PendingHandoffs::mark_changed` has queued. If this boot is live, it does the
+/// following for each session:
+///
+/// * If the session is not held here and has no unconfirmed socket here, stops serving it: drops its queued
+///   requests and event handler calls.
+/// * If this boot is responsible for the session (R5), has its outbox limits checked. Also starts its
+///   retention period if it has no socket and the period is not running.
+/// * If the session has workers but no socket here, makes them leave their subscriptions.
+/// * Does the work that is due for its streams and invocations, and answers the requests whose outcome is
+///   known.
+/// * If the session is held here but has lost its socket, tells the other gateways.
 pub fn process_ownership_changes(ctx: &mut LiveContext) {
     for key in ctx.handoffs.take_changed() {
         let is_unconfirmed = ctx.is_unconfirmed(key);

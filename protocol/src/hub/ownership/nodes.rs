@@ -58,10 +58,12 @@ impl Nodes {
     }
 
     /// Applies the `NodeStarted` record at `offset`: adds `boot`, replacing any earlier boot of the same
-    /// gateway, and returns true. Returns false, and changes nothing, if `boot` is already the gateway's
-    /// latest boot, or if a boot of that gateway started or ended at or after `started.observed_end`, the end
-    /// of the log when the record was proposed. The check of `observed_end` keeps a late duplicate from
-    /// reviving a boot that is gone.
+    /// gateway, and returns true. Returns false, and changes nothing, in these cases:
+    ///
+    /// * `boot` is already the gateway's latest boot, whether it is live or gone.
+    /// * A boot of that gateway started or ended at or after `started.observed_end`, which was the end of the
+    ///   log when the record was proposed. Without this check, a delayed copy of an old boot's record would
+    ///   revive that boot and replace its successor.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
         if let Some(node) = self.by_name.get(name) {

@@ -15,19 +15,18 @@ pub struct PendingHandoffs {
     attachments: BTreeMap<ConnectionId, PendingAttachment>,
     /// Sessions with an ownership change that this boot has yet to act on.
     changed_sessions: Vec<SessionKey>,
-    /// Sessions for the next `Released` record, each with the offset of the `Attached` record that the
-    /// release responds to.
+    /// Sessions for the next `Released` record, each with the `attach_offset` from `queue_release`.
     queued_releases: Vec<(SessionKey, Offset)>,
-    /// The sessions whose release is queued or in flight, each with the offset of the attachment that the
-    /// release responds to.
+    /// The sessions whose release is queued or in flight, each with the `attach_offset` from `queue_release`.
     unresolved_releases: BTreeMap<SessionKey, Offset>,
 }
 
 /// The state of an `Attached` record in flight. A session has at most one.
 #[derive(Debug)]
 pub struct PendingAttachment {
-    /// The newest resume that waits for the record. `None` if this boot already held the session and attached
-    /// the socket at once. Only the socket's requests and acks then wait for the record.
+    /// The newest resume, if its socket is not attached yet because it waits for the record. `None` if this
+    /// boot already held the session and attached the socket at once. That socket gets messages, but its
+    /// requests and sequence acks wait for the record.
     pub waiting_resume: Option<ResumeRequest>,
     /// True if another socket has resumed the session on this gateway since the record was proposed.
     pub has_newer_socket: bool,
@@ -39,9 +38,10 @@ impl PendingHandoffs {
         self.attachments.contains_key(&session.identity.connection_id)
     }
 
-    /// Notes that a session has a new socket, which needs an `Attached` record. If such a record is already
-    /// in flight, replaces its state and returns the previous state. Otherwise returns `None`, and the caller
-    /// must propose the record.
+    /// Notes that a session has a new socket, which needs an `Attached` record. `waiting_resume` is `None` if
+    /// the socket is attached already. If the session has such a record in flight, replaces the session's
+    /// `PendingAttachment` and returns the old one. Otherwise returns `None`, and the caller must propose the
+    /// record.
     pub fn add_socket(
         &mut self,
         id: ConnectionId,
@@ -67,9 +67,13 @@ impl PendingHandoffs {
         std::mem::take(&mut self.changed_sessions)
     }
 
-    /// Queues a session's release in response to the attachment at `attach_offset`, unless that release is
-    /// already queued or in flight. For a session that has moved to another boot, call this only once none of
-    /// its records is in flight here.
+    /// Queues a session for the next `Released` record. `attach_offset` is the offset of the record that
+    /// attached the session's newest socket. Does nothing if a release with that offset is already queued or
+    /// in flight. A release has one of two purposes:
+    ///
+    /// * The session has moved to another boot, which the release makes the owner. Call this only once this
+    ///   boot has no record in flight for the session.
+    /// * The session is still held here, and the release tells the other gateways that its socket is lost.
     pub fn queue_release(&mut self, key: SessionKey, attach_offset: Offset) {
         if self.unresolved_releases.insert(key, attach_offset) != Some(attach_offset) {
             self.queued_releases.push((key, attach_offset));
@@ -80,8 +84,8 @@ impl PendingHandoffs {
         std::mem::take(&mut self.queued_releases)
     }
 
-    /// Forgets the session's unresolved release, if it responds to the attachment at `attach_offset`. Call it
-    /// when the release's record has been read back.
+    /// Forgets the session's unresolved release, if it was queued with this `attach_offset`. Call it when the
+    /// release's record has been read back.
     pub fn resolve_release(&mut self, key: SessionKey, attach_offset: Offset) {
         if self.unresolved_releases.get(&key) == Some(&attach_offset) {
             self.unresolved_releases.remove(&key);

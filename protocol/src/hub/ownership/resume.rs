@@ -6,19 +6,21 @@
 //! another gateway        once `Attached` is applied      once `Attached` is applied
 //! this gateway           at once                         once `Attached` is applied
 //! ```
-//! A gateway may lag behind the log and not know that the client has connected elsewhere in the meantime. The
-//! messages that the lagging gateway sends are still correct, but requests from the client's older socket, on
-//! the other gateway, could execute after requests from the new one. Requests and sequence acks therefore
-//! wait for an `Attached` record that was proposed after their socket arrived.
+//! Even the holder needs an `Attached` record, because it may lag behind the log. The client may have moved
+//! to another gateway and come back, while this gateway still takes itself for the holder. The messages that
+//! it sends are correct all the same. But if it executed the new socket's requests at once, they could
+//! overtake older requests that the client sent through the other gateway. So requests and sequence acks wait
+//! for an `Attached` record that was proposed after their socket arrived.
 //!
 //! Until that record is applied, the socket is *unconfirmed*. If another gateway's `Attached` is applied in
-//! that time, the unconfirmed socket stays open: its own record comes later in the log and will close the
-//! other socket. The unconfirmed socket loses to the other one only if its own record fails, or if a request
-//! of the other socket is executed first.
+//! that time, the unconfirmed socket stays open: its own record comes later in the log, and will close the
+//! other gateway's socket. The unconfirmed socket is closed only if its own record fails, or if the other
+//! gateway executes a request of the session first.
 //!
-//! A lagging gateway may not know a sequence id that the resume's URL names. Such a socket waits for its
-//! `Attached` record even if this gateway is the holder. Once that record is applied, the gateway has caught
-//! up, so an id that is still unknown proves that the log has lost records (R12).
+//! A resume's URL may name the last sequence id that the client has received. If a lagging gateway has not
+//! assigned that id yet, the socket gets no messages until its `Attached` record is applied, even if this
+//! gateway is the holder. By then the gateway has caught up, so an id that is still unknown proves that the
+//! log has lost records (R12).
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
@@ -29,11 +31,16 @@ use crate::log::{Body, SessionIdentity};
 use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
-/// Resumes a session. If this boot already holds the session, the socket is attached without waiting for an
-/// append, unless the log is shared and the resume names a sequence id that this gateway does not know. In
-/// that case, or if this boot is not the holder, the socket waits until its `Attached` record has been
-/// applied. An invalid resume is refused. A client that keeps resuming without acknowledging a message gets
-/// `TooEarly`, and its socket must wait before it tries again.
+/// Handles a request to resume a session. The first case that applies decides:
+///
+/// * If the resume is invalid, or can't be decided now, it is refused.
+/// * If the log is shared and this boot does not hold the session, or does not know it yet, the socket waits
+///   until its `Attached` record has been applied.
+/// * If the client keeps resuming without acknowledging a message, the answer is `TooEarly`. The driver must
+///   wait and submit the resume again.
+/// * If the log is shared and the resume names a sequence id that this gateway does not know, the socket
+///   waits for its `Attached` record too.
+/// * Otherwise the socket is attached at once. In a shared log, it is unconfirmed at first.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else { return };
     if ctx.state.is_shared() {
@@ -61,8 +68,9 @@ fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool)
     None
 }
 
-/// Validates a resume. Returns the session if this boot holds it, or `Ok(None)` if the socket must wait for
-/// an `Attached` record. If the resume must back off, `check_backoff` also extends the session's retention.
+/// Validates a resume. Returns the session if this boot holds it. Returns `Ok(None)` if this boot does not,
+/// or if the session is unknown but the log is shared: the socket must then wait for an `Attached` record. If
+/// the error is `TooEarly`, the session's retention has been extended by the delay.
 fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Option<SessionKey>, OpenError> {
     if !ctx.role.is_live() {
         return Err(OpenError::Unavailable);
@@ -132,10 +140,18 @@ fn propose_attached(
     }
 }
 
-/// Continues a resume after its `Attached` record was applied (`outcome` is `Ok`), was ignored, or definitely
-/// failed to append. Drops the session's current socket if this boot is not the holder, then attaches or
-/// refuses the socket that waited for the record. A socket that arrived after the record was proposed may
-/// need a record of its own.
+/// Continues a resume once the `Attached` record of the session `id` is resolved. `outcome` is `Ok` if the
+/// record took effect, `Refused` if the fold ignored it, and `Unavailable` if it was definitely not stored.
+///
+/// If this boot is not the holder now, first drops the session's attached socket, if there is one. The rest
+/// depends on the session's newest socket on this gateway:
+///
+/// * It waits, and the record was proposed for it. Its resume is validated again and completed if `outcome`
+///   is `Ok`, and is refused otherwise.
+/// * It waits, but arrived after the record was proposed. Its resume is refused if `outcome` is
+///   `Unavailable`, and starts again otherwise.
+/// * It is attached, and the record was proposed for it. It is now confirmed.
+/// * It is attached, but arrived after the record was proposed. An `Attached` record of its own is proposed.
 pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome: Result<(), OpenError>) {
     let Some(attachment) = ctx.handoffs.take_attachment(id) else { return };
     let PendingAttachment { waiting_resume, has_newer_socket } = attachment;

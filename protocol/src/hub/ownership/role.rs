@@ -63,8 +63,9 @@ impl Role {
     }
 
     /// Returns true if `boot` is not gone and has appended since this boot joined the shared log. The two
-    /// boots then ran at the same time on the same log. So when a session moves from `boot` to this one, its
-    /// client can't have received messages that the log has lost in an unnoticed rollback (R12).
+    /// boots then ran at the same time on the same log, so it has not been replaced by an older copy between
+    /// their runs. A session that moves from `boot` to this one therefore can't have received messages that
+    /// the log has lost in an unnoticed rollback (R12).
     pub fn is_concurrent_with(&self, boot: BootId) -> bool {
         self.concurrent_boots.contains(&boot)
     }
@@ -75,10 +76,13 @@ impl Role {
 
     /// Updates the role for a record that has been validated, but not yet applied to the sessions.
     ///
-    /// Outputs `StartRecordStale` if this boot's start record was ignored, and `DeclaredGone` if the record
-    /// declares this boot gone. Outputs `TooOld` instead if the hub's feature level is above the record
-    /// version that this build can read, or the start record was ignored for that reason. After
-    /// `DeclaredGone` or `TooOld`, this boot is not live.
+    /// Adds at most one of these to `outputs`:
+    ///
+    /// * `TooOld` if the hub's feature level is above the record version that this build can read, or if this
+    ///   boot's start record was ignored for that reason. This boot is then not live.
+    /// * `StartRecordStale` if this boot has not joined yet, and its start record was ignored for another
+    ///   reason.
+    /// * `DeclaredGone` if the record declares this boot gone. This boot is then not live.
     ///
     /// A boot that becomes the leader is responsible for the orphans from then on. They are queued in
     /// `handoffs`, so that their limits and retention get enforced.

@@ -10,10 +10,13 @@ use crate::session::{CloseRequest, Phase, Session};
 use crate::wire::{Close, Downstream};
 
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
-/// are dropped. Its socket is closed, with the frame `close` if one is given. Its outbox is freed
-/// immediately, unless the socket is already writing its last messages before a close, or the log is shared.
-/// In a shared log, a resume on another gateway may still cancel the end. Does nothing if the session is
+/// are dropped. Its socket is closed, with the frame `close` if one is given. Does nothing if the session is
 /// already ending.
+///
+/// The messages in the outbox are freed immediately, except in two cases:
+///
+/// * The log is shared. A resume on another gateway may then still cancel the end.
+/// * `close` is `None`, and the socket is already writing its last messages before a close.
 pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, close: Option<Close>) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if matches!(session.phase, Phase::Ending(_)) {
@@ -22,9 +25,13 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
     session.phase = Phase::Ending(reason);
     drop_queued_requests(session);
     let is_shared = ctx.state.is_shared();
-    // The client may have resumed on another gateway without this one knowing yet. Such a resume cancels the
-    // end, unless the client itself caused the end. An end other than expiry can be cancelled only once:
-    // otherwise a client that keeps moving between gateways could hold unlimited memory.
+    // The client may have resumed on another gateway without this one knowing yet. Whether such a resume
+    // cancels the end depends on the reason for the end:
+    //
+    // * Expiry: always.
+    // * The client closed the session or violated the protocol: never.
+    // * Any other reason: only the first time. Otherwise a client that keeps moving between gateways could
+    //   escape eviction and hold unlimited memory.
     let yields_to_resume =
         reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
     let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
@@ -42,7 +49,8 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
     });
 }
 
-/// Ends all sessions because the process is stopping. Does nothing unless this boot is live.
+/// Ends all sessions because the process is stopping. Does nothing unless this boot is *live*: its start
+/// record has been applied, and the log has not declared it gone.
 pub fn end_all_sessions(ctx: &mut LiveContext) {
     if ctx.role.is_live() {
         for key in ctx.sessions.keys_where(|_| true) {
@@ -62,7 +70,8 @@ pub fn propose_restored_ends(ctx: &mut LiveContext) {
 }
 
 /// Proposes an `Ended` record. If `attach_offset` is set, the record takes effect only if the session's
-/// latest attachment is still the one at that offset.
+/// latest attachment is still the one at that offset. A resume that reaches the log first thus cancels the
+/// end.
 pub fn propose_end(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -71,15 +80,17 @@ pub fn propose_end(
     purpose: Purpose,
 ) {
     let Session { identity, ownership, events, outbox, .. } = &mut ctx.sessions[key];
-    // The `disconnected` event needs a number. Only the holder knows the session's next event number, so
-    // other gateways use a number that is reserved for this case.
+    // A session's events are numbered, and the `disconnected` event's id is made from its number. Only the
+    // holder knows the session's next event number, so other gateways use a number that is reserved for this
+    // case.
     let is_holder = ownership.is_held_by(ctx.boot);
     let event_number =
         || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
     let disconnected_number = ctx.notify_disconnected.then(event_number);
     let connection_id = identity.connection_id.clone();
-    // Include the ack floor. Without it, a delivery audit that replays the log would count the last
-    // acknowledged messages as unacknowledged.
+    // Include the ack floor, if the hub's feature level is at least 3, where the delivery audit starts.
+    // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
+    // unacknowledged.
     let sequence_ack = outbox.lock().ack_floor().filter(|_| ctx.state.rules().has_exactly_once_features());
     let body = Body::Ended { connection_id, reason, disconnected_number, attach_offset };
     ctx.propose_with(body, RecordOptions { sequence_ack, ..RecordOptions::default() }, purpose);
@@ -92,17 +103,21 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
     // `end_session` has closed the socket, and the driver may have reported the close already. For an ending
-    // session, `sockets::on_closed` skips the usual handling of a lost socket. So detach the socket from the
-    // outbox here, and pause the timeout for the client's retries of failed publishes (R7).
+    // session, `sockets::on_closed` skips the usual handling of a lost socket, so catch up on it here: detach
+    // the socket from the outbox, and pause the timeout within which the client must retry its failed
+    // publishes (R7).
     session.outbox.lock().release_socket();
     session.on_detach(ctx.now);
     ctx.handoffs.mark_changed(key);
 }
 
-/// Closes the socket of a session that a record has ended, cancels the session's retention timer, and stops
-/// waiting for the records of its batch. Also reports the end to logs and metrics if this boot was the
-/// session's holder. The leader reports the end instead if the session had no holder, or ended because its
-/// holder is gone.
+/// Cleans up after a record has ended a session: closes its socket, cancels its retention and token expiry
+/// timers, and stops waiting for the records of its batch.
+///
+/// Also reports the end to logs and metrics, if it is this boot's task. Only one boot does so:
+///
+/// * the leader, if the session had no holder, or ended because its holder is gone;
+/// * otherwise the session's holder.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let is_token_expired = ended.is_for_token_expiry();
     let EndedSession { key, session, cause, notifier, .. } = ended;
@@ -117,7 +132,8 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         }
         EndCause::BootGone { .. } => (None, ctx.role.leads(ctx.state)),
     };
-    // Clear the pending requests now, because the socket may keep the outbox alive for a while.
+    // Reset the outbox's count of pending requests now, to free the memory that is charged for them. The
+    // socket shares the outbox, and may keep it alive for a while.
     outbox.reset_requests();
     ctx.wakers.extend(outbox.end());
     if should_report {

@@ -21,8 +21,8 @@ use crate::session::{
 };
 use crate::wire::{Close, ConnectionId};
 
-/// The number of steps after which a batch of a usage scan starts no further session (R15). That is about 4
-/// ms of work. An outbox entry costs one step.
+/// The amount of work after which a batch of a usage scan measures no further session (R15), in steps. That
+/// is about 4 ms. Each message in an outbox costs one step.
 pub const USAGE_SCAN_STEPS_MAX: usize = 200_000;
 /// The steps that a session costs in a usage scan, apart from its outbox entries.
 const SESSION_STEPS: usize = 20;
@@ -56,8 +56,8 @@ impl Eviction {
         self.participant.get_or_insert_with(|| ctx.budget.join_eviction_rounds(wakeup.clone()));
     }
 
-    /// Takes back the increase of the memory budget that `start` made, and calls `end_overflowed`, which
-    /// starts an eviction round if the process is now over its budget.
+    /// Takes back the increase of the memory budget that `start` made. Then ends the sessions whose outbox
+    /// has overflowed, and starts an eviction round if the process is now over its budget.
     pub fn reset_budget(&self, ctx: &mut LiveContext) {
         ctx.budget.reset_limit();
         self.end_overflowed(ctx);
@@ -95,8 +95,11 @@ impl Eviction {
     }
 
     /// Continues the usage scan in progress, if any: measures the next batch of sessions, and sets a timer
-    /// for the following batch. After the last batch, submits the report, ends the victims picked so far, and
-    /// starts a pause or another round if needed.
+    /// for the following batch.
+    ///
+    /// After the last batch, submits the report, and ends any victims that have been picked in this shard. If
+    /// the report completes a round that finds no victims, rounds pause for `EVICTION_PAUSE_MS`. Otherwise,
+    /// once the round is over, another one starts if the process is still over its budget.
     pub fn continue_scan(&mut self, ctx: &mut LiveContext) {
         let Some((mut report, from)) = self.scan.take() else { return };
         if let Some(next) = scan_batch(ctx, &mut report, from) {

@@ -30,8 +30,8 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Queues a session whose retention timer has expired, if this boot decides its end, and ends as many
-    /// queued sessions as `EXPIRING_GROUPS_MAX` allows.
+    /// Queues a session whose retention timer has expired, if this boot is responsible for ending it (R5).
+    /// Then ends as many queued sessions as `EXPIRING_GROUPS_MAX` allows.
     pub fn on_timer(&mut self, ctx: &mut LiveContext, key: SessionKey) {
         let Some(session) = ctx.sessions.get_mut(key) else { return };
         session.expires_at = None;
@@ -115,7 +115,8 @@ pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Tim
 }
 
 /// Ends a session's retention early, to make space for a new session of its user. The session stops counting
-/// against the user's limit at once. Does nothing unless this boot is live and `is_evictable` returns true.
+/// against the user's limit at once. Does nothing if `is_evictable` returns false, if this boot's start
+/// record has not been applied yet, or if this boot is gone.
 pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     let Some(key) = ctx.sessions.key_of(connection_id) else { return };
     let session = &mut ctx.sessions[key];
@@ -126,14 +127,21 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     if ctx.role.is_responsible_for(session) {
         return end::end_session(ctx, key, EndReason::Expired, None);
     }
-    // This boot is not responsible for the session, and the client may be resuming elsewhere. Name the
-    // current attachment, so that the `Ended` record is ignored if a resume reaches the log first.
+    // This boot is not responsible for the session, and the client may be resuming elsewhere. Put the offset
+    // of the current attachment into the `Ended` record, so that the record is ignored if a resume reaches
+    // the log first.
     let attach_offset = Some(session.ownership.attach_offset);
     end::propose_end(ctx, key, EndReason::Expired, attach_offset, Purpose::Background);
 }
 
-/// Returns true if `expire_early` may end the session: it counts against its user's limit, and as far as
-/// `own_boot` knows, it has no socket, is not being resumed, and is not finishing its last requests.
+/// Returns true if `expire_early` may end the session. All of these must hold, as far as this boot,
+/// `own_boot`, knows:
+///
+/// * The session has no socket. If another gateway is its holder, that gateway must have reported the loss of
+///   the socket (see `report_lost_socket`).
+/// * It counts against its user's session limit.
+/// * It is not completing its last requests before it ends.
+/// * No resume on this gateway waits for its `Attached` record. `handoffs` tracks those resumes.
 pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHandoffs) -> bool {
     let has_socket = match session.ownership.holder {
         Some(holder) if holder == own_boot => session.outbox.lock().is_attached(),
@@ -147,11 +155,11 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
 }
 
 /// Tells the other gateways that a session held here has no socket, so that they can end it with
-/// `expire_early`. To do so, queues a release of the session. Since the session has not moved, the `Released`
-/// record does not change its ownership.
+/// `expire_early`. To do so, queues a `Released` record. That record normally passes a session that has moved
+/// to its new owner. For a session that has not moved, it only reports the lost socket.
 ///
-/// Does nothing if the log is not shared, if it already records the loss of the socket, or if `is_evictable`
-/// returns false.
+/// Does nothing if the log is not shared, if the log already records the loss of the socket, or if
+/// `is_evictable` returns false.
 pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else { return };
     if session.ownership.is_held_by(ctx.boot)

@@ -35,9 +35,10 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         return Backlog::Empty;
     };
     if requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
-        // Tell the retry guard which socket the delayed requests came from, because it recognises retries
-        // only on a newer socket than the original's. Building the next batch would tell the guard too, but
-        // too late: retries are exempt from the rate limits, so the guard must recognise them now.
+        // Retries are exempt from the rate limits, so the retry guard must recognise them now, while they are
+        // still in the backlog. It takes a request for a retry only if the request arrived on a newer socket
+        // than the original. So tell it which socket the oldest delayed request arrived on. Otherwise it
+        // would learn that only when the request is put into a batch.
         throttle.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
     }
     let (period_ms, mut claimed_ahead) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());
@@ -52,10 +53,14 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     backlog
 }
 
-/// Serves a session whose only remaining requests are in its backlog: queues those that are due, or refuses
-/// all of them and closes the socket if the backlog is too long. Returns true if the caller should try again
-/// to start a batch or to end the session. Returns false if the session must wait: requests remain in the
-/// backlog, and none was queued for the next batch.
+/// Serves a session whose only remaining requests are in its backlog. Returns true if the caller should try
+/// again to start a batch or to end the session. The cases are, in this order:
+///
+/// * Some requests are due: queues them for the next batch, and returns true.
+/// * The backlog has become empty: returns true.
+/// * The backlog is too long: refuses all its requests, closes the socket, and returns true. The session is
+///   then to be ended.
+/// * Otherwise the requests must wait longer: returns false.
 ///
 /// A session is ended for exceeding its rate limit only here, after all its earlier requests have been
 /// answered. By then the session remembers the ack ids of those requests. If the backlog holds a resent copy

@@ -28,7 +28,8 @@ pub fn receive(
 ) {
     let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
     if session.phase != Phase::Live || !session.is_attached_to(handle.attach_id) {
-        // Remove the dropped requests from the pending count, which the next socket inherits.
+        // The outbox counts the session's pending requests, in order to limit them (R9), and the next socket
+        // inherits that count. So subtract the dropped requests from it.
         let bytes = requests.iter().map(|request| request.bytes).sum();
         return session.outbox.lock().resolve_requests(requests.len(), bytes);
     }
@@ -52,17 +53,20 @@ pub fn receive(
     }
 }
 
-/// Validates the session's waiting requests and appends them as its next batch (R7). Answers the leading
-/// requests that need no record. The batch may also call an event handler, pause the session if validation
-/// was expensive, or close the socket to refuse a request.
+/// Validates the session's queued requests and appends them as its next batch (R7). Immediately answers the
+/// requests at the front of the batch that need no record. May also call an event handler, pause the session
+/// if validation was expensive, or close the socket to refuse a request.
 ///
-/// Waiting invocations are started first, since they are not part of a batch. No batch starts while another
-/// is in flight, while the socket is *unconfirmed* (its `Attached` record has not been applied yet), or while
-/// the session is ending, paused or moving between gateways.
+/// Does nothing while the socket is *unconfirmed*: its `Attached` record has not been applied yet. Otherwise
+/// first starts the waiting invocations, which are not part of any batch. Then no batch starts in these
+/// cases, of which the first that matches applies:
 ///
-/// Once nothing is in flight, this function also queues the release of a session that has moved away. For a
-/// session without queued requests, it serves the requests that a rate limit has delayed. It ends a finishing
-/// session that has no requests left at all.
+/// * Another batch is in flight, or the session is ending.
+/// * This boot is not both holder and owner. If it is still the owner of a session that has moved to another
+///   gateway, and no invocation is running, it queues the session's release.
+/// * No request is queued. The requests that a rate limit has delayed are then served, which may start a
+///   batch after all. If there are none of those either, a finishing session is ended.
+/// * The session is paused.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
@@ -159,10 +163,13 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
     append_next_batch(ctx, key);
 }
 
-/// Resolves the request whose record has been read back. The request fails if the fold rejected the record,
-/// for example because of its message id, producer epoch or rewind. A raw client's socket is then closed. If
-/// the fold ignored the record as a duplicate of an earlier one with the same ack id, the request has been
-/// executed and counts as applied.
+/// Resolves the request whose record has been read back, according to the fold's verdict:
+///
+/// * The record took effect: the request succeeds.
+/// * The record was ignored, because an earlier record has the same ack id: the request has been executed
+///   before, and is treated like one whose record took effect.
+/// * The record was rejected, for example because of its message id, producer epoch or rewind: the request
+///   fails. A raw client can't receive an error ack, so its socket is closed.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let rewind_error = history::rewind::refusal(ctx, validated);
     let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
@@ -191,12 +198,14 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     respond_to_resolved(ctx, key);
 }
 
-/// Handles a failed append of batch number `batch`. Returns false if the batch may be in the log, so that the
-/// append must be retried.
+/// Handles a failed append of the session's batch number `batch`. Returns false if the append must be
+/// retried. The cases are:
 ///
-/// If the batch is definitely not in the log, fails its unresolved requests, and refuses later publishes
-/// until the client retries the failed ones (R7). A raw client can't receive an error ack, so its socket is
-/// closed. Does nothing, and returns true, if the session has ended or has started a later batch.
+/// * The session has ended, or has started a later batch: does nothing, and returns true.
+/// * This attempt or an earlier one may have stored the batch: returns false.
+/// * The batch is definitely not in the log: fails its unresolved requests, and returns true. Later publishes
+///   are refused until the client retries the failed ones (R7). A raw client can't receive an error ack, so
+///   its socket is closed.
 pub fn on_batch_failed(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -274,9 +283,9 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     (0..unlogged_duplicates).for_each(|_| reports::count_duplicate(ctx));
 }
 
-/// Ends the session if it is finishing and waits for an event handler call. The call may be slow, and its
-/// reply could not be delivered anyway. The call runs to completion. Requests queued after the call are not
-/// executed.
+/// Ends the session now if it is finishing, and its batch waits for a call of an event handler. The call may
+/// be slow, and the session has no socket left to deliver the reply on. The call itself is not cancelled.
+/// Requests queued after the call are not executed.
 pub fn end_if_awaiting_call(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(Session { phase: Phase::Finishing(reason), requests, .. }) = ctx.sessions.get(key)
         && requests.is_awaiting_handler()

@@ -70,7 +70,8 @@ fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
 }
 
 /// Counts a new or restored session against its user's limit, and starts its retention, because it has no
-/// socket yet. Frees the outbox if the session is unreliable (it can't be resumed) and another boot holds it.
+/// socket yet. Frees the outbox if the session is unreliable (it can't be resumed) and this boot is not
+/// responsible for it (R5).
 pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
     session.acquire_user_permit(&ctx.config.sessions);
@@ -96,7 +97,7 @@ pub fn attach_first(
     let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
     let receipt =
         session.receipts.as_ref().and_then(|receipts| receipts.join_without_ack_at(session.opened_offset));
-    // This returns the waker of the socket's writer, but that writer has not started yet.
+    // Ignore the returned waker: the socket's writer has not started yet, so there is nothing to wake.
     let _ = session.outbox.lock().reply_first(Downstream::Connected {
         connection_id,
         user_id,
@@ -108,10 +109,12 @@ pub fn attach_first(
     ctx.outputs.push_back(Output::Connected(Box::new(connected)));
 }
 
-/// Attaches a socket that resumes a session, replacing the old socket if there is one. Ends the session if
-/// the resume's URL names a sequence id that this shard has not assigned, because the log must then have lost
-/// records (R12). A shard that lags behind the log may not know a valid id either, so the caller must rule
-/// that out first.
+/// Attaches a socket that resumes a session, replacing the old socket if there is one.
+///
+/// The resume's URL may name the last sequence id that the client has received. If this shard can't have sent
+/// that id, the log must have lost records, and the session is ended (R12). A shard that lags behind the log
+/// would take a valid id for such a loss, so the caller must first make sure that the shard knows the id or
+/// has caught up.
 pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeRequest) {
     let ResumeRequest { open_id, token, options, .. } = request;
     if ctx.sessions[key].outbox.lock().is_attached() {
@@ -137,9 +140,13 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
     retry_guard::schedule_ping(ctx, key);
 }
 
-/// Handles the sequence ids in a resume's URL, if it has any. Returns false if they reveal a rollback (R12).
-/// If they are valid, frees the messages that the URL acknowledges, and cancels the resume check: the URL has
-/// shown how far the client has got, so new messages need not wait for its first sequence ack.
+/// Handles the sequence ids by which a resume's URL says what the client has received and acknowledged, if it
+/// has any. Returns false if the client names an id that this shard can't have sent, which reveals a rollback
+/// (R12).
+///
+/// Otherwise frees the acknowledged messages, and cancels the outbox's *resume check*. That check looks for a
+/// rollback in the client's first sequence ack after a resume, and may hold back new messages until the ack
+/// arrives. It is not needed once the URL has shown how far the client has got.
 fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options: ResumeOptions) -> bool {
     let Some(last_seen) = options.last_seen() else { return true };
     let mut outbox = session.outbox.lock();
@@ -169,9 +176,16 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     attach_id
 }
 
-/// Handles a closed or lost socket, unless a newer socket has replaced it. A reliable session waits for its
-/// client to resume, unless the client closed with code 1000 (normal closure) or violated the protocol. In
-/// those two cases, or if it is unreliable, the session ends once its pending requests are resolved.
+/// Handles a closed or lost socket:
+///
+/// * If the session is unreliable, or the client closed with code 1000 (normal closure) or violated the
+///   protocol, the session ends once its pending requests are resolved.
+/// * Otherwise the session waits for its client to resume. A close frame without a code shortens the wait,
+///   because the client has probably stopped.
+///
+/// A socket can be reported twice: as `Closed`, and as `ClosedWithoutCode` once the close handshake is
+/// complete. The second report only shortens the wait. A report is ignored if a newer socket has been
+/// attached since. If the session's end has already been decided, its socket is only detached or closed.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -218,10 +232,12 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     requests::append_next_batch(ctx, key);
 }
 
-/// Updates a session that has lost its socket and may be resumed. Removes it as a worker from its
-/// subscriptions, drops the rate-limited requests that the client will resend, and records the disconnect, to
-/// detect a client that keeps reconnecting without progress. Also stops the clock on the time that the client
-/// has to retry its failed publishes (R7).
+/// Updates a session that has lost its socket and may be resumed:
+///
+/// * Drops the requests that a rate limit has delayed and that the client will resend.
+/// * Removes the session as a worker from its subscriptions.
+/// * Records the disconnect, to detect a client that keeps reconnecting without acknowledging any message.
+/// * Pauses the timeout within which the client must retry its failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
     subscriptions::sockets::on_socket_ended(ctx, key);

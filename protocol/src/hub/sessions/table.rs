@@ -36,17 +36,20 @@ const PREFETCH_OUTBOXES: usize = 32;
 /// outbox, so a fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
 
-/// A session, a group, and `Joined` or `Left`.
+/// A join or a leave: the session as an event describes it, the group, and `Joined` or `Left`.
 pub type MembershipChange = (EventSubject, GroupName, PresenceKind);
 
 /// A group that has members in this shard.
 #[derive(Debug, Default)]
 pub struct Group {
     members: Members,
-    /// The number of publishes to the group since this entry was created. The delivery audit needs the number
-    /// of messages that each session is *owed*, that is, were addressed to it. A session subtracts
-    /// `published` from its `Session::owed` when it joins, and adds `published` when it leaves. The net
-    /// effect is to add the publishes during its membership, without a publish having to update each member.
+    /// The number of publishes to the group since this entry was created.
+    ///
+    /// The delivery audit needs the number of messages that each session is *owed*, that is, that were
+    /// addressed to it. So that a publish need not update each member, a session subtracts `published` from
+    /// its `Session::owed` when it joins, and adds `published` when it leaves. The net effect is to add the
+    /// publishes during its membership. While the session is in any group, `Session::owed` alone is therefore
+    /// meaningless: use `SessionTable::owed_to`.
     published: u64,
 }
 
@@ -70,8 +73,8 @@ pub struct SessionTable {
     coverage: Option<Coverage>,
     /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
     steps_used: usize,
-    /// The joins and leaves since the last `take_membership_changes`. The groups of a session that starts or
-    /// ends are not among them.
+    /// The joins and leaves since the last `take_membership_changes`. The memberships that a session starts
+    /// with, or still has when it ends, are not reported here.
     membership_changes: Vec<MembershipChange>,
     /// The limits and the budget that each new session's outbox is created with.
     limits: (OutboxLimits, RequestLimits),
@@ -398,8 +401,11 @@ impl UncoveredSessions<'_> {
         keys.iter().filter(|key| view.contains(**key)).map(|key| (*key, &view.table[*key].outbox))
     }
 
-    /// Like `outboxes`, for the members of a group. The message is not counted as owed to `excluded`, whose
-    /// outbox the caller must skip. Returns `None` if the group has no members.
+    /// Returns the outboxes of a group's uncovered members, in order to deliver one message to each, or
+    /// `None` if the group has no members. Counts the message and its cost as `outboxes` does.
+    ///
+    /// `excluded` is a session that must not get the message, such as a publisher that has set `noEcho`. The
+    /// message is not counted as owed to it, but its outbox is still returned, so the caller must skip it.
     pub fn group_outboxes(
         &mut self,
         name: &GroupName,
@@ -485,7 +491,8 @@ impl SessionMut<'_> {
         self.table.membership_changes.push(change);
     }
 
-    /// Resets the delivery audit's counts, so that only the messages now in the outbox count.
+    /// Resets the session's counts for the delivery audit, as if it had only ever been sent the messages that
+    /// are now in its outbox.
     pub fn restart_counts(&mut self) {
         self.outbox.lock().restart_counts();
         let (waiting, owed) = (self.outbox.lock().message_count() as u64, self.table.owed_to(self));

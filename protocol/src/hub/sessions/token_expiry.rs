@@ -22,8 +22,9 @@ pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Closes the socket of a session whose token has expired, and ends the session if this boot is responsible
-/// for it.
+/// Handles a session whose token has expired. Closes its socket, if it has one here, and ends the session if
+/// this boot is responsible for it. A session without a socket is ended by letting its retention run out. The
+/// timer is set again, so this repeats until the session is removed.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else { return };
     let is_attached = session.outbox.lock().is_attached();

@@ -25,7 +25,8 @@ pub struct ChunkCheckpoint {
     /// The delivery audit's counts, summed over the chunk's ended sessions. `None` if it has no such counts,
     /// as is always the case below feature level 3.
     pub ended_counts: Option<DeliveryCounts>,
-    /// The unsent presence notifications for companion groups, sorted by connection id, then oldest first.
+    /// The presence messages that have yet to be sent to companion groups, sorted by the connection id of the
+    /// session that they are about, then oldest first.
     pub presence_messages: Vec<PresenceNotification>,
     /// The unsent presence notifications for event handlers, in the same order as `presence_messages`.
     pub presence_events: Vec<PresenceNotification>,
@@ -46,7 +47,8 @@ pub struct SessionCheckpoint {
     pub groups: Vec<GroupName>,
     /// The maximum number of executed ack ids that the session remembers.
     pub ack_window_size: u32,
-    /// The remembered ack ids, oldest first.
+    /// The ack ids of the executed requests, oldest first, each with a fingerprint of its request's content.
+    /// They are remembered in order to recognise duplicates.
     pub executed_acks: Vec<AckKey>,
     /// The time that the session waits for its client while detached, in seconds.
     pub retention_seconds: u32,
@@ -67,15 +69,17 @@ pub struct SessionCheckpoint {
     /// The session's holder and owner.
     pub ownership: Ownership,
     /// The delivery audit's counts. Their `waiting` field, the number of messages in the outbox, is left at
-    /// 0, since `unacknowledged` lists those messages. Below feature level 3 this is `None`, and the fields
-    /// that follow are empty.
+    /// 0, since `unacknowledged` lists those messages. Below feature level 3 this is `None`, and all later
+    /// fields of this struct are empty too.
     pub counts: Option<DeliveryCounts>,
     /// The producer epoch that the session's publishes carry.
     pub producer: Option<ProducerEpoch>,
-    /// The executed requests whose acks may not have reached the client, so that it may retry them under a
-    /// new ack id. Each has its record's offset. Oldest first.
+    /// The executed requests whose acks may not have reached the client, oldest first, each with the offset
+    /// of its record. The client may retry such a request under a new ack id, and the retry guard uses this
+    /// list to recognise it.
     pub unconfirmed: Vec<(Offset, AckKey)>,
-    /// The executed invocations, oldest first. Each key's `ack_id` field holds the hash of the invocation id.
+    /// The executed invocations, oldest first. An invocation has an invocation id rather than an ack id, so
+    /// the `ack_id` field of each `AckKey` holds the hash of that id.
     pub invocations: Vec<AckKey>,
     /// The stored responses to invocations, oldest first: the hash of the invocation id, and the location of
     /// the body if there is one.
@@ -132,8 +136,11 @@ pub struct SequenceIdsCheckpoint {
 }
 
 impl ChunkCheckpoint {
-    /// Encodes the chunk in the oldest format version that can hold its contents: 4 with streams, presence or
-    /// history, else 3 with the delivery audit's counts, else 1.
+    /// Encodes the chunk in the oldest format version that can hold its contents:
+    ///
+    /// * 4 if it has ended streams, presence notifications, receipts, or messages with a revision;
+    /// * otherwise 3 if it has counts of the delivery audit;
+    /// * otherwise 1.
     pub fn encode(&self) -> Bytes {
         let mut boots = BootTable::default();
         let chunk = stored::ChunkPart {

@@ -36,7 +36,7 @@ pub struct HistoryMessage {
     pub expires_at: Option<Time>,
     /// The fold's time at the message's record. Unlike `published_at`, it never decreases along the log.
     pub time: Time,
-    /// The mark of the group's previous message. The oldest message of a buffer thus holds the mark of the
+    /// The mark of the group's previous message. For the oldest message of a buffer, this is the mark of the
     /// last pruned message, so a checkpoint need not store that mark separately.
     pub previous: Mark,
 }
@@ -60,8 +60,9 @@ pub enum HistoryItem {
 /// The state of a hub's history, apart from the items of its pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistoryCheckpoint {
-    /// Stands in for the last pruned message of every group that has no history buffer. Such a group may have
-    /// lost messages up to this mark, but none after it.
+    /// The mark that is assumed as that of the last pruned message for every group without a history buffer.
+    /// Messages of such a group up to this mark may have been pruned, or never kept. The group has had no
+    /// message after it.
     pub default_pruned_mark: Mark,
     /// The mark of the last message published in the hub, whether or not a history buffer has kept it.
     pub last_message: Mark,

@@ -24,14 +24,15 @@ pub struct HubCheckpoint {
     /// Lists which records of each *proposer* have been applied. A proposer is one shard in one boot. The
     /// fold uses this to ignore the duplicates that retried appends leave in the log (R8).
     pub proposers: Vec<AppliedAppends>,
-    /// The ranges of the application requests and message ids that the hub still remembers in order to
-    /// recognise retries. The hub numbers the entries of each kind consecutively, and the ranges refer to
-    /// those numbers. The requests and ids themselves are in other parts of the checkpoint.
+    /// Says which application requests and message ids the hub still remembers in order to recognise retries.
+    /// The hub numbers the entries of each kind consecutively, and this field holds the range of the
+    /// remembered numbers. The requests and ids themselves are in other parts of the checkpoint.
     pub requests: RequestsCheckpoint,
     /// For each chunk, in chunk order, the offset up to which its stored state includes the log. This is a
     /// lower bound: a chunk may have been saved again, at a later offset, since the hub part was written.
     pub chunk_offsets: Vec<Offset>,
-    /// The low 64 bits of the XXH3-128 hash of each chunk's bytes, in chunk order. Empty unless the log is
+    /// The low 64 bits of the XXH3-128 hash of each chunk's bytes, in chunk order. A restore uses them to
+    /// detect a missing or outdated chunk, which a lagging replica may return. Empty unless the log is
     /// shared.
     pub chunk_hashes: Vec<u64>,
     /// The gateways that share the log or once did, sorted by name. Empty unless the log is shared.
@@ -138,7 +139,7 @@ pub struct AppliedAppends {
     /// The shard's index.
     pub shard: u16,
     /// The shard has resolved every record with a counter below this one: each was read back, or was
-    /// definitely not stored. If such a record appears later in the log, it is a duplicate.
+    /// definitely not stored. If a record with such a counter appears later in the log, it is a duplicate.
     pub resolved_below: u64,
     /// The applied counters from `resolved_below` upwards, in ascending order.
     pub counters: Vec<u64>,

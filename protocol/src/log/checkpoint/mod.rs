@@ -49,10 +49,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Offset, RecordError};
 use crate::wire::ConnectionId;
 
-/// The highest checkpoint version that this build can read. Each part is written with the lowest version that
-/// can represent it, except that from feature level 3 on, the hub part's version is that level. Version 2
-/// adds the gateways of a shared log. Each later version adds the state of the feature level with the same
-/// number.
+/// The highest checkpoint version that this build can read. The versions are:
+///
+/// * 1: the base format.
+/// * 2: adds the list of the gateways that share the log.
+/// * 3 and later: each adds the state of the feature level with the same number.
+///
+/// Each part is written with the lowest version that can represent it. The exception is the hub part: from
+/// feature level 3 on, its version is the hub's feature level.
 pub const CHECKPOINT_VERSION: u8 = 5;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
@@ -203,7 +207,7 @@ pub enum CheckpointError {
     /// A message that a session needs is neither in the log nor copied into the checkpoint.
     #[error("a message that the checkpoint refers to is missing")]
     MissingMessage,
-    /// A chunk is missing, or covers a lower offset than the hub part lists for it.
+    /// A chunk is missing, or is an older version than the one that the hub part refers to.
     #[error("a chunk of the checkpoint is missing or too old")]
     StaleChunk,
 }

@@ -17,8 +17,8 @@ pub struct Receipt {
 /// The receipts of a session. Each list is ordered oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReceiptsCheckpoint {
-    /// The receipts of requests with an ack id, each with the index of that id among the session's remembered
-    /// ack ids.
+    /// The receipts of requests with an ack id. Each is paired with the index of that id in
+    /// `SessionCheckpoint::executed_acks`, the session's list of remembered ack ids.
     pub acks: Vec<(u64, Receipt)>,
     /// The receipts of joins without an ack id.
     pub joins_without_ack: Vec<Receipt>,
@@ -28,8 +28,8 @@ impl ReceiptsCheckpoint {
     /// Returns the stored form, or `None` if there are no receipts.
     pub(super) fn to_stored(&self) -> Option<stored::Receipts> {
         let all = || self.acks.iter().map(|(_, receipt)| receipt).chain(&self.joins_without_ack);
-        // 0 stands for no rewind. Any other value is 1 plus a number that has `is_complete` in its lowest
-        // bit, and the count of rewound messages in its other bits.
+        // A receipt without a rewind outcome is stored as 0. An outcome is stored as 1 plus a number that has
+        // `is_complete` in its lowest bit, and the count of rewound messages in its other bits.
         let encode =
             |outcome: RewindOutcome| 1 + 2 * u64::from(outcome.rewound) + u64::from(outcome.is_complete);
         all().next().map(|_| stored::Receipts {

@@ -13,7 +13,8 @@ use crate::log::{Offset, Refusal, RequestDigest, Time, generated as stored};
 pub struct RememberedRequest {
     /// The hashes that identify the request.
     pub digest: RequestDigest,
-    /// The fold's time when the request's record was applied.
+    /// The fold's time when the request's record was applied, minus the sum of the hub's downtimes until
+    /// then. Downtime thus does not count towards the request's age.
     pub time: Time,
     /// The time at which the application first sent a repeatable request, in Unix seconds. `None` for a
     /// *plain* request, one that is not repeatable. See
@@ -92,11 +93,13 @@ pub struct RequestsCheckpoint {
     pub repeatable: RequestRange,
     /// The range of message ids.
     pub message_ids: RequestRange,
-    /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any forgotten repeatable
-    /// request. An unknown request that was first sent no later than this may have been executed already.
+    /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any repeatable request that
+    /// the hub has forgotten. If a request that the hub does not remember was first sent no later than this,
+    /// the hub can't tell whether it has been executed already.
     pub evicted_first_sent_at: Option<u64>,
-    /// The sum of the hub's downtimes, in milliseconds. The times of remembered requests and message ids are
-    /// the fold's time less the downtime until then.
+    /// The sum of the hub's downtimes, in milliseconds. Downtime does not count towards the age of remembered
+    /// requests and message ids. So each is stored with the fold's time minus the value that this sum had
+    /// then.
     pub downtime_ms: u64,
 }
 

@@ -27,8 +27,8 @@ pub struct SubscriptionCheckpoint {
     /// The place of the newest message published to the subscription since its creation. If there is none,
     /// the place of the record that created the subscription.
     pub newest: MessageRef,
-    /// The number of waiting messages, not counting those that were published before the subscription was
-    /// created.
+    /// The number of waiting messages. A subscription may start from a place in the log before its own
+    /// creation. The messages that were published before it was created are not counted here.
     pub waiting: u64,
     /// The numbers of messages received, delivered, completed and so on since the subscription was created.
     pub counts: SubscriptionCounts,

@@ -14,8 +14,8 @@ pub struct AckFloor {
     pub session: Offset,
     /// The sequence id up to which the client needs no message any more.
     pub sequence_id: SequenceId,
-    /// The number of the session's messages whose time-to-live passed before they were sent. Only the
-    /// session's holder sees that happen, so the holder logs the total, which the other gateways need for
+    /// The total number of the session's messages so far whose time-to-live passed before they were sent.
+    /// Only the session's holder sees that happen. It logs the total because the other gateways need it for
     /// their delivery audit.
     pub expired: u64,
 }

@@ -62,8 +62,8 @@ pub struct NodeStarted {
     pub observed_end: Offset,
     /// The highest record version that the gateway can read.
     pub record_version: u8,
-    /// If true, the application is notified of the sessions that end because the earlier boot is gone: those
-    /// that it held and that can't be resumed.
+    /// The gateway's earlier boot may have held sessions that are not reliable. This record ends them. If
+    /// true, the application is notified of each.
     pub notify_disconnected: bool,
 }
 
@@ -74,8 +74,8 @@ pub struct NodeGone {
     pub boot: BootId,
     /// True if the boot announced its own stop.
     pub is_graceful: bool,
-    /// If true, the application is notified of the sessions that end because the boot is gone: those that it
-    /// held and that can't be resumed.
+    /// The boot may have held sessions that are not reliable. This record ends them. If true, the application
+    /// is notified of each.
     pub notify_disconnected: bool,
 }
 
@@ -92,14 +92,16 @@ pub struct Heartbeat {
     pub status: NodeStatus,
 }
 
-/// An owner's release of one session that has moved to another gateway. A holder may also release a session
-/// that has not moved, to report that the session has lost its socket.
+/// One session's entry in a `Released` record. It has one of two meanings:
+///
+/// * The session has moved to another gateway, and its owner passes the ownership to the new holder (R7).
+/// * The session has not moved, and its holder reports that the session has lost its socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Release {
     /// The session.
     pub connection_id: ConnectionId,
-    /// The offset of the `Attached` record that this release responds to. If the session has not moved, the
-    /// offset of the holder's own latest attachment. See
+    /// If the session has moved, the offset of the `Attached` record with which another gateway became its
+    /// holder. If it has not moved, the offset at which the lost socket was attached. See
     /// [`Ownership::release`](crate::log::Ownership::release).
     pub attach_offset: Offset,
 }

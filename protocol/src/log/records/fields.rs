@@ -95,6 +95,8 @@ pub fn encode_metadata(metadata: &Metadata) -> Vec<stored::MetadataEntry> {
         .collect()
 }
 
+/// Decodes a message's metadata. `Metadata::delivered` allows a larger size than a publisher may send,
+/// because the gateway adds entries to the metadata of a dead letter.
 pub fn decode_metadata(entries: &[stored::MetadataEntry]) -> Result<Metadata, RecordError> {
     let entries = entries.iter().map(|entry| (&entry.key, &entry.value));
     Metadata::delivered(entries).map_err(|_| RecordError::Invalid("metadata"))

@@ -13,13 +13,15 @@
 //! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
 //!                  number of settlements, each one's fields as in a settle
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
-//! start    10      stream id, idle timeout, and the head of a send without the payload kind
-//! settle   11      subscription, delivery id, outcome as in JSON, has delay, delay or 0
-//! worker   12      subscription, and the credit of a subscribe; an unsubscribe has none
+//! start    10      the stream's id and idle timeout, and the head of a send without the payload kind
+//! settle   11      subscription, delivery id, the outcome's name in JSON, has delay, delay or 0
+//! worker   12      subscription, then the credit for a subscribe, or nothing for an unsubscribe
 //! ```
 //!
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
-//! Metadata is the number of entries, then the key and value strings of each, sorted by key.
+//! Metadata is the number of entries, then the key and value strings of each, sorted by key. "Has X"
+//! is a flag that says whether the request has the optional field X. The "others" are pings, sequence acks,
+//! cancellations of invocations, a stream's requests after its start, and `Upstream::GroupState`.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
@@ -107,13 +109,19 @@ impl RequestDigest {
         metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty()).map(|id| xxh3_128(id.as_bytes()))
     }
 
-    /// Returns the digest of the message that a `Published` or `Sent` record carries, if its metadata has a
-    /// message id under the key `id_key`. Returns `None` for other records, and for an empty id.
+    /// Returns the digest of the message that a `Published` or `Sent` record carries. `id_key` is the
+    /// metadata key whose value is the message id. Returns `None` for other records, and if the message id is
+    /// missing or empty.
     ///
-    /// The digest has two hashes: `id`, of the message id, and `fingerprint`. The fingerprint covers the
-    /// receivers that the message is addressed to, the payload, its kind and the other metadata. It leaves
-    /// out the sender, `no_echo` and the time-to-live, so a client and the application can publish the same
-    /// message. The fold depends on both hashes, so they never change within a record version.
+    /// The digest has two hashes:
+    ///
+    /// * `id` covers the message id.
+    /// * `fingerprint` covers the groups or the selection that the message is addressed to, the payload and
+    ///   its kind, and the metadata other than the message id. It leaves out the sender, `no_echo` and the
+    ///   time-to-live, so that the same message has the same fingerprint whether a client or the application
+    ///   publishes it.
+    ///
+    /// The fold depends on both hashes, so they never change within a record version.
     pub fn of_message(body: &Body, id_key: &str) -> Option<Self> {
         let id = Self::message_id(body, id_key)?;
         let mut head = Head(Vec::with_capacity(128));

@@ -33,11 +33,14 @@ pub struct IdempotencyKey {
     /// The maximum number of remembered requests of this kind, including this one.
     pub window_size: u32,
     /// For a repeatable request, the time at which the application first sent it, in Unix seconds by the
-    /// application's clock. Every retry carries the same value, so the hub can tell whether a request that it
-    /// does not remember is old enough to have been executed and then forgotten.
+    /// application's clock. `None` for a plain request.
+    ///
+    /// Every retry carries the same value. If the hub does not remember a request, this time tells it whether
+    /// the request is certainly new, or so old that it may have been executed and then forgotten.
     pub first_sent_at: Option<u64>,
-    /// If true, the request is refused when the hub remembers a different request with the same id. A
-    /// repeatable request is refused in that case regardless of this field.
+    /// Decides what happens to a plain request if the hub remembers a different request with the same id. If
+    /// true, it is refused. If false, it is executed as a new request. A repeatable request is always refused
+    /// in that case.
     pub is_strict: bool,
 }
 

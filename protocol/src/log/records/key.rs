@@ -47,10 +47,11 @@ pub struct AppendKey {
     pub shard: u16,
     /// A counter that is unique within that boot and shard.
     pub counter: u64,
-    /// The lowest counter of this boot and shard whose append still had an unknown outcome when this record
-    /// was proposed. That includes this record's own counter. A record with a lower counter that appears
-    /// later in the log is therefore a duplicate. The fold thus need not remember the lower counters one by
-    /// one.
+    /// When this record was proposed, all appends of this boot and shard with a counter below this value were
+    /// resolved: they had been read back, or were definitely not stored. The value is at most `counter`.
+    ///
+    /// A record with a counter below this value that appears later in the log can therefore only be a
+    /// duplicate. So the fold can ignore it without remembering those counters one by one.
     pub resolved_below: u64,
 }
 

@@ -97,8 +97,10 @@ pub struct Record {
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
-    /// The producer epoch under which the publisher claims to publish. A record that publishes is ignored
-    /// unless the epoch is current. On `Opened`, this field is the epoch for all of the session's publishes.
+    /// The producer epoch that the publisher presents, if it publishes as a producer.
+    ///
+    /// * A record that publishes is ignored if this is set and is not the producer's current epoch.
+    /// * On an `Opened` record, this is the epoch that all of the session's later publishes will present.
     pub producer: Option<ProducerEpoch>,
     /// The change itself.
     pub body: Body,
@@ -179,15 +181,19 @@ pub enum Body {
     Booted {
         /// If true, the application is notified of each session that ends.
         notify_disconnected: bool,
-        /// If true, reliable sessions end too: the log was restored from a backup, so their clients may have
-        /// received messages that it lacks (R12).
+        /// If true, reliable sessions end too. Set when the log was restored from a backup, because their
+        /// clients may have received messages that the restored log lacks (R12).
         ends_all_sessions: bool,
-        /// The time from the log's previous record to the start of the process, in milliseconds. It may be an
-        /// error of the wall clock, so it does not count towards deduplication windows, leases or the
-        /// retention of a subscription's messages. It has no effect below feature level 5.
+        /// The *downtime*: the time from the log's previous record to the start of the process, by the wall
+        /// clock, in milliseconds.
+        ///
+        /// A long downtime may only mean that the wall clock has jumped. So the fold leaves it out of the
+        /// ages of remembered requests, message ids, leases and subscriptions' messages, which then expire
+        /// that much later. Below feature level 5, the fold ignores this field.
         downtime_ms: u64,
-        /// If the log was restored from a backup, the upper 64 bits of the epoch that ends here. Earlier
-        /// messages keep it in their idempotency keys.
+        /// Set if the log was restored from a backup, which gives it a new epoch: the upper 64 bits of the
+        /// old epoch. The delivery ids of messages that were published before this record keep starting with
+        /// this value, so that workers still recognise the messages that they have processed.
         ended_epoch_prefix: Option<u64>,
     },
     /// A session starts.
@@ -198,7 +204,7 @@ pub enum Body {
         connection_id: ConnectionId,
         /// The groups to join, at least one.
         groups: Vec<GroupName>,
-        /// The earlier messages to deliver, if any of the groups keeps history.
+        /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
         rewind: Option<Box<RewindPlan>>,
     },
     /// A session leaves groups.
@@ -234,11 +240,12 @@ pub enum Body {
         connection_id: ConnectionId,
         /// The reason for the end.
         reason: EndReason,
-        /// The number of the `disconnected` event among the session's events, if the application is to be
-        /// notified.
+        /// The event number from which the id of the session's `disconnected` event is derived (see
+        /// `EventId::number`). `None` if the application is not to be notified.
         disconnected_number: Option<u64>,
         /// If set, the record takes effect only if the session's latest attachment is still at this offset.
-        /// Used in a shared log, where a resume on another gateway may reach the log before this record.
+        /// In a shared log, the client may resume on another gateway while this record is being appended. If
+        /// that resume reaches the log first, the session must not end.
         attach_offset: Option<Offset>,
     },
     /// The application sends a message.
@@ -249,7 +256,7 @@ pub enum Body {
         selection: Selection,
         /// The groups to join, at least one.
         groups: Vec<GroupName>,
-        /// The earlier messages to deliver, if any of the groups keeps history.
+        /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
         rewind: Option<Box<RewindPlan>>,
     },
     /// The application removes sessions from groups.
@@ -304,9 +311,12 @@ pub enum Body {
         /// The new socket's subprotocol, which must match the session's.
         subprotocol: Subprotocol,
     },
-    /// The proposer gives up ownership of sessions that have moved to another gateway, and for which it has
-    /// no records in flight. A holder may also release a session that has not moved. It then keeps the
-    /// session, and the release only records that the session has lost its socket.
+    /// The proposer releases sessions. A release has one of two meanings:
+    ///
+    /// * The session has moved to another gateway, and the proposer has no records in flight for it any more.
+    ///   The new holder becomes the session's owner (R7).
+    /// * The session has not moved. The proposer remains its holder and owner, and only tells the other
+    ///   gateways that the session has lost its socket.
     Released {
         /// The released sessions, at least one.
         releases: Vec<Release>,
@@ -329,8 +339,8 @@ pub enum Body {
     LogStart(Offset),
     /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's offset.
     Producer(Producer),
-    /// A gateway logs facts that only it has seen: requests whose acks have reached their clients, and the
-    /// number of duplicates that it answered without a record.
+    /// A gateway logs facts that only it has seen: the requests whose acks have reached their clients, and
+    /// the number of duplicate requests that it has answered without appending a record.
     Report(Report),
     /// The retry guard has recognised a request as a retry under a new ack id. The request is not executed
     /// again.
@@ -342,9 +352,13 @@ pub enum Body {
     },
     /// An event handler has answered an invocation.
     Invoked(Invoked),
-    /// A client or the application does any of the following, all or nothing: publishes messages,
-    /// acknowledges the received messages that they result from, and settles leases. The leader also uses
-    /// this record to publish a subscription's dead letters.
+    /// A client or the application does any of the following, all or nothing:
+    ///
+    /// * It publishes messages.
+    /// * It acknowledges the messages that it has received, up to a sequence id. Only a client can do this.
+    /// * It settles leases.
+    ///
+    /// The leader also uses this record to publish a subscription's dead letters.
     Transaction(Transaction),
     /// The application deletes a group's history.
     HistoryDeleted(GroupName),
@@ -382,9 +396,13 @@ pub enum ReserveClass {
     /// May use half of the reserve. Such a record delivers or settles a subscription's messages, or adds a
     /// worker. Without these records, a backlog that fills the log could never shrink.
     Worker,
-    /// May use all of the reserve. Such a record starts a gateway without a cluster, ends or moves sessions,
-    /// ends a stream, revokes a permission, changes the hub's level, rules, producers or subscriptions,
-    /// reports confirmed acks, or frees space.
+    /// May use all of the reserve. Such a record does one of the following:
+    ///
+    /// * It starts a gateway that is not in a cluster.
+    /// * It ends or moves sessions, ends a stream, removes a worker, or revokes a permission.
+    /// * It changes the hub's feature level, rules, producers or subscriptions.
+    /// * It reports the requests whose acks have reached their clients.
+    /// * It frees space, as an ack floor or a new log start does.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -392,7 +410,7 @@ pub enum ReserveClass {
 }
 
 impl ReserveClass {
-    /// Returns the class of an append, which is the lowest class of any of its records.
+    /// Returns the class of an append, which is the lowest class among its records.
     #[inline]
     pub fn of_all(records: &[Arc<Record>]) -> Self {
         records.iter().map(|record| record.body.info().class).min().unwrap_or(Self::Unconditional)

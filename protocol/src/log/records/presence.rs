@@ -19,7 +19,8 @@ pub struct NotificationKey {
     pub connection_id: ConnectionId,
     /// The offset of the record that caused the notification.
     pub offset: Offset,
-    /// The notification's index, from 0, among those that the record at `offset` caused for this session.
+    /// The notification's index, from 0, among those that the record at `offset` caused for this session and
+    /// this destination.
     pub index: u32,
 }
 
@@ -55,11 +56,13 @@ impl PresenceKind {
 /// A presence notification that has yet to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PresenceNotification {
-    /// The session's identity and connection state when the notification was made.
+    /// The session's identity and connection state when the notification was made. A notification for a
+    /// companion group leaves the connection state out, because presence messages don't use it.
     pub subject: EventSubject,
     /// The offset of the record that caused the notification.
     pub offset: Offset,
-    /// The notification's index, from 0, among those that the record at `offset` caused for this session.
+    /// The notification's index, from 0, among those that the record at `offset` caused for this session and
+    /// this destination.
     pub index: u32,
     /// The fold's time at `offset`.
     pub time: Time,
@@ -83,8 +86,9 @@ impl PresenceNotification {
     }
 }
 
-/// The record with which a hub's leader delivers presence messages, and removes the notifications that have
-/// been sent from their queues. Doing both in one record makes each message arrive exactly once.
+/// The record with which a hub's leader delivers presence messages, and removes sent notifications from the
+/// hub's two queues: one for companion groups, and one for event handlers. A message is delivered by the same
+/// record that removes its notification, so it arrives exactly once.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NotificationsSent {
     /// The messages to deliver, in order.
@@ -108,8 +112,9 @@ pub struct PresenceMessage {
     pub companion: GroupName,
     /// If not empty, only these members of `companion` receive the message.
     pub recipients: Vec<ConnectionId>,
-    /// True if the message is meant for a time at which `group` is suspended, and false if it is meant for a
-    /// time at which it is not. The message is delivered only if the group is in that state.
+    /// The state that `group` must be in for the message to be delivered: suspended if true, and not
+    /// suspended if false. The state may have changed since the record was proposed, which makes the message
+    /// outdated. In a record with `changes_suspension`, this is the state that the record puts the group in.
     pub is_suspended: bool,
     /// The message's payload.
     pub json: Bytes,
@@ -128,7 +133,8 @@ impl PresenceMessage {
 }
 
 impl NotificationsSent {
-    /// Returns the group that the record suspends (`true`) or resumes (`false`), if any.
+    /// If the record suspends or resumes a group, returns that group, paired with true for a suspension and
+    /// false for a resumption.
     pub fn suspension(&self) -> Option<(&GroupName, bool)> {
         let message = self.messages.first().filter(|_| self.changes_suspension)?;
         Some((&message.group, message.is_suspended))

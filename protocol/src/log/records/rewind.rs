@@ -4,9 +4,10 @@
 use crate::log::generated::{self as stored, rewind_plan::Start};
 use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
 
-/// A rewind that has passed the checks before the append, with limits on how much it may deliver. A join that
-/// wants no earlier messages may have a plan too, with limits of 0, so that the response to the join still
-/// includes the position of its record.
+/// A rewind that has passed the checks before the append, with limits on how much it may deliver.
+///
+/// A join of a group with history may have a plan even if it wants no earlier messages. The limits are then
+/// 0. Such a plan only makes the response to the join include the position of the join's record.
 ///
 /// The limits depend on how full the session's outbox is, which differs between gateways. So the gateway that
 /// proposes the join computes the limits, and the fold takes them from the record (R5).
@@ -15,8 +16,9 @@ pub struct RewindPlan {
     /// The start that the join asked for. If `None`, each group uses its default: the `rewind_on_join`
     /// setting of the history rule that matches the group.
     pub start: Option<RewindStart>,
-    /// The number of joined groups that kept history when the join's record was proposed. If fewer do when
-    /// the record is applied, the rewind is incomplete.
+    /// The number of the join's groups that had a history rule when the record was proposed. If fewer have
+    /// one when the record is applied, the rules have changed in between, and the rewind is reported as
+    /// incomplete.
     pub group_count: u32,
     /// The maximum number of messages for one session, from all groups together.
     pub messages_max: u32,
@@ -25,8 +27,11 @@ pub struct RewindPlan {
 }
 
 impl RewindPlan {
-    /// Returns true if the join asked for a rewind, or a history rule gives it one by default and the outbox
-    /// has space for it.
+    /// Returns true in two cases:
+    ///
+    /// * The join asked for a rewind.
+    /// * It did not, but one of its groups rewinds by default (`rewind_on_join`), and the session's outbox
+    ///   had space for such messages when the plan was made.
     pub fn is_wanted(&self) -> bool {
         self.start.is_some() || self.messages_max > 0
     }

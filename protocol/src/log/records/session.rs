@@ -33,7 +33,7 @@ pub struct Opened {
     pub token_expiry: Option<TokenExpiry>,
 }
 
-/// The time at which a session's access token expires, by the hub's clock. It is never zero, so that
+/// The time at which a session's access token expires, in the hub's time. It is never zero, so that
 /// `Option<TokenExpiry>` takes only 8 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenExpiry(NonZeroU64);

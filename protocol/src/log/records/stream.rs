@@ -43,17 +43,20 @@ pub struct Streamed {
 pub enum StreamChange {
     /// Opens the stream, and publishes nothing.
     Start,
-    /// Publishes consecutive parts. The list is empty if the client repeats the start under a new ack id. The
-    /// record's only effect is then that the session remembers that ack id as executed.
+    /// Publishes consecutive parts.
+    ///
+    /// The list is empty in one case: the stream is open, and the client has sent its start request again
+    /// under a new ack id. The record then only makes the session remember that ack id as executed.
     Parts(Vec<Payload>),
     /// Publishes the terminal message, and closes the stream.
     End {
         /// The error that ends the stream, or `None` if the stream ends normally.
         error: Option<StreamError>,
-        /// If set, the record is ignored unless the stream's start is at this offset. An end that a gateway
-        /// decides on, as after an idle timeout, is appended outside the session's batches, so it is not
-        /// ordered with the client's requests. Without this condition, it could end a later stream with the
-        /// same id.
+        /// If set, the record is ignored unless the open stream's start is at this offset.
+        ///
+        /// It is set when a gateway ends the stream, as after an idle timeout. That record is not part of the
+        /// session's batches (R7), so the client's requests may overtake it: the client may end the stream
+        /// and start another with the same id. The late record must not end that new stream.
         start_offset: Option<Offset>,
     },
 }

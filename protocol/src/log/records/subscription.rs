@@ -110,7 +110,8 @@ pub enum WorkerChange {
         subscription: SubscriptionName,
         /// The session, or `None` for a pull.
         connection_id: Option<ConnectionId>,
-        /// The maximum number of leases, including those that the session already has.
+        /// The maximum number of leases that the worker may have at a time. Leases that the session still has
+        /// from an earlier join count towards it.
         credit: u32,
         /// The maximum total size of the payloads and metadata that are leased to the worker, in bytes. A
         /// worker without a lease may get a message that exceeds it.
@@ -141,11 +142,13 @@ pub enum WorkerChange {
 pub struct Assigned {
     /// The subscription.
     pub subscription: SubscriptionName,
-    /// The offset of the leader's previous record for the subscription or, if there is none, of the record
-    /// that created the subscription. This record is ignored if the fold has a different offset for that
-    /// previous record (R14).
+    /// The offset of the latest record with which a leader changed the subscription, as this record's
+    /// proposer saw it: an `Assigned`, an `Advanced`, or a transaction with dead letters. If there is none,
+    /// the offset of the record that created the subscription. This record is ignored if another such record
+    /// has taken effect since, because it was then planned from an outdated state (R14).
     pub previous: Offset,
-    /// The upper 64 bits of the epoch in which the messages were published, for the delivery ids.
+    /// The upper 64 bits of the epoch that the log had when the messages were published. Their delivery ids
+    /// start with it.
     pub epoch_prefix: u64,
     /// The duration of the leases, in seconds.
     pub wait_seconds: u32,
@@ -194,10 +197,15 @@ pub struct Advanced {
     pub cursor: MessageRef,
 }
 
-/// Identifies a lease. Its text is `EPOCH.REVISION.PART.LEASE`: `epoch_prefix`, the offset and index in
-/// `message`, and `lease`. The first three fields of the text are the same in all deliveries of a message, so
-/// they can serve as an idempotency key. The last is higher in each later delivery, so it can serve as a
-/// fencing token.
+/// Identifies a lease. Its text is `EPOCH.REVISION.PART.LEASE`:
+///
+/// * `EPOCH` is `epoch_prefix`, in hexadecimal.
+/// * `REVISION` and `PART` are the two halves of `message`: the offset of the record that published the
+///   message, and the message's index in that record.
+/// * `LEASE` is `lease`.
+///
+/// The first three are the same in all deliveries of a message, so they can serve as an idempotency key.
+/// `LEASE` is higher in each later delivery, so it can serve as a fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeliveryId {
     /// The upper 64 bits of the log's epoch when the message was published.
@@ -213,7 +221,8 @@ pub struct DeliveryId {
 pub struct Settlement {
     /// The subscription.
     pub subscription: SubscriptionName,
-    /// The lease to settle. The whole transaction is ignored if this lease has already been settled or ended.
+    /// The lease to settle. The transaction that contains this settlement is ignored as a whole if the lease
+    /// has already been settled or ended.
     pub delivery: DeliveryId,
     /// The outcome.
     pub outcome: Outcome,
@@ -259,8 +268,8 @@ pub enum SubscriptionError {
     /// Dead letters would be lost, because the dead letter group has neither a subscription nor history.
     #[error("The dead letter group needs a subscription or history of its own. Create that first.")]
     DeadLettersNotKept,
-    /// The subscription would get its own dead letters back, as dead letters of other subscriptions.
-    #[error("The dead letters would return to this subscription.")]
+    /// The subscription could get its own dead letters back: it takes the messages of its dead letter group,
+    /// or a chain of other subscriptions and their dead letter groups leads to one of its groups.
     DeadLetterCycle,
 }
 
@@ -344,8 +353,8 @@ impl Assigned {
         DeliveryId { epoch_prefix: self.epoch_prefix, message: message.origin, lease: offset }
     }
 
-    /// Returns a message as its worker gets it. `place` has this record's offset and the message's index in
-    /// `messages`. Returns `None` if that index is out of range.
+    /// Returns one of `messages` as its worker gets it. `place.offset` must be this record's offset, and
+    /// `place.part` is the index in `messages`. Returns `None` if that index is out of range.
     pub fn delivery(&self, place: MessageRef) -> Option<Message> {
         let queued = self.messages.get(place.part as usize)?;
         let sender = Sender::Group { group: queued.group.clone(), user_id: queued.user_id.clone() };

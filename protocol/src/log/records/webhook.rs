@@ -24,8 +24,8 @@ impl fmt::Debug for HandlerState {
 }
 
 /// The id of an event within its session (the HTTP header `ce-id`), the same for every delivery attempt.
-/// `Display` gives the decimal integer that handlers see, which is unique within the session for up to about
-/// a million boots and a billion events per boot.
+/// `Display` gives the decimal integer that handlers see. It is unique within the session, provided that the
+/// session passes through at most about a million boots, and has at most about a billion events in each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
     /// An id that is the event's number (see `EventId::number`), below [`EventId::ACK_ID_BASE`]. 0 is the
@@ -63,10 +63,11 @@ impl EventId {
     const IDS_PER_BOOT: u64 = 1_000_000_000;
 
     /// Returns the number of a session's event. `boot_count` is the number of times that the session has
-    /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range
-    /// of numbers, because the event counts of earlier boots are not in the log. If a boot's range runs out,
-    /// all further events get the range's second-to-last number. The last number is reserved for
-    /// `last_number`.
+    /// passed to another boot, and `event_count` counts its events in this boot.
+    ///
+    /// The event counts are not in the log, so a boot can't continue where the previous one stopped. Each
+    /// boot therefore has its own range of numbers. The last number of a range is reserved for `last_number`.
+    /// If the others run out, all further events get the second-to-last.
     pub fn number(boot_count: u32, event_count: u64) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
             + event_count.min(Self::IDS_PER_BOOT - 2)
@@ -86,9 +87,10 @@ impl fmt::Display for EventId {
             Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
             Self::FromInvocation(hash) => write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash)),
             Self::FromNotification(offset, index) => {
-                // An index that does not fit in the offset's block continues in a second block, counted from
-                // `2 * NOTIFICATION_BASE`, and so on. The blocks never overlap, because offsets stay below
-                // 2^53.
+                // Each offset has a block of `IDS_PER_OFFSET` ids in the range that starts at
+                // `NOTIFICATION_BASE`. The next `IDS_PER_OFFSET` indexes use the offset's block in the range
+                // that starts at `2 * NOTIFICATION_BASE`, and so on. Offsets stay below 2^53, so all blocks
+                // of a range end before the next range starts.
                 let index = u128::from(*index);
                 let base = Self::NOTIFICATION_BASE * (1 + index / Self::IDS_PER_OFFSET);
                 write!(

@@ -28,9 +28,9 @@ const VICTIMS_MAX: usize = 1024;
 /// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
 /// state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// The base number of principals that a report may list. A report lists only the principals that use the most
-/// memory in its shard: at most this many, plus [`VICTIMS_MAX`] times the shard's fraction of the process's
-/// memory.
+/// A report lists only the principals that use the most memory in its shard. This is the number that any
+/// report may list. A shard may list more in proportion to its size: [`VICTIMS_MAX`] times its fraction of
+/// the process's memory is added.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
 /// The current size of the memory budget, from which the thresholds for eviction are derived, and the memory
@@ -43,20 +43,23 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
-    /// Returns the *pressure*: the bytes to compare with the budget. `bytes` is the memory in use, and
-    /// `state_bytes` the part of it that is session state.
+    /// Returns the *pressure*: the bytes to compare with the budget. `bytes` is the memory in use, without
+    /// `partial_bytes`, and `state_bytes` the part of it that is session state. The pressure is `bytes` plus
+    /// `partial_bytes`, minus the session state up to a quarter of the budget.
     ///
-    /// Session state up to a quarter of the budget is not counted. Joins and new sessions start to be refused
-    /// once session state alone fills the budget. Because of the uncounted quarter, the pressure is still
-    /// below the budget at that point. So growing state leads to refusals before it leads to evictions, and
-    /// leaves space for messages.
+    /// That deduction makes growing session state lead to refusals before it leads to evictions. Joins and
+    /// new sessions start to be refused once session state alone fills the budget. That much state gives a
+    /// pressure of only three quarters of the budget, which leaves a quarter for messages.
     pub fn pressure(self, bytes: usize, state_bytes: usize) -> usize {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
 
-    /// Returns the *hard limit*, 1.5 times the budget. Above it, no memory can be reserved for new session
-    /// state. Above the hard limit, a gateway also stops relying on other gateways to evict the sessions that
-    /// only they may end, and evicts its own sessions instead.
+    /// Returns the *hard limit*, 1.5 times the budget. Above it:
+    ///
+    /// * No memory can be reserved for new session state.
+    /// * In a cluster, a gateway evicts its own sessions even if other gateways' sessions are larger. It
+    ///   keeps copies of those sessions but may not end them (R5). Below the hard limit, it relies on their
+    ///   gateways to evict them.
     pub fn hard_limit(self) -> usize {
         self.budget_bytes.saturating_add(self.budget_bytes / 2)
     }
@@ -67,7 +70,8 @@ impl Thresholds {
         self.budget_bytes - self.budget_bytes / 16
     }
 
-    /// Returns the growth of the pressure, in bytes, that ends the pause after a round without victims.
+    /// Returns the number of bytes by which the pressure must grow, after a round that found no victims,
+    /// before it starts another round.
     fn pause_growth_bytes(self) -> usize {
         self.budget_bytes / 64
     }
@@ -98,8 +102,9 @@ pub struct UsageReport {
     bytes: usize,
     state_bytes: usize,
     principals: BTreeMap<Principal, PrincipalUsage>,
-    /// The maximum number of sessions that the round may select from this shard. Once that many are evicted,
-    /// a principal that `truncate` has dropped from the report might use more memory than any listed one.
+    /// The maximum number of sessions that the round may select from this shard. It is `VICTIMS_MAX`, unless
+    /// `truncate` has dropped principals. Then it is the number of principals kept: after that many evictions
+    /// each of them may have lost a session, so a dropped principal might be the largest.
     victims_max: usize,
 }
 
@@ -145,9 +150,13 @@ impl UsageReport {
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
     state: Mutex<State>,
-    /// A round starts only above this pressure, in bytes. It is `usize::MAX` during a round. After a round
-    /// without victims it is set above that round's pressure, which *pauses* the rounds. At all other times
-    /// it is 0.
+    /// A round starts only above this pressure, in bytes. The value is:
+    ///
+    /// * `usize::MAX` during a round, so that no second one starts.
+    /// * After a round without victims, that round's initial pressure plus `Thresholds::pause_growth_bytes`.
+    ///   The rounds are then *paused*, because another one at the same pressure would probably find no
+    ///   victims either.
+    /// * 0 at all other times.
     start_threshold: AtomicUsize,
 }
 
@@ -194,8 +203,8 @@ impl Signal {
 pub struct EvictionWork {
     /// Keys of the sessions to end.
     pub victims: Vec<u64>,
-    /// An empty report, if this shard has yet to submit one. The shard fills it after the victims have been
-    /// ended.
+    /// An empty report, if a round is waiting for this shard's. The shard first ends `victims`, which an
+    /// earlier round selected, and then fills in the report.
     pub report: Option<UsageReport>,
 }
 
@@ -316,12 +325,15 @@ impl Drop for EvictionParticipant {
 }
 
 /// Returns the victims as pairs of shard id and session key, or none if the reported pressure is within the
-/// budget.
+/// budget. Sessions that only another gateway may end are never returned.
 ///
 /// Repeatedly takes the largest session of the *account* (a principal in one hub) that must give memory back
-/// next, as [`Ledger::largest`] decides. Stops when the pressure would fall to `Thresholds::target`, when
-/// `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached, or when the reports do not show which session is
-/// next. Sessions that only another gateway may end are never returned.
+/// next, as [`Ledger::largest`] decides. Stops in these cases:
+///
+/// * Ending the sessions taken so far would lower the pressure to `Thresholds::target`.
+/// * `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached.
+/// * No listed session is left, or the next one might belong to a principal that a report has left out
+///   because it lists only the largest.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));
@@ -333,7 +345,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut excess = pressure - thresholds.target();
     // A session that only another gateway may end is counted as freed: that gateway holds the same messages
     // and is expected to select it too. `remote_allowance` is the number of bytes that may still be counted
-    // this way. It is limited so that above the hard limit this gateway ends its own sessions instead.
+    // this way. It covers the whole excess as long as the pressure is within the hard limit. Any pressure
+    // beyond that has to be removed by ending this gateway's own sessions.
     let mut remote_allowance = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
@@ -386,8 +399,8 @@ impl CandidateQueue {
         queue
     }
 
-    /// Removes and returns the next session, with its shard's id. Returns `None` if no session is left, or if
-    /// the reports, which may be truncated, do not show which session is next.
+    /// Removes and returns the next session, with its shard's id. Returns `None` if no listed session is
+    /// left, or if the next one might belong to a principal that `UsageReport::truncate` has dropped.
     fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;

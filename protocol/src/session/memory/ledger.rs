@@ -13,8 +13,9 @@ const DOMINANCE_FACTOR: usize = 2;
 /// An amount of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Usage {
-    /// The size by which sessions, and the principals of a hub, are ranked. It is like `bytes`, but messages
-    /// that are in several outboxes count for less, because evicting one session does not free them.
+    /// The size by which eviction ranks sessions, and the principals within a hub. It is like `bytes`, but an
+    /// outbox's fraction of a shared message is reduced further, because evicting one session does not free a
+    /// message that other outboxes hold too.
     pub weight: usize,
     /// The size in bytes, with each shared message divided evenly among the outboxes that contain it.
     pub bytes: usize,
@@ -48,7 +49,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Subtracts `from` from an account's usage, and adds `to`.
+    /// Records that a part of an account's usage has changed from `from` to `to`.
     pub fn update(&mut self, account: Account, from: Usage, to: Usage) {
         let Account { hub, principal } = account;
         self.hubs.update((), hub.0, from.bytes, to.bytes);
@@ -82,8 +83,9 @@ impl Ledger {
     }
 }
 
-/// Independent rankings, one for each value of `G`. Each holds a sum per key, ordered by size. Sums of zero
-/// are not stored.
+/// Independent rankings, one for each *scope*, which is a value of `G`. Each ranking holds a sum of bytes per
+/// key, and orders the keys by their sums. A key is the number inside a `HubId` or a `Principal`. Sums of
+/// zero are not stored.
 #[derive(Debug)]
 struct Ranking<G> {
     sums: BTreeMap<(G, u64), usize>,

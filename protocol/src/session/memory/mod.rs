@@ -1,12 +1,17 @@
 //! The process-wide limit on memory used on behalf of clients.
 //!
-//! Three kinds of memory count against the budget: messages (each body once, plus outbox entries, replies and
-//! pending requests), session state (groups, permissions, executed ack ids) and partial messages (those still
-//! being received). Memory is charged to an *account*: a principal, or the application, in one hub. One
-//! account may use the whole budget. Once the budget is exceeded, the largest account is limited first: its
-//! joins and new sessions are refused, its partial messages are aborted, and its sessions are evicted. The
-//! `disconnected` notifications that the application has yet to receive, history, and other hub-wide state
-//! have separate limits, on top of the budget.
+//! Three kinds of memory count against the budget:
+//!
+//! * Messages: each body once, plus outbox entries, pending requests, and *replies* (queued control messages,
+//!   such as acks).
+//! * *Session state*: groups, permissions and executed ack ids.
+//! * *Partial messages*: WebSocket messages and request bodies that are still being received.
+//!
+//! Memory is charged to an *account*: a principal, or the application, in one hub. One account may use the
+//! whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
+//! sessions are refused, its partial messages are *aborted* (dropped before they are complete), and its
+//! sessions are evicted. The notifications that the application has yet to receive, history, and other
+//! hub-wide state have separate limits, on top of the budget.
 //!
 //! Applying a record can't fail for lack of memory (R4), so a shard takes a [`Reservation`] before it
 //! proposes a record that adds session state. Without reservations, many requests would count on the same
@@ -40,8 +45,8 @@ use partial_messages::{PartialKey, PartialMessages};
 /// message.
 const PARTIAL_MESSAGES_DIVISOR: usize = 4;
 
-/// The memory for notifying the application of ended sessions is the budget divided by this number. Above
-/// that share, further notifications are dropped.
+/// The memory for notifications that the application has yet to receive, such as `disconnected` and presence
+/// events, is the budget divided by this number. Above that share, further notifications are dropped.
 const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
@@ -53,9 +58,11 @@ const HUB_STATE_DIVISOR: usize = 4;
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
 /// The size up to which the response to an invocation is stored however short memory is, in bytes.
 const SMALL_RESPONSE_BYTES: usize = 4096;
-/// The minimum reservation of a new session, in bytes. If 1/256 of the budget is less, that is the minimum
-/// instead. This constant exceeds the memory of any one group membership, so that an account that is refused
-/// a join can't open a session instead.
+/// The minimum reservation of a new session, in bytes. For a small budget, the minimum is lowered to 1/256 of
+/// the budget.
+///
+/// This constant exceeds the memory of any one group membership. So if an account is refused a join for lack
+/// of memory, its larger reservation for a new session is refused too.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// Returns the memory for the history of all hubs and shards, in bytes, given the size of the budget. It
@@ -73,7 +80,7 @@ pub struct MemoryBudget {
     used_bytes: AtomicUsize,
     /// The bytes of session state: groups, permissions and executed ack ids.
     state_bytes: AtomicUsize,
-    /// The bytes held for ended sessions whose notification to the application is pending.
+    /// The bytes of the notifications that the application has yet to receive.
     notification_bytes: AtomicUsize,
     /// The number of sessions, including those being opened.
     sessions: AtomicUsize,
@@ -179,12 +186,13 @@ impl MemoryBudget {
         self.process.partial_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of sessions in the process, including detached ones and those being opened.
+    /// Returns the number of sessions in the process, including those without a socket and those being
+    /// opened.
     pub fn process_sessions(&self) -> usize {
         self.root().local_sessions()
     }
 
-    /// Returns true if there is memory to queue the application's notification of one more ended session.
+    /// Returns true if there is memory to queue one more notification for the application.
     pub fn has_capacity_for_notification(&self) -> bool {
         let root = self.root();
         let bytes_max = (root.bytes_max / NOTIFICATIONS_DIVISOR).max(NOTIFICATION_BYTES_MIN);
@@ -228,17 +236,20 @@ impl MemoryBudget {
         self.process.history_bytes.fetch_add(delta as usize, Ordering::Relaxed);
     }
 
-    /// Returns true if an invocation's response of this many bytes may be stored. A stored response stays in
-    /// memory for a long time, so a large one is stored only if a quarter of the budget remains free for
-    /// messages. A small one is always stored: a response that is not stored can never be replayed to a
-    /// retry, while eviction soon ends a shortage of memory.
+    /// Returns true if an invocation's response of this many bytes may be stored. A retry of the invocation
+    /// can get the same response only if it was stored.
+    ///
+    /// * Up to `SMALL_RESPONSE_BYTES`, always returns true. A shortage of memory is temporary, because
+    ///   eviction ends it, whereas a response that is not stored is lost for good.
+    /// * Above that size, returns true only if a quarter of the budget would remain free for messages,
+    ///   because a stored response stays in memory for a long time.
     pub fn has_capacity_for_response(&self, bytes: usize) -> bool {
         let root = self.root();
         bytes <= SMALL_RESPONSE_BYTES
             || root.used_bytes() + root.state_bytes() + bytes <= root.limit_bytes() / 4 * 3
     }
 
-    /// Adjusts the bytes held for ended sessions whose notification is pending.
+    /// Adjusts the bytes of the notifications that the application has yet to receive.
     pub fn adjust_notification_bytes(&self, delta: isize) {
         self.notification_bytes.fetch_add(delta as usize, Ordering::Relaxed);
         self.root.iter().for_each(|root| root.adjust_notification_bytes(delta));
@@ -278,12 +289,14 @@ impl MemoryBudget {
         self.reserve(self.account(Some(principal)), bytes.max(bytes_min))
     }
 
-    /// Implements `can_reserve`, with the accounts already locked.
+    /// Implements `can_reserve`, with the accounts already locked. The first case that applies decides:
     ///
-    /// Once session state fills the budget, a reservation must leave space below the hard limit for twice the
-    /// account's session state, plus an eighth of all session state in the account's hub. So the largest
-    /// accounts are refused first and cannot take the space that smaller ones need. Evictions free space
-    /// below the hard limit again.
+    /// * The memory in use, all reservations and `bytes` together exceed the *hard limit*, 1.5 times the
+    ///   budget: returns false.
+    /// * Session state, all reservations and `bytes` together fit into the budget: returns true.
+    /// * Otherwise, returns true only if enough space would remain below the hard limit: twice the account's
+    ///   session state including `bytes`, plus an eighth of all session state in the account's hub. A larger
+    ///   account needs more space, so it is refused first, and cannot take what smaller ones need.
     fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
         let (root, thresholds) = (self.root(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -311,8 +324,8 @@ impl MemoryBudget {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
 
-    /// Starts an eviction round if the process is over its budget, unless one is running or rounds are
-    /// paused.
+    /// Starts an eviction round if the process is over its budget, unless one is running or rounds are paused
+    /// (see `submit_report`). `participant` is the calling shard's result of `join_eviction_rounds`.
     pub fn check_pressure(&self, participant: &EvictionParticipant) {
         let thresholds = self.thresholds();
         let pressure = self.pressure(thresholds);
@@ -329,8 +342,10 @@ impl MemoryBudget {
         participant.submit(report, self.pressure(thresholds), thresholds)
     }
 
-    /// Raises the budget by `bytes`, to at most twice its size, until `reset_limit` is called. This covers
-    /// the data that a shard has restored from its log, which was within the budget before the restart (R14).
+    /// Raises the budget by `bytes`, to at most twice its size, until `reset_limit` is called.
+    ///
+    /// A shard calls this with the size of the data that it has restored after a restart. That data may
+    /// include messages that clients had already acknowledged, which must not cause an eviction (R14).
     pub fn raise_limit(&self, bytes: usize) {
         self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.root.iter().for_each(|root| root.raise_limit(bytes));
@@ -560,12 +575,17 @@ impl PartialCharge {
         Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }
     }
 
-    /// Sets the message's size in bytes. If the message has grown and partial messages now exceed their
-    /// limit, aborts messages of the largest accounts, possibly this message, until the rest fit.
+    /// Sets the message's size in bytes. Returns false if the new size is refused. The caller must then drop
+    /// the message, which stays charged until it does.
     ///
-    /// Returns false if the limit is still exceeded, and either this message's account is the largest or the
-    /// excess is above `partial_messages_share`. The caller must then drop the message, which stays charged
-    /// until it does. An abort of this message is reported through `abort`, not by the result.
+    /// Partial messages together may use a quarter of the budget, or the unused part of the budget if that is
+    /// larger. If this message has grown and that limit is exceeded, messages are aborted until the rest fit,
+    /// each from the account that is then the largest. This message may be among them. That is reported
+    /// through the `abort` handle given to `new`, not by the result.
+    ///
+    /// Aborting stops early if the largest account has no message with an `abort` handle. Only then can the
+    /// new size be refused. It is refused if this message belongs to that account, or if the limit is
+    /// exceeded by more than a quarter of the budget.
     #[must_use]
     pub fn set(&mut self, bytes: usize) -> bool {
         let Self { budget, key, abort } = self;

@@ -35,8 +35,9 @@ pub(super) struct PartialMessages {
 }
 
 impl PartialMessages {
-    /// Changes a message's size from `key.bytes` to `bytes`. `abort` is its handle, if it can be aborted.
-    /// Returns false, and changes nothing, if the message was aborted before.
+    /// Changes a message's size from `key.bytes` to `bytes`. A new message starts at size 0, and a size of 0
+    /// removes the message. `abort` is its handle, if it can be aborted. Returns false, and changes nothing,
+    /// if the message was aborted before.
     pub fn resize(&mut self, key: PartialKey, bytes: usize, abort: Option<&Arc<dyn Abort>>) -> bool {
         if let Some(abort) = abort {
             if key.bytes > 0 && self.abortable.remove(&key).is_none() {

@@ -7,7 +7,8 @@ use crate::log::DeliveryCounts;
 #[derive(Debug, Default)]
 pub(super) struct Departures {
     /// Messages that were acknowledged or had expired. An unreliable session has no sequence acks, so its
-    /// messages are counted here once they have been written to the socket, or skipped.
+    /// messages are counted here once they have been written to the socket. That count includes the terminal
+    /// messages of streams, even for a raw client, which is not sent them.
     pub removed: u64,
     /// The expired messages among `removed`. Only the holder sees a message expire. To other gateways it
     /// looks acknowledged until they read this number in an `Acked` record.
@@ -26,8 +27,9 @@ pub(super) struct Departures {
 }
 
 impl Outbox {
-    /// Returns the audit's counts. The outbox does not know how many messages were addressed to its session.
-    /// So that number, `owed`, is left at 0, and so is `imbalance`, which is derived from it.
+    /// Returns the delivery audit's counts, with two fields left at 0: `owed`, the number of messages
+    /// addressed to the session, which the outbox does not know, and `imbalance`, which is derived from
+    /// `owed`.
     pub fn counts(&self) -> DeliveryCounts {
         let Departures { removed, expired, discarded, uncounted, is_foreign, .. } = self.departures;
         let expired = expired.min(removed);

@@ -9,6 +9,10 @@
 //! to pass on sequence acks and to count the requests that are pending. When a socket is lost, the cursor
 //! returns to the first unacknowledged entry, so redelivery needs no separate code.
 //!
+//! After a restart, or a move to another gateway, the *resume check* looks for a rollback of the log (R12).
+//! It *rejects* a sequence ack whose id the client can't have received from this log, and the session then
+//! ends. The first sequence ack that it accepts ends the check.
+//!
 //! ```text
 //! entries   | acknowledged, freed | sent, not acknowledged | not sent |
 //!                                 ^ base_position          ^ cursor   ^ delivery_count
@@ -67,12 +71,11 @@ pub enum CloseRequest {
 /// The approximate memory of a pending request in bytes, excluding its frame.
 const REQUEST_BYTES: usize = 256;
 
-/// The largest factor by which sharing a message reduces an outbox's `Usage::weight`, by which eviction ranks
-/// sessions.
+/// Caps the discount for shared messages in `Usage::weight`, the size by which eviction ranks sessions.
 ///
-/// If N outboxes hold a message, each uses 1/N of its bytes. For the weight, that amount is divided by N
-/// again, or by this number if it is smaller. Without the cap, sessions could avoid eviction by sharing their
-/// messages widely.
+/// If N outboxes hold a message of B bytes, it adds B / N to each one's `Usage::bytes`, but only B / N /
+/// min(N, `SHARED_DISCOUNT_MAX`) to its weight, because evicting one of the sessions does not free the
+/// message. Without the cap, sessions could avoid eviction by sharing their messages widely.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// An unacknowledged message. An entry takes 16 bytes.
@@ -150,7 +153,7 @@ pub struct Outbox {
     writer_waker: Option<Waker>,
     limits: OutboxLimits,
     /// The last id that was assigned before a restart or a move to another gateway. The outbox's limits are
-    /// doubled until the client has acknowledged this id (R14).
+    /// doubled until the client has acknowledged this id (R14). `None` while the normal limits apply.
     restored_up_to: Option<SequenceId>,
     /// True once `free` has dropped the messages, usually because the session is ending. Ids are still
     /// assigned, but messages are not stored.
@@ -195,8 +198,9 @@ pub struct Outbox {
     /// The *resume check*, which detects a rollback from the client's first sequence ack after a restart or a
     /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
-    /// The attached socket's latest sequence ack of an id that was not assigned here yet. The client may have
-    /// received that id from a gateway that is further ahead in the log.
+    /// The *early ack*: the attached socket's latest sequence ack of an id that this outbox had not assigned
+    /// when the ack arrived. The client may have received that id from a gateway that is further ahead in the
+    /// log. See `apply_early_ack`.
     early_ack: Option<SequenceId>,
 }
 
@@ -286,20 +290,23 @@ impl Outbox {
         has_floor.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
     }
 
-    /// Returns the ack floor if an update is pending, and clears that state. An update is pending if the
-    /// floor has advanced since it was last taken, or if the last update was lost. The caller must write the
-    /// floor to the log.
+    /// Takes the pending ack floor update, if any, and returns the floor. The caller must write it to the
+    /// log, for example as part of the record of a client's request. An update is pending if the floor has
+    /// advanced since it was last taken, or if `on_ack_floor_lost` has been called since.
     ///
-    /// Also returns `None`, and leaves the update pending, if messages have expired unsent and the log does
-    /// not have their count yet. Only an `Acked` record can carry that count, so the update waits for
-    /// `take_queued_ack_floor`.
+    /// Returns `None`, and leaves the update pending, if messages have expired unsent and the log does not
+    /// have their number yet. That number must be logged with the floor, and only an `Acked` record has a
+    /// field for it. So the update is left to `take_queued_ack_floor`, whose caller builds such a record.
     pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
         let is_pending = !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
         if is_pending { self.ack_floor() } else { None }
     }
 
-    /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue` to build
-    /// an `Acked` record. The caller must put the number of expired messages into that record too.
+    /// Takes the pending ack floor update, if any, for an `Acked` record. Call it right after removing the
+    /// session from the shard's `AckFloorQueue`, which lists the sessions that need an update.
+    ///
+    /// Unlike `take_ack_floor`, this returns the floor even if messages have expired unsent. So the caller
+    /// must put their number, `counts().expired`, into the record too.
     pub fn take_queued_ack_floor(&mut self) -> Option<SequenceId> {
         self.ack_floor_tracker.on_dequeued();
         self.departures.has_unlogged_expiry = false;
@@ -323,13 +330,16 @@ impl Outbox {
         self.ids.to_checkpoint()
     }
 
-    /// Starts checking the client's next sequence ack for a rollback (R12), unless a check is running
-    /// already.
+    /// Starts the resume check, unless it is running already.
     ///
     /// Call this once no other gateway or earlier process can send to the client. From then on, the client
-    /// can know only the ids that were assigned before this call, and those that this outbox sends later. An
-    /// ack of a higher id reveals a rollback. If `should_withhold` is true, new messages are held back for a
-    /// while until the first ack arrives, except for one that prompts the ack.
+    /// can know only the ids that were assigned before this call, and those that this outbox sends later. A
+    /// sequence ack of a higher id reveals a rollback (R12).
+    ///
+    /// Sending new messages could make such an id look valid. Set `should_withhold` to prevent that if the
+    /// log may have been rolled back unnoticed. The outbox then sends one message, to prompt a sequence ack,
+    /// and any others that the client may already have seen. Further messages wait until the ack arrives, a
+    /// timeout passes, or the outbox is half full or closing.
     pub fn start_resume_check(&mut self, should_withhold: bool) {
         self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
@@ -339,7 +349,9 @@ impl Outbox {
         self.resume_check.iter_mut().for_each(|check| check.expect_slow_ack());
     }
 
-    /// Cancels the resume check, because another gateway or process may have sent messages to the client.
+    /// Cancels the resume check. Call it if another gateway or process may have sent messages to the client,
+    /// whose ids the check would wrongly reject, or if the client has shown in another way which ids it has
+    /// received.
     pub fn cancel_resume_check(&mut self) {
         self.resume_check = None;
     }
@@ -409,8 +421,8 @@ impl Outbox {
         self.writer_waker.take()
     }
 
-    /// Queues a WebSocket ping after all replies so far, unless the replies are at their limit. Returns the
-    /// writer to wake, if any.
+    /// Queues a WebSocket ping after all replies so far. Does nothing if the queued replies have reached
+    /// `RequestLimits::reply_bytes_max`. Returns the writer to wake, if any.
     pub fn ping(&mut self, ping: Ping) -> Option<Waker> {
         if self.reply_bytes >= self.request_limits.reply_bytes_max {
             return None;
@@ -572,10 +584,12 @@ impl Outbox {
         self.resolve_requests(self.requests, self.request_bytes);
     }
 
-    /// Frees all messages up to and including `id`, and the entries of expired messages right after them.
-    /// Notifies their observers, but requests no ack floor update. An `id` above the last assigned one frees
-    /// all messages. Ends the doubling of the limits once all restored messages are acknowledged. Does
-    /// nothing for an unreliable session.
+    /// Frees all messages up to and including `id`, and the entries of expired messages right after them. An
+    /// `id` above the last assigned one frees all messages. Does nothing for an unreliable session.
+    ///
+    /// Also tells the freed messages' `DeliveryObserver`s. If `id` covers all messages from before a restart
+    /// or a move, the outbox's doubled limits (R14) return to normal. Unlike `sequence_ack`, this requests no
+    /// ack floor update.
     pub fn acknowledge(&mut self, id: SequenceId) {
         if !self.subprotocol.is_reliable() {
             return;
@@ -605,8 +619,12 @@ impl Outbox {
     }
 
     /// Handles the *early ack*, if any: a sequence ack of an id that this outbox had not assigned when the
-    /// ack arrived. Does nothing unless `may_have_sent` is now true for that id (R14). Call it when the log
-    /// attaches the session to this gateway.
+    /// ack arrived. A client that has moved here can send one if its previous gateway was further ahead in
+    /// the log.
+    ///
+    /// Call this when the `Attached` record that moves the session to this gateway is applied, because the
+    /// outbox has then caught up. If `may_have_sent` is now true for the id, the ack is passed to
+    /// `sequence_ack`. Otherwise it is kept, and frees nothing.
     pub fn apply_early_ack(&mut self) {
         if let Some(id) = self.early_ack
             && self.may_have_sent(id)
@@ -618,10 +636,16 @@ impl Outbox {
 
     // Methods called by the socket.
 
-    /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first ack
-    /// after a restart or a move, and has an id that the client can't have received from this log (R12). An
-    /// ack that passes ends the resume check and wakes the writer. An id that is not assigned yet is kept for
-    /// [`Outbox::apply_early_ack`].
+    /// Checks a sequence ack from the socket `attach_id`, before it is passed to `sequence_ack`. Returns
+    /// false if it reveals a rollback (R12):
+    ///
+    /// * If that socket is no longer attached, or no resume check is running, returns true.
+    /// * If the resume check rejects `id`, returns false. The check then rejects the socket's later acks too.
+    /// * If the resume check accepts `id`, ends the check, wakes the writer to send any messages that waited
+    ///   for the ack, and returns true.
+    ///
+    /// Whatever the result, if the socket is attached and `id` has not been assigned yet, the id is also kept
+    /// for [`Outbox::apply_early_ack`].
     pub fn check_sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) -> bool {
         let is_current = self.is_current(attach_id);
         if is_current && id > self.ids.last() {
@@ -664,9 +688,9 @@ impl Outbox {
         self.ack_floor_tracker.on_freed(freed_messages, freed_bytes, &self.limits);
     }
 
-    /// Queues the response to this socket's `ping` request: a `pong` message, not a WebSocket pong frame. It
-    /// goes ahead of queued messages, but after the session's `Connected` message. Returns the writer to
-    /// wake, if any.
+    /// Queues the response to a `ping` request from the socket `attach_id`, if that socket is still attached.
+    /// The response is a `pong` message, not a WebSocket pong frame. It goes ahead of queued messages, but
+    /// after the session's `Connected` message. Returns the writer to wake, if any.
     pub fn pong(&mut self, attach_id: AttachId) -> Option<Waker> {
         if !self.is_current(attach_id) {
             return None;

@@ -8,8 +8,8 @@ use crate::log::{Offset, Time};
 /// acknowledged requests. A client that forges a pong only weakens that protection for its own session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ping {
-    /// The ping follows the acks of this socket's requests whose records are at or before this log offset. It
-    /// is 0 if the ping only confirms `streamClosed` messages.
+    /// A log offset. The pong confirms the acks of the socket's requests whose records are at or before it.
+    /// It is 0 if the ping only confirms `streamClosed` messages.
     pub through: Offset,
     /// The time at which the ping was queued.
     pub sent_at: Time,

@@ -5,11 +5,12 @@
 //! as duplicates. The only sign of this is the client's ack: it has an id that the log had not assigned
 //! before the resume, and that this gateway has not sent since.
 //!
-//! Azure's client libraries acknowledge their highest id once a second, and only after a message has arrived.
-//! If this gateway sent new messages up to the acknowledged id before the ack arrived, the ack would look
-//! valid. So where a rollback is possible, the gateway sends one message to prompt an ack, and any others
-//! that the client may already have seen. It withholds further new messages until the ack arrives. The wait
-//! ends without an ack after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or closing.
+//! Azure's client libraries send a sequence ack only after a message has arrived, and then after a delay. It
+//! names the highest id that they have ever seen. If this gateway sent new messages up to that id during the
+//! delay, the ack would look valid. So where a rollback is possible, the gateway sends one message to prompt
+//! an ack, and any others that the client may already have seen. It withholds further new messages until the
+//! ack arrives. The wait ends without an ack after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or
+//! closing.
 
 use crate::log::Time;
 use crate::wire::SequenceId;

@@ -23,8 +23,8 @@ pub enum TransmitStatus {
     /// Write the bytes. No further call is needed until the `waker` passed to `transmit` is woken. After a
     /// partial write, continue as for `Frames`.
     LastFrames,
-    /// Nothing to write. The waker is woken when that changes, except when the time in
-    /// `Outbox::withheld_until` is reached.
+    /// Nothing to write. Call again when the `waker` passed to `transmit` is woken. If
+    /// `Outbox::withheld_until` returns a time, also call again at that time, for which there is no wake-up.
     Idle,
     /// Send this close frame and stop.
     Close(Close),
@@ -50,14 +50,15 @@ pub(super) enum Item {
 impl Outbox {
     /// Appends queued replies and unsent messages to `out` as frames, until none is left or `out` holds at
     /// least `budget_bytes`. Each item is pushed to `sent` with the byte position at which it ends in `out`.
-    /// `attach_id` identifies the writer's socket.
+    /// `attach_id` identifies the writer's socket. If the result is `Idle` or `LastFrames`, `waker` is woken
+    /// when there is more to do.
     ///
-    /// The previous transmission counts as written, so its items that need no sequence ack are freed.
-    /// Reliable sessions skip expired messages.
+    /// The previous transmission counts as written, except for the items passed to `rewind`. So its items
+    /// that need no sequence ack are freed. Reliable sessions skip expired messages.
     ///
-    /// After a resume, new messages may be *withheld* until the client's first sequence ack. If that ack
-    /// names an id that the log has not assigned, the log has lost records (R12). Sending new messages first
-    /// could make that id look valid, and hide the loss.
+    /// After a restart or a move to another gateway, new messages may be *withheld* until the client's first
+    /// sequence ack. If that ack names an id that the log has not assigned, the log has lost records (R12).
+    /// Sending new messages first could make that id look valid, and hide the loss.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
@@ -130,9 +131,10 @@ impl Outbox {
             return TransmitStatus::Frames;
         }
         if self.cursor > 0 && !self.subprotocol.is_reliable() {
-            // An unreliable session gets here only if `out` is empty, so the messages before the cursor were
-            // skipped rather than encoded. Normally the next call to `transmit` frees such messages. But
-            // there is nothing to write, so that call may not come for a long time. Free them now.
+            // An unreliable session gets here only if `out` is empty. So the messages before the cursor are
+            // terminal messages that were skipped for a raw client. Normally the next call to `transmit`
+            // frees them. But there is nothing to write, so that call may not come for a long time. Free them
+            // now.
             self.drop_written();
         }
         self.drop_expired_front();
@@ -152,9 +154,9 @@ impl Outbox {
         self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
     }
 
-    /// Returns true if the next message has to wait for the client's first sequence ack after a resume. The
-    /// wait ends early if the outbox is half full, or must be flushed before a close. If the message need not
-    /// wait, the resume check counts it as sent.
+    /// Returns true if the resume check makes the next message wait for the client's first sequence ack. The
+    /// wait ends early if the outbox is half full, or must be flushed before a close. An expired message
+    /// never waits. Any other message that need not wait is recorded in the check as sent.
     fn should_withhold_next(&mut self, now: Time) -> bool {
         let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
             return false;

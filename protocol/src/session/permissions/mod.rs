@@ -152,7 +152,8 @@ impl Permissions {
                 cost(self.send.patterns(), &options.group)
             }
             Upstream::Stream { stream_id, .. } => {
-                // A stream that starts in the same batch is not open yet, so assume the longest name.
+                // A stream that starts in the same batch is not in `open` yet. Its group is unknown here, so
+                // assume the longest possible group name.
                 let name_bytes = open.get(stream_id).map(|open| open.stream.options.group.as_str().len());
                 let cost =
                     |pattern: &GroupPattern| pattern.cost_steps(name_bytes.unwrap_or(GROUP_NAME_UTF16_MAX));
@@ -165,9 +166,9 @@ impl Permissions {
         }
     }
 
-    /// Checks that a grant or revocation stays within the limit on entries. `pending` is the number of
-    /// changes to this permission that are not applied yet; each is assumed to add an entry. `allow` is true
-    /// for a grant.
+    /// Checks that a grant or revocation stays within the limit on entries. `allow` is true for a grant.
+    /// `pending` is the number of earlier grants and revocations of this permission whose records are not
+    /// applied yet; each is assumed to add an entry.
     ///
     /// # Errors
     ///

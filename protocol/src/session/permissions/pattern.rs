@@ -64,9 +64,11 @@ impl GroupPattern {
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
     }
 
-    /// Returns true if the pattern matches `name`. In most patterns, each wildcard is a `*` before a dot, or
-    /// a final `*` or `**`. Such a pattern can match in only one way, so it is matched without building a
-    /// `NameIndex`.
+    /// Returns true if the pattern matches `name`.
+    ///
+    /// Most patterns have no wildcards other than a `*` before a dot, or a final `*` or `**`. Such a pattern
+    /// can match in only one way, so one pass over the name decides. At any other wildcard, this falls back
+    /// to `matches`, which needs a `NameIndex`.
     pub fn matches_name(&self, name: &str) -> bool {
         let mut chars = name.chars();
         for (index, token) in self.tokens.iter().enumerate() {
@@ -91,8 +93,9 @@ impl GroupPattern {
         self.tokens.iter().any(|token| !matches!(token, Token::Literal(_)))
     }
 
-    /// Returns false if no name that ends in `suffix` can match. It compares only the literal characters
-    /// after the last wildcard, so it may return true although none can.
+    /// Returns false if the pattern certainly matches no name that ends in `suffix`. Only the pattern's
+    /// literal characters after its last wildcard are compared, so true does not prove that such a name
+    /// matches.
     pub fn may_match_suffix(&self, suffix: &str) -> bool {
         let mut tokens = self.tokens.iter().rev();
         for wanted in suffix.chars().rev() {
@@ -119,11 +122,14 @@ impl GroupPattern {
 
     /// Returns true if the pattern matches the whole name.
     ///
-    /// An asterisk can consume different numbers of characters. Instead of backtracking, this tracks all
-    /// these *alternatives* at once. Bit `n` of `alternatives` is set if the tokens so far can match the
-    /// start of the name while their asterisks consume `n` characters in total. The asterisks must consume
-    /// exactly `spare_chars` characters: the name's length minus `fixed_chars`. So the pattern matches if
-    /// that bit is set at the end.
+    /// An *asterisk*, a `*` or `**` token, can consume different numbers of characters. Instead of
+    /// backtracking, this tracks all these *alternatives* at once, in the bit set `alternatives`. Bit `n` is
+    /// set if the tokens so far can match the start of the name while their asterisks consume `n` characters
+    /// in total.
+    ///
+    /// Every other token consumes one character. So for a whole match, the asterisks must consume exactly
+    /// `spare_chars` characters: the name's length minus `fixed_chars`. The pattern matches if bit
+    /// `spare_chars` is set after the last token.
     fn matches(&self, name: &NameIndex) -> bool {
         let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else { return false };
         let mut alternatives = vec![0_u64; spare_chars / 64 + 1];
@@ -149,10 +155,15 @@ impl GroupPattern {
     }
 }
 
-/// Updates the `alternatives` of `GroupPattern::matches` for an asterisk. Bit `n` of `masks` is set if the
-/// asterisk accepts the next character of alternative `n`. If bit `n` is set in both `alternatives` and
-/// `masks`, alternative `n + 1` is possible too, and so on. One addition computes this, because its carry
-/// propagates through a run of one bits.
+/// Updates the `alternatives` of `GroupPattern::matches` for one asterisk. Both arguments are bit sets, in
+/// 64-bit words, lowest bit first:
+///
+/// * Bit `n` of `alternatives` is set if the asterisks so far can have consumed `n` characters in total.
+/// * Bit `n` of `masks` is set if this asterisk accepts the name's next character in that case.
+///
+/// If bit `n` is set in both, the asterisk can consume that character, so bit `n + 1` of `alternatives` is
+/// set too, and so on until the asterisk meets a character that it does not accept. One addition computes
+/// this, because its carry propagates through a run of one bits.
 fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
     let mut carry = 0;
     for (word, mask) in alternatives.iter_mut().zip(masks) {

@@ -26,8 +26,9 @@ use token_bucket::{Buckets, Cost, SessionRates};
 /// after which the official Python client resends the request under a new ack id.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
-/// The period after a resume in which requests may spend the rate allowance that the session left unused
-/// while its client was offline, in milliseconds. The official clients resend after a pause of up to 6.4 s.
+/// The period after a resume in which requests may spend the tokens that the session left unused while its
+/// client was offline, in milliseconds. It covers the pause of up to 6.4 s before the official clients resend
+/// a request.
 const CATCH_UP_MS: u64 = 10_000;
 
 /// A session's token buckets and delayed requests. They outlive the socket, so a resume does not refill the
@@ -39,12 +40,14 @@ pub struct Throttle {
     /// The delayed requests, oldest first.
     delayed: VecDeque<(Arrival, Request)>,
     delayed_bytes: usize,
-    /// The time at which the first request may proceed. Set once that request has been charged to the
+    /// The time at which the first delayed request may proceed. Set once that request has been charged to the
     /// buckets.
     ready_at: Option<Time>,
-    /// True if too many requests or bytes were delayed at the last check (see `is_overfull`). The session
-    /// must then end, but can't while it has requests in flight. So while the backlog stays overfull, no more
-    /// requests are passed on, except duplicates that are not charged.
+    /// True if too many requests or bytes were delayed at the last check (see `is_overfull`).
+    ///
+    /// The session must then end, but it can do so only once it has no requests in flight. Passing on more
+    /// requests would keep postponing that. So while the backlog stays overfull, `release` passes on only
+    /// duplicates that are not charged.
     was_overfull: bool,
     /// The number of duplicates passed on without charge. Each charged request reduces it by one. Once it
     /// reaches `RequestLimits::requests_max`, duplicates are charged too, so that a client can't bypass the
@@ -54,8 +57,8 @@ pub struct Throttle {
     outage: Option<Outage>,
 }
 
-/// The period for which the client was offline before its last resume. It starts at the last request, because
-/// a dead socket is often noticed late or never.
+/// The period for which the client was offline before its last resume. It is measured from the session's last
+/// request rather than from the loss of the socket, because a dead socket is often noticed late or never.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     /// The time of the session's last executed request before the resume.
@@ -126,11 +129,18 @@ impl Throttle {
         self.was_overfull &= !self.delayed.is_empty();
     }
 
-    /// Moves the requests that the rate limits now allow to `requests`, in order. `users` holds the buckets
-    /// of the hub's users. A session saves the tokens that it does not use while its client is offline, but
-    /// for at most `retention_ms`. `is_retry` is asked about the leading requests in order, and returns true
-    /// for one that the retry guard will suppress. Such a request counts as a duplicate, so it may pass
-    /// without being charged.
+    /// Moves the delayed requests that the rate limits now allow to `requests`, in order, and returns the
+    /// state of those that remain.
+    ///
+    /// * `limits` are the hub's rate limits, and `users` holds the buckets of the hub's users.
+    /// * `retention_ms` is the longest time offline for which a session saves its unused tokens.
+    /// * `request_limits` are the socket's limits on pending requests. At most half of each may be delayed.
+    /// * `window` is the session's ack window.
+    /// * `is_retry` returns true for a request that the retry guard will recognise as a retry, and so won't
+    ///   execute. It is called for the requests in order, until one has to be charged.
+    ///
+    /// Duplicates and such retries are not charged, provided that `requests` is empty at the start, no
+    /// request ahead of them in this call is charged, and `free_duplicates` is below its limit.
     pub fn release(
         &mut self,
         now: Time,
@@ -175,9 +185,9 @@ impl Throttle {
         Backlog::Empty
     }
 
-    /// Takes the tokens for `joins` extra joins, unless they would not be available within half of
-    /// `RATE_WAIT_MS_MAX`. The caller uses this after a rewind, to charge for the delivered messages as if
-    /// they were further joins. The other arguments are as for `release`.
+    /// Takes `joins` tokens from the session's and the user's buckets for joins. Takes none if they would not
+    /// be available within half of `RATE_WAIT_MS_MAX`. The caller uses this after a rewind, to charge for the
+    /// delivered messages as if they were further joins. The other arguments are as for `release`.
     pub fn charge_joins(
         &mut self,
         now: Time,
@@ -220,9 +230,9 @@ impl Throttle {
         removed
     }
 
-    /// Returns the response to a delayed request that will not be executed, or `None` if it expects none. An
-    /// ack id that was already executed still gets the error `Duplicate`, or `PayloadMismatch` if the content
-    /// differs.
+    /// Returns the response to a delayed request that will not be executed, or `None` if it expects none. The
+    /// error is `TooManyRequests`, unless the request's ack id is in `window`. Then it is `Duplicate`, or
+    /// `PayloadMismatch` if the request differs from the one that was executed with that id.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
         let message = "The client sends faster than it may. The request was not executed.".to_owned();
         let error = AckError { name: ErrorName::TooManyRequests, message };

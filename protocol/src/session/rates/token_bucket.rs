@@ -62,7 +62,8 @@ impl RateLimits {
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
     full_at_ns: u64,
-    /// The rate at the last use, in tokens per second. The bucket is reset when the rate changes.
+    /// The rate at the last use, in tokens per second, or 0 for a new bucket. If the next use has another
+    /// rate, the bucket starts afresh: full, and with savings only for that request's outage, if it has one.
     per_second: u64,
     /// The saved allowance, as the time in which the bucket would gain those tokens. It grows while the
     /// bucket is full, and shrinks when a resumed client spends it.
@@ -82,10 +83,15 @@ struct BurstPolicy {
 }
 
 impl Bucket {
-    /// Takes `amount` tokens and returns the time at which they are available. An amount above the capacity
-    /// waits for a full bucket and takes the excess from future refills. If `policy` has an outage and the
-    /// savings cover the whole amount, it is taken from the savings instead. A `per_second` of 0 means no
-    /// limit.
+    /// Takes `amount` tokens from a bucket that gains `per_second` tokens per second, and returns the time at
+    /// which they are available. The first case that applies decides:
+    ///
+    /// * `amount` is 0, or `per_second` is 0, which means no limit: returns `now`.
+    /// * The request comes shortly after a resume (`policy.outage_ms` is set), and the savings cover the
+    ///   whole amount: takes it from the savings, and returns `now`.
+    /// * The amount exceeds the bucket's capacity: returns the time at which the bucket is full. The excess
+    ///   is taken from future refills, so it delays later requests.
+    /// * Otherwise, returns the time at which the bucket holds that many tokens.
     fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
         let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
@@ -213,7 +219,8 @@ pub(super) struct SessionRates<'a> {
     pub limits: &'a RateLimits,
     pub users: &'a UserRates,
     pub user: Option<&'a UserId>,
-    /// The longest *outage*, a period with its client offline, that a session survives, in milliseconds.
+    /// The session's retention: the longest time that its client may be offline, in milliseconds. A bucket's
+    /// savings are limited to the tokens that it gains in this time.
     pub retention_ms: u64,
     /// For a request shortly after a resume, the time since the session's last request before that resume, in
     /// milliseconds. `None` for other requests, which may not spend saved allowance.

@@ -111,8 +111,9 @@ pub enum AppendOutcome {
     Pending,
     /// The record was read back from the log, and took effect.
     Applied,
-    /// The record was read back from the log, but the fold ignored it for this reason. If the record repeats
-    /// an earlier message, the second field is the position of that message, if it has one.
+    /// The record was read back from the log, but the fold ignored it. The first field is the reason. If the
+    /// same message was already published under its message id, the second field is the position of that
+    /// earlier message, if it has one.
     Rejected(Rejection, Option<Position>),
     /// The record, a join, was read back from the log, but the fold ignored it because its rewind is not
     /// possible.
@@ -150,7 +151,8 @@ pub struct RequestQueue {
     /// The invocations that have not started, oldest first.
     pub invocations: VecDeque<Request>,
     /// The number of invocations at the end of `invocations` that the shard has not checked yet. The shard
-    /// checks each one once, to see if its id is already known, in which case it needs no call of its own.
+    /// checks each one once, to see if the session already knows its invocation id. Such a duplicate needs no
+    /// call to the event handler, so it can leave the queue ahead of its turn.
     pub unchecked_invocations: u32,
     /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
     batch: VecDeque<(Slot, usize)>,
@@ -162,8 +164,9 @@ pub struct RequestQueue {
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
     /// proves that the batch is not in the log.
     is_in_doubt: bool,
-    /// True if the log may be full. Set when an append fails. Cleared when a record that a full log would
-    /// have refused (`ReserveClass::Ordinary`) is applied.
+    /// True if the log may be full. Set when an append fails. Cleared when a record of
+    /// `ReserveClass::Ordinary` is applied: a full log refuses such records, so this proves that the log has
+    /// space.
     may_be_full: bool,
     /// The steps spent on costly requests since the last pause.
     steps: u32,
@@ -218,15 +221,16 @@ impl RequestQueue {
 
     /// Moves queued requests into the next batch, and returns the work that it requires. The batch ends:
     ///
-    /// * when the session must pause;
+    /// * when the session has spent so much time on costly requests that it must pause (see `is_paused`);
     /// * before and after a user event, which forms a batch of its own;
     /// * before a request from another socket than the batch's first request, because after a resume the
     ///   client may repeat a request that is in this batch;
     /// * after a join with a rewind, because the next rewind is limited by the space that this one leaves in
     ///   the outbox;
-    /// * after a record that ends a stream;
-    /// * between a worker's requests and other requests, while the log may be full. A full log still accepts
-    ///   a worker's requests, but a batch fails as a whole if it also has a publish, for example.
+    /// * after a record that ends a stream, so that a stream id names only one stream within a batch;
+    /// * between a worker's requests (subscribe, unsubscribe, settle) and other requests, while the log may
+    ///   be full. A full log still accepts a worker's requests, but a batch fails as a whole if it also has a
+    ///   publish, for example.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot. Its arguments
     /// are the request, its arrival time, the ack ids of the records that are already in the batch, and the
@@ -365,8 +369,9 @@ impl RequestQueue {
         false
     }
 
-    /// Answers the duplicates of a rejected request with that request's error. Normally a duplicate is
-    /// answered from the `AckWindow`, but that holds only executed requests.
+    /// Gives the batch's duplicates of the rejected request `ack` the same error as that request. `rejection`
+    /// and `original` are the fields of its `AppendOutcome::Rejected`. Normally a duplicate is answered from
+    /// the `AckWindow`, but that holds only executed requests.
     fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection, original: Option<Position>) {
         for (slot, _) in &mut self.batch {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
@@ -375,7 +380,8 @@ impl RequestQueue {
         }
     }
 
-    /// Removes and returns the first request of the batch, if its outcome is known.
+    /// Removes and returns the first request of the batch, if its outcome is known. `window` decides the
+    /// response to a `Slot::Duplicate`.
     pub fn resolve_next(&mut self, window: &AckWindow) -> Option<ResolvedRequest> {
         if matches!(
             self.batch.front()?.0,
@@ -419,8 +425,9 @@ impl RequestQueue {
     }
 }
 
-/// Returns the ack for a request whose record has taken effect. It reports `Duplicate` if the record only
-/// says that the retry guard recognised the request as a retry.
+/// Returns the ack for a request whose record has taken effect. It reports success, unless the record is
+/// `RetrySuppressed`: the retry guard has recognised the request as a retry, so it was not executed again,
+/// and the ack has the error `Duplicate`.
 pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
     let error = matches!(body, Body::RetrySuppressed { .. }).then(|| AckError {
         name: ErrorName::Duplicate,

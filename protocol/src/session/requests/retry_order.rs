@@ -9,7 +9,11 @@
 //! A transaction that settles a delivery is exempt from this order, because the refused publishes may be
 //! waiting for it to shrink a subscription's full backlog.
 //!
-//! This state is kept in memory only, because it arises when the log can't be written.
+//! A publish *fails* if its append fails. A refusal because of a subscription's full backlog counts as a
+//! failure too, but only if retries are already expected, or if the client has asked for *strict order*, with
+//! `oncewire_order=strict` in its URL.
+//!
+//! This state is kept in memory only, because it may arise while the log can't be written.
 
 use std::collections::VecDeque;
 
@@ -22,9 +26,8 @@ use crate::wire::{AckError, AckId, ErrorName};
 /// The time to wait for the retry that is next in order, in milliseconds. Other publishes are refused
 /// meanwhile. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
-/// Replaces [`RETRY_WAIT_MS`] for a client that has asked for *strict order*, with `oncewire_order=strict` in
-/// its URL. Such a client has promised to retry, so the timeout only keeps it from being blocked for good if
-/// it gives up on a publish.
+/// Replaces [`RETRY_WAIT_MS`] for a client that has asked for strict order. Such a client has promised to
+/// retry, so the timeout only keeps it from being blocked for good if it gives up on a publish.
 pub const STRICT_RETRY_WAIT_MS: u64 = 60_000;
 /// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
 /// original order is not enforced.
@@ -32,9 +35,11 @@ pub const RETRIES_MAX: usize = 4_096;
 /// The number of *early* retries allowed for each publish that awaits its retry. An early retry has a new ack
 /// id, and arrives before its turn. The official clients stay within this limit.
 ///
-/// A client that exceeds it is probably not retrying, but sending new messages with equal content. If those
-/// kept restarting the `RETRY_WAIT_MS` timeout, its other publishes would be refused indefinitely. So from
-/// then on, only a retry with its original ack id restarts the timeout.
+/// A retry under a new ack id can't be told from a new message with equal content. A client that exceeds the
+/// limit is probably sending such messages, not retrying. Whenever one of them matched the publish that is
+/// next in order, it would restart the `RETRY_WAIT_MS` timeout, so the client's other publishes could be
+/// refused indefinitely. Above the limit, therefore, only a retry with its original ack id restarts the
+/// timeout.
 const EARLY_RETRIES_MAX: i64 = 3;
 
 /// The publishes that a session is expected to retry, in their original order.
@@ -65,17 +70,17 @@ pub struct RetryOrder {
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
     ack_id: AckId,
-    /// A hash of the groups and payloads, and of a transaction's sequence id. The usual request hash,
-    /// `Fingerprint`, can't be used, because it covers the `noEcho` flag, which the Python client drops from
-    /// a retry.
+    /// A hash of the groups and payloads, and of the sequence id that a transaction acknowledges, if any. The
+    /// usual request hash, `Fingerprint`, can't be used, because it covers the `noEcho` flag, which the
+    /// Python client drops from a retry.
     content_hash: u64,
     /// The number of the batch that contained the publish.
     batch_number: u64,
 }
 
 impl Attempt {
-    /// Returns the attempt to append `body`, or `None` unless that record is a publish, or a transaction that
-    /// settles nothing.
+    /// Creates the attempt of the request `ack_id`, whose record has this `body`. Returns `None` unless the
+    /// record is a publish, or a transaction that settles nothing.
     pub fn new(ack_id: AckId, body: &Body, batch_number: u64) -> Option<Self> {
         let hash =
             |seed, group: &str, payload: &[u8]| xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()));
@@ -101,8 +106,9 @@ impl Attempt {
         Self { content_hash: self.ack_id, ..self }
     }
 
-    /// Returns true if this is a retry of `earlier`. Equal messages with different ack ids in one batch are
-    /// not retries, because both were sent before either was answered.
+    /// Returns true if this is a retry of `earlier`: it has the same ack id, or the same content and is in
+    /// another batch. Equal content within one batch is not a retry, because both were sent before either was
+    /// answered.
     fn is_retry_of(&self, earlier: &Self) -> bool {
         self.ack_id == earlier.ack_id
             || (self.content_hash == earlier.content_hash && self.batch_number != earlier.batch_number)
@@ -125,8 +131,9 @@ impl RetryOrder {
         }
     }
 
-    /// Records publishes that were admitted and could not be stored. Their retries are expected before those
-    /// of all refused publishes. Also restarts the timeout and resets `early_retries_left`.
+    /// Records publishes whose append has failed, given in their original order. They go to the front of the
+    /// order, because any publishes that `admit` has refused were sent after them. Also restarts the timeout
+    /// and resets `early_retries_left`.
     pub fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
         attempts.into_iter().rev().for_each(|attempt| self.expected_retries.push_front(attempt));
         self.expected_retries.truncate(RETRIES_MAX);

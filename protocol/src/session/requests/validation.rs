@@ -38,7 +38,8 @@ pub enum Rejection {
     /// A client publishes to a *companion group*, which carries the presence messages of another group. The
     /// client's message could pass for one of those. This is checked only before the append.
     CompanionGroup,
-    /// The record concerns a subscription, and one of its conditions does not hold.
+    /// The request concerns a subscription, and fails for this reason. For example, the subscription does not
+    /// exist, or the lease to settle is no longer current.
     Subscription(SubscriptionError),
 }
 
@@ -85,32 +86,36 @@ impl Rejection {
     }
 }
 
-/// The result of checking a join's rewind: the plan to store in the join's record, or `None` if the join
-/// involves no history.
+/// The result of checking a join's rewind. The *rewind plan* is stored in the join's record, and says where
+/// the rewind starts and how much it may deliver. It is `None` if the join asks for no rewind and its group
+/// keeps no history.
 type CheckedRewind = Result<Option<Box<RewindPlan>>, RewindError>;
 
-/// A function that checks a record against the backlog limits of subscriptions, and returns the error to
-/// refuse it with. Its second argument is true if the request has an ack id.
+/// A function that checks a record against the backlog limits of subscriptions, and returns an error if the
+/// request must be refused. Its second argument is true if the request has an ack id. A request without one
+/// is exempt from the limit on the number of messages, because its client would not learn of the refusal.
 pub type BacklogCheck<'a> = dyn FnMut(&Body, bool) -> Result<(), AckError> + 'a;
 
 /// The hub-wide inputs to the validation of a session's requests.
 pub struct HubChecks<'a> {
     /// Checks a record against the hub-wide state before it is appended.
     pub check: &'a mut dyn FnMut(&Body) -> Result<(), Rejection>,
-    /// Checks a record against the backlog limits of subscriptions, as the last step before it is appended.
-    /// Its second argument is true if the request has an ack id. `None` if the hub has no subscriptions.
+    /// Checks a record against the backlog limits of subscriptions. Call it last, because it counts the
+    /// messages of a record that passes towards those limits. `None` if the hub has no subscriptions.
     pub check_backlog: Option<&'a mut BacklogCheck<'a>>,
-    /// The error for every stream start and part, while a subscription's backlog stops all publishes.
+    /// Set while the hub refuses publishes because a subscription's backlog has reached its limit in bytes.
+    /// Every new stream and every new part is then refused with this error.
     pub stream_refusal: Option<AckError>,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
     /// The session's open streams.
     pub open_streams: &'a OpenStreamsById,
-    /// Builds the rewind plan to store in a join's record. Returns `None` if the join involves no history,
-    /// and an error if the join must be refused because of its rewind.
+    /// Builds the rewind plan for a join's record (see `CheckedRewind`). Fails if the join must be refused
+    /// because of its rewind.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> CheckedRewind,
-    /// Given a rejected record that repeats an earlier message, returns that message's position, if it has
-    /// one. The position is sent in the ack.
+    /// For a record that was rejected as `DuplicateMessage`, returns the position of the earlier message with
+    /// the same id, to be sent in the ack. Returns `None` for other rejections, if the group keeps no
+    /// history, or if the hub no longer remembers the id.
     pub original_position: &'a dyn Fn(&Body, Rejection) -> Option<Position>,
 }
 
@@ -123,7 +128,7 @@ pub struct Join<'a> {
     pub rewind: Option<Rewind>,
     /// True unless the session is in the group already.
     pub is_new: bool,
-    /// The session's outbox.
+    /// The session's outbox. Its free space limits the size of the rewind.
     pub outbox: &'a SharedOutbox,
 }
 
@@ -206,8 +211,14 @@ pub struct RequestValidator<'a> {
 }
 
 impl RequestValidator<'_> {
-    /// Checks for an ack id that was already executed or occurs earlier in this batch. Returns a slot that
-    /// answers the request without executing it, or `None` if the ack id is new.
+    /// Checks whether a request's ack id was used before. `ack` holds that id and the request's fingerprint
+    /// (a hash of its content). Returns `None` if the id is new. Otherwise the request must not be executed,
+    /// and the returned slot answers it:
+    ///
+    /// * If the id was already executed, the slot holds an error ack: `Duplicate` if the fingerprints are
+    ///   equal, and `PayloadMismatch` if not.
+    /// * If an earlier record of this batch has the id, the slot is `Slot::Duplicate`, which waits for the
+    ///   outcome of that record.
     pub fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
         let AckKey { ack_id, fingerprint } = ack;
         match self.ack_window.lookup(ack_id, fingerprint) {
@@ -220,9 +231,11 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Checks a request's permissions and arguments, and returns the body of its record. If the request is
-    /// refused or needs no record, returns `Err` with the response to send, if there is one. A join's body
-    /// has no rewind plan yet.
+    /// Checks a request's permissions and arguments, and returns the body of its record. For a join, the
+    /// caller must still add the rewind plan to the body.
+    ///
+    /// If the request is refused, returns `Err` with its error ack, or `Err(None)` if it has no ack id. Also
+    /// returns `Err(None)` for the kinds of request that are handled elsewhere, such as events and streams.
     pub fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.identity.connection_id.clone();
         let worker = WorkerValidator { identity: self.identity, permissions: self.permissions };
@@ -287,7 +300,8 @@ impl RequestValidator<'_> {
 
     /// Checks that a transaction is not empty, does not have too many messages, and acknowledges only a
     /// sequence id that the session has assigned. `messages` and `settlements` are the numbers of each in the
-    /// transaction. The error is the text for a `BadRequest` ack.
+    /// transaction, and `sequence_id` is the id that it acknowledges, if any. The error is the text for a
+    /// `BadRequest` ack.
     fn check_transaction(
         &self,
         messages: usize,

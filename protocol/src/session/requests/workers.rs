@@ -16,8 +16,8 @@ pub struct WorkerValidator<'a> {
 
 impl WorkerValidator<'_> {
     /// Validates a `subscribe` request, and returns its record. `credit` is the number of leases that the
-    /// client asks for. The record limits the leased messages to half of the `outbox` limits, by number and
-    /// by bytes.
+    /// client asks for, and `outbox` holds the limits of the session's outbox. The record lets the worker
+    /// lease at most half as many messages, and half as many bytes, as the outbox can hold.
     pub fn subscribe(&self, name: &str, credit: u32, outbox: OutboxLimits) -> Result<Body, AckError> {
         let subscription = parse_name(name)?;
         if !self.identity.subprotocol.is_reliable() {

@@ -42,7 +42,8 @@ pub struct StreamBatch<'a> {
     /// The streams that have records in the batch, each with the next number that it will have once those
     /// records are applied.
     pending: BTreeMap<StreamId, (Arc<Stream>, u64)>,
-    /// The error for every start and part, while a subscription's backlog stops all publishes.
+    /// Set while the hub refuses publishes because a subscription's backlog has reached its limit in bytes.
+    /// Every new stream and every new part is then refused with this error.
     refusal: Option<StreamError>,
     /// The socket that the batch's requests came from.
     socket: AttachId,
@@ -63,9 +64,10 @@ impl<'a> StreamBatch<'a> {
     }
 
     /// Validates a request, given as its stream id, action, ack id and arrival time, and returns its record
-    /// or response. The record counts as applied when the batch's later requests are validated. `later`
-    /// yields the requests that are queued after it. `check` tests the record of a new stream against the
-    /// hub-wide state.
+    /// or response. The record counts as applied when the batch's later requests are validated.
+    ///
+    /// `later` yields the requests that are queued after this one, so that consecutive parts can share a
+    /// record. `check` tests the record of a new stream against the hub-wide state.
     pub fn validate<'b>(
         &mut self,
         streams: &mut SessionStreams,
@@ -151,10 +153,14 @@ impl<'a> StreamBatch<'a> {
         }
     }
 
-    /// Returns the slot for a request to start stream `id` whose ack id was already used. `slot` has the
-    /// request's ack. If the original is in the same batch, `slot` is returned unchanged. The client may have
-    /// missed the responses to the first start. So besides the ack, it gets a `StreamClosed` if the stream is
-    /// not open, or a `StreamAck` if it is open and the start is a duplicate.
+    /// Answers a request to start stream `id` whose ack id was used before, either by the same request (a
+    /// duplicate) or by a different one. `slot` is the usual answer to a reused ack id. The client may have
+    /// missed the responses to its first start, so the stream's state is added to that answer:
+    ///
+    /// * If the earlier request is in the same batch, its responses are still to come, and nothing is added.
+    /// * If the stream is open, a duplicate also gets a `StreamAck` once the batch is resolved.
+    /// * If the stream is not open, the request also gets a `StreamClosed`. For a duplicate, that says how
+    ///   the stream ended, if the session remembers it. Otherwise it has the error `StreamNotFound`.
     pub fn answer_reused_ack_id(&self, streams: &mut SessionStreams, id: &StreamId, slot: Slot) -> Slot {
         let Slot::Response(Some(ack)) = slot else { return slot };
         let is_duplicate =
@@ -226,9 +232,12 @@ impl<'a> StreamBatch<'a> {
     }
 }
 
-/// Returns `first`, the payload of part `number`, and the payloads of the stream's next parts that directly
-/// follow in `later`, up to `RECORD_PAYLOAD_BYTES_MAX` in total. The requests of those parts stay in the
-/// queue. When they are validated, they count as duplicates and get no record.
+/// Returns the payloads for one record of stream `id`. The first is `first`, the payload of part `number`.
+/// The others come from the requests at the front of `later`, as long as each is the stream's next part and
+/// the total stays within `RECORD_PAYLOAD_BYTES_MAX`.
+///
+/// Those requests stay in the queue. When their turn comes, their parts are already in the batch, so they
+/// count as duplicates and get no record.
 fn collect_parts<'a>(
     id: &StreamId,
     number: u64,

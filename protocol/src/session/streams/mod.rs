@@ -28,8 +28,9 @@ pub struct SessionStreams {
     ended: VecDeque<Ended>,
     /// The streams that are open, or whose start is in the session's batch.
     progress: BTreeMap<StreamId, StreamProgress>,
-    /// The error ack for a refused request to start a stream that was already open. The refusal ends that
-    /// stream. The ack is sent once the batch is resolved.
+    /// The error ack for a start request that named an open stream and was refused, for example because its
+    /// options differ. Such a refusal also ends the open stream. The ack is held here until the batch, with
+    /// the record of that end, is resolved.
     refusal: Option<Downstream>,
     /// The time of the last ping that was sent to confirm ends.
     pub pinged_at: Time,
@@ -53,8 +54,8 @@ pub struct StreamProgress {
     pub failure: Option<StreamError>,
     /// The socket to which `failure` was reported.
     pub reported_to: Option<AttachId>,
-    /// The highest number of a part that was refused as out of order, or 0. The stream is incomplete until
-    /// that part is accepted.
+    /// The highest number of a part that was refused as out of order, or 0. Until a part with that number has
+    /// been accepted, the stream is incomplete, and a request to end it normally ends it with an error.
     highest_refused: u64,
     /// The socket of the stream's last request.
     socket: Option<AttachId>,
@@ -77,16 +78,19 @@ enum Report {
     Due,
     /// The end was reported to `socket` at time `at`, and no pong has confirmed it yet.
     Sent { socket: AttachId, at: Time },
-    /// The client knows of the end. If requests were pending when its pong arrived, `repeats_until` is the
-    /// time of that pong. The client sent them before it knew, so a start request among them may still be a
-    /// retry of the ended stream.
+    /// The client knows of the end, or is assumed to.
+    ///
+    /// `repeats_until` is the arrival time of the confirming pong, if the session had pending requests then.
+    /// The client may have sent those requests before it knew of the end. So a start request that arrived by
+    /// that time may still be a retry of the ended stream, and not a new stream with the same id.
     Confirmed { repeats_until: Option<Time> },
 }
 
 impl Ended {
-    /// Returns true if a start request with this stream's id repeats the stream, rather than opening a new
-    /// one. `start` is the request's arrival. A client repeats a stream only on a new socket, and only while
-    /// it does not know of the end.
+    /// Returns true if a start request with this stream's id is a retry of the ended stream, rather than the
+    /// start of a new one. `start` has the time at which the request arrived, and its socket. It is a retry
+    /// if it is not from the socket of the stream's last request, and the client may have sent it before it
+    /// learned of the end.
     fn is_repeated_by(&self, start: Arrival) -> bool {
         self.socket != Some(start.socket)
             && match self.report {
@@ -149,9 +153,9 @@ impl SessionStreams {
         self.progress.values_mut().for_each(|progress| progress.active_at = None);
     }
 
-    /// Notes that this gateway held the session at the stream end that was last passed to `apply_end`. The
-    /// end must then be reported. If the client was already told of the stream's failure, that counts as the
-    /// report. `progress` is this gateway's view of the stream before its end.
+    /// Call this after `apply_end` if this gateway holds the session. It marks the end of that stream as due
+    /// to be reported, or as reported already if the client was sent the stream's `failure`. `progress` is
+    /// this gateway's view of the stream before its end.
     pub fn on_ended_here(&mut self, progress: &StreamProgress, now: Time) {
         if let Some(ended) = self.ended.back_mut() {
             ended.socket = progress.socket;
@@ -161,7 +165,8 @@ impl SessionStreams {
     }
 
     /// Marks the streams that ended before `time`, while another boot held the session, as confirmed, so that
-    /// their ends are not reported.
+    /// their ends are not reported. This gateway can't know whether the client has learned of such an end,
+    /// and assumes so once the end is old.
     pub fn confirm_old_ends(&mut self, time: Time) {
         for ended in &mut self.ended {
             if matches!(ended.report, Report::Unknown) && ended.stream.time < time {
@@ -196,9 +201,12 @@ impl SessionStreams {
         sent_times.min()
     }
 
-    /// Confirms the ends that were reported to `socket` before `time`. The caller passes the current time as
-    /// `repeats_until` if the session has pending requests, and otherwise `None`. A start request that
-    /// arrived by that time may still be a retry of an ended stream.
+    /// Confirms the ends that were reported to `socket` before `time`, which is normally the time of the ping
+    /// that a pong has just answered.
+    ///
+    /// Pass the current time as `repeats_until` if the session has pending requests, and otherwise `None`.
+    /// The client may have sent those requests before it knew of the ends, so a start request that arrived by
+    /// that time can still count as a retry of an ended stream.
     pub fn confirm_ends(&mut self, socket: AttachId, time: Time, repeats_until: Option<Time>) {
         for ended in &mut self.ended {
             if matches!(ended.report, Report::Sent { socket: sent_to, at } if sent_to == socket && at < time)

@@ -27,8 +27,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
     match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
         RequestKind::JoinGroup => {
-            // A `rewind` that is not a string becomes an empty string, which is invalid too. The join is then
-            // refused later, whereas a decoding error would end the whole session.
+            // A `rewind` that is not a string becomes an empty string, which is not a valid rewind either.
+            // Only the join is then refused, when it is validated. A decoding error would end the whole
+            // session.
             let rewind = object.string(Property::Rewind).unwrap_or(Some("".into())).map(Into::into);
             Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)?, rewind })
         }
@@ -190,9 +191,9 @@ fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<Trans
 pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), DecodeError> {
     let mut object = Object::default();
     object.parse(message)?;
-    // `content` refuses a JSON payload of `null`, which clients may not publish. The application may, so a
-    // dead letter can have that payload. Accept it here, so that the application can publish the dead letter
-    // again.
+    // The function `content` refuses a JSON payload of `null`, because clients may not publish one. But this
+    // function decodes the application's messages, and the application may. For example, it may publish a
+    // dead letter again whose payload is `null`. So handle that payload here.
     let is_null = object.text(Property::Data) == Some("null")
         && object.string(Property::DataType)?.and_then(|name| kind_from_name(&name))
             == Some(PayloadKind::Json);
@@ -272,8 +273,9 @@ fn stream_request(
     Ok(Upstream::Stream { stream_id: stream_id(stream)?, action, ack_id })
 }
 
-/// Reads the start of a stream from `object`, a `sendToGroup` request, and `stream`, its property of that
-/// name. Returns `UnsupportedStart` if the request has `data` other than `null` or an empty string.
+/// Reads the start of a stream. `object` is a `sendToGroup` request, and `stream` is the value of its
+/// `stream` property. A start may not have a payload, so the result is `UnsupportedStart` if the request has
+/// `data` other than `null` or an empty string.
 fn stream_start(
     object: &Object<'_>,
     stream: &Object<'_>,
@@ -487,8 +489,9 @@ fn kind_from_name(name: &str) -> Option<PayloadKind> {
         .find(|kind| data_type(*kind).eq_ignore_ascii_case(name))
 }
 
-/// Returns `part` as `Bytes`, sharing the frame's buffer if `part` is large and fills at least half of it.
-/// Otherwise it is copied, so that it does not keep the whole frame in memory.
+/// Converts `part`, which must be a slice of `frame`, to `Bytes`. The result shares the frame's buffer if
+/// `part` is large and fills at least half of it. Otherwise `part` is copied, so that it does not keep the
+/// whole frame in memory.
 fn share_or_copy(frame: &Bytes, part: &str) -> Bytes {
     if should_share_frame(part.len(), frame.len()) {
         frame.slice_ref(part.as_bytes())

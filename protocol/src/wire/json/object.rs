@@ -113,8 +113,9 @@ impl<'a> Object<'a> {
     /// Fails if the message is not a single JSON object, or is nested too deeply.
     pub(super) fn parse(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
         let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;
-        // Only a transaction may exceed the depth limit, by two levels. It wraps each payload in the
-        // `messages` array and in an element of that array, and receivers don't see those levels.
+        // Only a transaction may exceed the depth limit, by two levels: the `messages` array and the element
+        // of that array that holds a payload. Receivers get each message without those two levels, so what
+        // they get is within the limit.
         let must_be_transaction = exceeds_depth(message, JSON_DEPTH_MAX);
         if must_be_transaction && exceeds_depth(message, JSON_DEPTH_MAX + 2) {
             return Err(DecodeError::Malformed);
@@ -191,8 +192,8 @@ impl<'a> Object<'a> {
         self.build_metadata(property, MetadataBuilder::default())
     }
 
-    /// Like `metadata`, for a message that a client receives. It has the higher size limits of
-    /// [`Metadata::delivered`], because the gateway adds entries to the metadata of a dead letter.
+    /// Like `metadata`, for a message that a client receives. It allows larger values and a larger total than
+    /// a publisher may send, because the gateway adds entries to the metadata of a dead letter.
     pub(super) fn delivered_metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
         self.build_metadata(property, MetadataBuilder::delivered())
     }

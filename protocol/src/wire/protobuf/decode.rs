@@ -23,8 +23,8 @@ use crate::wire::{
 /// The field number of `transaction` in `UpstreamMessage`.
 const TRANSACTION_FIELD: u32 = 1001;
 
-/// Decodes a message from a client. It is read field by field, so that a transaction can go through
-/// `TransactionItems` instead of the generated decoder.
+/// Decodes a message from a client. It is read field by field, so that a transaction's messages and
+/// settlements can be decoded one at a time, which limits their memory (see `TransactionItems`).
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     use upstream_message::Message as Request;
     let mut decoded = schema::UpstreamMessage::default();
@@ -39,8 +39,8 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         }
         let mut body = Bytes::new();
         encoding::bytes::merge(wire_type, &mut body, &mut fields, context).map_err(malformed)?;
-        // Follow protobuf's rule for a oneof: a second `transaction` field is merged into the first, but
-        // replaces any other member.
+        // The kinds of request are the members of a protobuf oneof, so follow its rules: this transaction is
+        // merged into the frame's previous request if that is a transaction too, and replaces it otherwise.
         let mut transaction = if let Some(Request::Transaction(earlier)) = decoded.message.take() {
             earlier
         } else {
@@ -126,8 +126,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     }
 }
 
-/// The validated content of a transaction's repeated fields. The generated decoder would collect all items
-/// first, and an item of 2 bytes on the wire would take about 100 bytes of memory.
+/// A transaction's messages and settlements, which are validated and collected one at a time. The generated
+/// decoder would collect all of them before any limit is checked. An item of 2 bytes on the wire takes about
+/// 100 bytes of memory, so one frame could then allocate 50 times its size.
 #[derive(Default)]
 struct TransactionItems {
     /// At most one more than `TRANSACTION_MESSAGES_MAX`, which is enough to refuse the request.
@@ -137,9 +138,10 @@ struct TransactionItems {
 }
 
 impl TransactionItems {
-    /// Decodes `fields`, the encoded transaction within `frame`, into `transaction`, one field at a time.
-    /// Each element of a repeated field is at once removed from `transaction`, validated, and added to
-    /// `self`, unless that list is already above its limit.
+    /// Decodes an encoded transaction, one field at a time. `fields` is the slice of `frame` that holds it.
+    ///
+    /// The ack id and the sequence id are stored in `transaction`. Each message and settlement is validated
+    /// and added to its list in `self`, or dropped if that list is already above its limit.
     fn merge(
         &mut self,
         frame: &Bytes,

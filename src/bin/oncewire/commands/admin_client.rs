@@ -91,7 +91,8 @@ impl AdminClient {
         operation: &str,
         query: &[(&str, &str)],
     ) -> Result<T, Failure> {
-        // The user may have given the URL of the admin page, so strip a trailing `/admin`.
+        // Keep the URL's path as a prefix, because a proxy may serve the admin listener under one. Remove a
+        // trailing `/admin`, which is there if the user has given the URL of the admin page.
         let prefix = self.url.path().trim_end_matches('/');
         let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
         let origin = self.url.origin().ascii_serialization();

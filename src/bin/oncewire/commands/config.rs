@@ -83,8 +83,9 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
             .map_err(|error| Failure::Usage(format!("{key}: can't read {}: {error}", path.display())))?;
     }
     let warnings = serve::warnings(&config);
-    // Check the trace settings and build a gateway without serving, so that the same files, such as
-    // certificates, are read as at a real start.
+    // Check the trace settings, and build a gateway without starting it. This reads the files that a real
+    // start reads, such as certificates. The gateway gets a memory store, so that the configured store is not
+    // opened.
     traces::check(&config).map_err(usage_failure)?;
     let storage = Storage::new(Arc::new(MemoryStore::default()));
     Gateway::new(Config { store: Store::Memory, ..config }, storage).map_err(usage_failure)?;
@@ -136,7 +137,8 @@ fn override_sources() -> BTreeMap<String, String> {
         if matches!(matches.try_get_one::<bool>(key), Ok(Some(false))) {
             return None;
         }
-        // The file overrides the container image's defaults.
+        // The hidden `--default-*` flags, which a container image sets through variables, override nothing.
+        // They only change the defaults of other keys.
         if key.starts_with("default_") {
             return None;
         }

@@ -58,9 +58,10 @@ pub fn run(args: &HealthArgs) -> Result<(), Failure> {
 
 /// Returns the address at which to reach a listener that is bound to `listen`.
 ///
-/// A wildcard address is replaced by IPv4 loopback, or by IPv6 loopback if only that accepts a connection.
-/// Both are tried because a container may have only one IP version, and the gateway may have got its actual
-/// address from a flag, which the health check can't see.
+/// A wildcard address (`0.0.0.0` or `::`) is replaced by IPv4 loopback, or by IPv6 loopback if only that
+/// accepts a connection. The IP version of `listen` is ignored, because it may be wrong: a container may
+/// support only one version, and a flag of `oncewire serve`, which the health check can't see, may have
+/// overridden the configured address.
 async fn reachable_address(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;

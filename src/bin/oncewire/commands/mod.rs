@@ -149,8 +149,8 @@ impl Cli {
     }
 }
 
-/// Like [`clap::Error::exit`], but masks the argument that the error quotes, because it may be a secret. Text
-/// that looks like a misspelt flag or subcommand is shown.
+/// Like [`clap::Error::exit`], but masks the argument that the error quotes, because it may be a secret. An
+/// argument that looks like a misspelt flag or subcommand is not masked.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let context = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,

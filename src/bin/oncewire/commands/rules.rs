@@ -72,10 +72,15 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
     }
 }
 
-/// Sends the request to the gateway, and returns an outcome for each hub whose rules differed or could not be
-/// checked. Uses the admin API if one is configured. If none is, uses the control socket in the data
-/// directory, provided that `--data-dir` is given or the socket exists. As a last resort, tries the admin API
-/// anyway, by default at the address of `oncewire dev`.
+/// Asks the gateway to change its hubs' rules or, with `--dry-run`, to list the changes. Returns an outcome
+/// for each hub whose rules differed from the gateway's configuration, or could not be checked.
+///
+/// The gateway is reached in the first of these ways that applies:
+///
+/// - Through the admin API, if `--url` is given, or both `admin_listen` and `admin_key` are set.
+/// - Through the Unix socket on which a running gateway listens in its data directory, if `--data-dir` is
+///   given or that socket exists.
+/// - Through the admin API at `admin_listen` or, if that is not set, at the admin address of `oncewire dev`.
 fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     let config = args.admin.load_config()?;
     let has_admin_api =

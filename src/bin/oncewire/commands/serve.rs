@@ -201,7 +201,8 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     })
 }
 
-/// Loads and validates the configuration, and returns it with its access key.
+/// Loads and validates the configuration from `file` and from `args`, which takes precedence. Returns the
+/// configuration and its access key.
 pub fn load_config(file: Option<&Path>, args: &ServeArgs) -> Result<(Config, Secret), Failure> {
     let config = Config::load(file, args.overrides()).map_err(usage_failure)?;
     let access_key = require_access_key(&config, "to try things out without one, use oncewire dev")?.clone();

@@ -1,4 +1,4 @@
-//! Startup, signal handling and shutdown, shared by `serve`, `dev` and `fixture`.
+//! Startup, signal handling and shutdown, shared by the `serve`, `dev` and `fixture` subcommands.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,15 +23,22 @@ use crate::progress::PolledBar;
 /// closed). It lets the last clients leave and the hubs' logs close.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 
-/// Binds the listeners, opens the gateway, and serves until SIGTERM, SIGINT or a fatal error. Reports
-/// readiness and shutdown to systemd. After a second SIGTERM or SIGINT, returns an error without waiting for
-/// clients to leave. SIGHUP reloads the configuration, secrets and certificates.
+/// Binds the listeners, opens the gateway, and serves until a stop signal or a fatal error. Reports readiness
+/// and shutdown to systemd.
 ///
-/// `reload_source` is the path of the configuration file, if any, and the settings from flags and environment
-/// variables that override it. `None` disables reloading the configuration and secrets.
+/// - The first SIGTERM or SIGINT starts a graceful shutdown.
+/// - A second one abandons that shutdown, and makes this function return an error at once.
+/// - SIGHUP reloads the configuration, secrets and certificates.
 ///
-/// `prepare` sets the options of the opened gateway that depend on the command.
-/// `on_ready` is called with the bound addresses once the gateway is ready.
+/// `reload_source` says what a reload builds the new configuration from: the path of the configuration file,
+/// if there is one, and the settings from flags and environment variables. If `reload_source` is `None`, the
+/// configuration and secrets are never reloaded.
+///
+/// `prepare` is called before the gateway starts to serve, so that the subcommand can set its own options.
+///
+/// `on_ready` is called once the gateway is ready. It receives the bound HTTP and HTTPS addresses, and a copy
+/// of `config` in which `admin_listen` is the bound admin address. If it fails, this function returns its
+/// error at once.
 pub fn run(
     config: Config,
     reload_source: Option<(Option<&Path>, Overrides)>,
@@ -104,7 +111,7 @@ pub fn run(
         Ok(())
     });
     if outcome.is_err() {
-        // Do not wait for tasks that are still running.
+        // Dropping the runtime would wait for its blocking tasks to finish, which could delay the exit.
         runtime.shutdown_background();
     }
     outcome

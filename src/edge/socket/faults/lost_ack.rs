@@ -28,8 +28,9 @@ const READ_BUFFER_BYTES: usize = 1024;
 #[derive(Default)]
 pub(super) struct UnackedRequests {
     ack_ids: Vec<AckId>,
-    /// The acks in the buffer being written that report an error for one of these requests. Each entry is the
-    /// ack's byte offset in that buffer, and its ack id. These ids have been taken out of `ack_ids`.
+    /// The requests whose error acks are in the buffer that is being written: each ack's byte offset in that
+    /// buffer, and its ack id. These ids have been taken out of `ack_ids`. If the write ends before an ack's
+    /// offset, `AckScanner::advance` puts its id back.
     error_acks: Vec<(usize, AckId)>,
 }
 
@@ -152,8 +153,9 @@ impl AckScanner {
         Ok(bytes.len())
     }
 
-    /// Records that `bytes` were written. The ids of error acks that were not written return to
-    /// `unacked.ack_ids`, because those frames will be scanned again.
+    /// Must be called after each write. `bytes` is the part of the buffer that was written, which may be
+    /// empty. If error acks were found in the rest of the buffer, their ids move back from
+    /// `unacked.error_acks` to `unacked.ack_ids`, because the next write will scan those frames again.
     pub(super) fn advance(&mut self, bytes: &[u8], unacked: Option<&mut UnackedRequests>) {
         self.boundary.advance(bytes);
         if let Some(UnackedRequests { ack_ids, error_acks }) = unacked {

@@ -125,7 +125,7 @@ impl FaultInjector {
         target: Arc<FaultTarget>,
     ) -> Registration {
         let mut sockets = self.sockets.lock();
-        // Sockets may register in a different order than they were attached in.
+        // A session's older socket may register after its newer one, and must not replace it.
         if sockets.get(connection_id).is_none_or(|registered| registered.attach_id < attach_id) {
             sockets.insert(connection_id.clone(), RegisteredSocket { attach_id, target });
         }

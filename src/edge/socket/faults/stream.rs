@@ -85,7 +85,8 @@ struct State {
     cut: CutState,
     /// The current stall, if any.
     stall: Option<Stall>,
-    /// The requests whose ack may be dropped. `Some` while a `lose-next-ack` fault is pending.
+    /// `Some` while a `lose-next-ack` fault is pending. It tracks the requests that have been read since the
+    /// fault was injected, one of whose acks is to be lost.
     unacked: Option<UnackedRequests>,
     /// Wakes the task that last polled the read half, so that it notices a new fault.
     reader_waker: Option<Waker>,
@@ -132,8 +133,9 @@ impl FaultTarget {
             && self.state.lock().cut == CutState::Intact
     }
 
-    /// Returns true until the `connected` message is written. That message has the token that a client needs
-    /// to resume. A raw client gets no such message, so the result is always false for its socket.
+    /// Returns true until the gateway starts to write the `connected` message. That message has the token
+    /// that a client needs to resume. A raw client gets no such message, so the result is always false for
+    /// its socket.
     pub(super) fn is_opening(&self) -> bool {
         self.socket.encoding != Encoding::Raw && !self.state.lock().has_written
     }

@@ -260,8 +260,9 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()
 
 /// Renames the synced file at `temp_path(path)` to `path`, and syncs the directory.
 ///
-/// A failure after the rename is fatal, because the new name may or may not survive a power failure. The
-/// directory is therefore opened first, so that running out of file descriptors changes nothing.
+/// If the sync fails, the error is fatal to the process, because the new name may or may not survive a power
+/// failure. The directory is opened before the rename, so that running out of file descriptors is an ordinary
+/// error that leaves the file unrenamed.
 pub fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<()> {
     let Some(parent) = path.parent() else { return disk.rename(&temp_path(path), path).with_path(path) };
     let directory = disk.open_directory(parent).with_path(parent)?;

@@ -28,8 +28,9 @@ pub enum Command {
     Trim(Offset, Reply),
     /// Starts a new epoch.
     StartEpoch(Reply),
-    /// Trims again at the log's current trim offset. This removes the segments that an earlier trim had to
-    /// keep, because they were still active or a backup was running.
+    /// Repeats `Trim` with the log's *trim offset*, the offset before which records are no longer needed.
+    /// This removes the segments that an earlier trim had to keep, because they were still active or a backup
+    /// was running.
     RetryTrim,
 }
 
@@ -143,8 +144,12 @@ impl CheckpointWorker {
         Self { queue, files, space, command: None }
     }
 
-    /// Reserves disk space for the changes, and applies them. On a nearly full disk, only writes with a high
-    /// priority get space. The changes are written together, at the lowest priority that any of them has.
+    /// Reserves disk space for the changes, and applies them atomically. Whether a nearly full disk still
+    /// accepts them depends on their `Priority`, which is, from lowest to highest:
+    ///
+    /// * `MessageCopy` if any change saves a copy of an unacknowledged message (R13).
+    /// * Otherwise `Checkpoint` if any change saves an entry.
+    /// * `Essential`, which is never refused, if they only delete entries.
     fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         self.queue.check_not_failed()?;
         let (mut priority, mut total_bytes) = (Priority::Essential, 0);

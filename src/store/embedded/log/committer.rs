@@ -47,8 +47,9 @@ const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 pub struct SegmentLimits {
     /// The size at which a segment is full, in bytes.
     pub bytes_max: u64,
-    /// The size from which a segment is sealed once half of its records are trimmed, so that its space can be
-    /// freed, in bytes. A completely trimmed segment is sealed from an eighth of this size.
+    /// The minimum size for sealing a segment early because half of its records are no longer needed, in
+    /// bytes. If none of its records is needed, an eighth of this size is enough. Only a sealed segment can
+    /// be deleted to free its space.
     pub trimmed_bytes_min: u64,
 }
 
@@ -211,13 +212,18 @@ impl QueueState {
         if self.is_closing { Err(definite(StoreErrorCause::Closed)) } else { Ok(()) }
     }
 
-    /// Returns true if the active segment should be sealed: it is full, or enough of it is trimmed.
+    /// Returns true if the active segment should be sealed. An empty segment never is. Below, a record is
+    /// *trimmed* if it is before `trim_offset`. The segment is sealed in any of these cases:
     ///
-    /// While disk space is low, a segment of at least `LOW_SPACE_SEGMENT_BYTES_MIN` is sealed as soon as any
-    /// of it is trimmed, or when its size reaches a quarter of the *reserve*, the free space that publishes
-    /// may not use. Segments are kept small while space is low, because each can be deleted only as a whole.
-    /// With log retention, a single segment that filled the disk would otherwise stay until its newest record
-    /// had expired.
+    /// * It has reached `bytes_max`.
+    /// * It has reached `trimmed_bytes_min`, and at least half of its records are trimmed.
+    /// * It has reached an eighth of `trimmed_bytes_min`, and all of its records are trimmed.
+    /// * Disk space is low, and the segment has reached `LOW_SPACE_SEGMENT_BYTES_MIN`. In addition, either
+    ///   one of its records is trimmed, or its size has reached a quarter of the *reserve*, the free space
+    ///   that publishes may not use.
+    ///
+    /// The last case keeps segments small, because each can be deleted only as a whole. With log retention, a
+    /// single segment that filled the disk would otherwise stay until its newest record had expired.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;
@@ -248,7 +254,8 @@ impl Append {
 pub struct Committer {
     files: LogFiles,
     space: Arc<SpaceTracker>,
-    /// Called after rolling over to a new segment, when older ones may have become removable.
+    /// Called after a roll. The segment that was just sealed may hold only records that are no longer needed,
+    /// and can then be removed.
     on_roll: Box<dyn Fn() + Send>,
     /// The offset at which `run_job` must start a new segment. `take_job` sets it if a roll was requested.
     roll_offset: Option<Offset>,
@@ -280,9 +287,11 @@ impl Committer {
     }
 
     /// Reserves disk space for `self.appends`, and fails and removes those that do not fit. Returns the
-    /// claims, which must be kept until the appends are committed. If space is short, each append gets the
-    /// lowest `Priority` of its records. An append of only *essential* records, which free space or keep the
-    /// hub running, always fits.
+    /// reservations (*claims*), which must be kept until the appends are committed.
+    ///
+    /// It first tries one claim for all appends, at the lowest `Priority`. If that is refused, it claims
+    /// space for each append separately, at the lowest priority that any of the append's records has. An
+    /// append of only *essential* records, which free space or keep the hub running, is never refused here.
     fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {
@@ -306,8 +315,9 @@ impl Committer {
         claims
     }
 
-    /// Commits the next pending records, up to `COMMIT_BYTES_MAX`. On success, advances the high-water mark
-    /// and calls `complete_commit`. On failure, fails the appends that were in the commit.
+    /// Commits the next uncommitted records of `self.appends`, up to `COMMIT_BYTES_MAX`. On success, advances
+    /// the high-water mark and calls `complete_commit`. On failure, fails the appends that had records in the
+    /// commit, and the append of the first record that did not fit into it, if any.
     fn commit(&mut self, queue: &AppendQueue) {
         let mut encoded_records = Vec::new();
         let mut bytes = 0;
@@ -340,8 +350,8 @@ impl Committer {
     }
 
     /// Passes the committed records to the tails, requests a roll if one is due, and then replies to the
-    /// appends whose records are now all committed. `records_per_append` has the number of records that the
-    /// commit took from each of the first appends, and `bytes` is the commit's size.
+    /// appends whose records are now all committed. `records_per_append[i]` is the number of records that the
+    /// commit took from `self.appends[i]`, and `bytes` is the commit's approximate size.
     fn complete_commit(&mut self, queue: &AppendQueue, records_per_append: VecDeque<usize>, bytes: u64) {
         let base = self.files.segments.active_base();
         let records = self.appends.iter().zip(&records_per_append).flat_map(|(append, count)| {
@@ -370,8 +380,8 @@ impl Committer {
         }
     }
 
-    /// Fails the first `append_count` appends, which were in a failed commit. A fatal error also fails all
-    /// others.
+    /// Fails the first `append_count` appends after their commit has failed. A fatal error also fails all
+    /// other appends, both those in `self.appends` and those still in the queue.
     fn fail_commit(&mut self, queue: &AppendQueue, append_count: usize, error: StoreError) {
         self.next_encoded = None;
         self.space.record_write_failure(&error);

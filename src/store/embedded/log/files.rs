@@ -30,8 +30,12 @@ pub struct LogFiles {
 }
 
 impl LogFiles {
-    /// Opens or creates a hub's files. Also returns the log's end offset. `kernel_boot_id` is the current
-    /// one. A log with unsynced writes from any other kernel boot is discarded, and the hub starts empty.
+    /// Opens or creates a hub's files. Also returns the log's end offset. `sync_enabled` is true if each
+    /// commit is to be synced to disk. `kernel_boot_id` identifies the current run of the machine, if the
+    /// system has such an id.
+    ///
+    /// If the log has unsynced writes from an earlier run of the machine, they may be lost. The whole log is
+    /// then discarded, and the hub starts empty.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark. As an
@@ -77,8 +81,9 @@ impl LogFiles {
             if !meta.read(|contents| contents.is_backup())? {
                 return Err(error);
             }
-            // A restored backup ends its sessions and begins a new epoch, so it may be older than the log
-            // that it replaces.
+            // A restored backup is usually older than the log that it replaces, whose mark may still be here.
+            // Ignoring that mark is safe, because a restored hub ends its sessions and begins a new epoch
+            // anyway.
             tracing::warn!(%hub, "the hub was restored to an earlier state: ending its sessions");
             mark = None;
         }

@@ -74,9 +74,12 @@ impl HighWaterMark {
         Ok(mark)
     }
 
-    /// Fails with [`StoreErrorCause::HistoryLost`] if the log has another epoch, ends before this mark, or
-    /// has a different record batch just before the mark's end offset. The record batch is compared only if
-    /// it is in the newest segment.
+    /// Compares `log` with this mark. Fails with [`StoreErrorCause::HistoryLost`] in these cases:
+    ///
+    /// * The mark has an epoch, and the log has a different one.
+    /// * The log ends before the mark's `end`.
+    /// * The record batch that holds the record before the mark's `end` does not have the mark's checksum.
+    ///   This is checked only if the mark has a checksum and that batch is in the newest segment.
     pub fn check(
         &self,
         directory: &DataDirectory,

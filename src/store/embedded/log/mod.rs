@@ -144,10 +144,12 @@ impl EmbeddedLog {
         self.commands.retry_trim();
     }
 
-    /// Checks again whether the active segment should be sealed, and if so asks the committer to seal it.
-    /// Only sealed segments can be deleted, so this is the first step in freeing the space of records that
-    /// are already trimmed. While disk space is low, the segment is sealed even if few of its records are
-    /// trimmed.
+    /// Asks the committer to seal the active segment if that is due (see `QueueState::should_roll`). Only
+    /// sealed segments can be deleted, so this is the first step in freeing the space of records that are no
+    /// longer needed.
+    ///
+    /// Call it when disk space has become low. Segments are then sealed earlier, so sealing can become due
+    /// without any new append or trim. It marks no further records as unneeded.
     pub fn release_trimmed(&self) {
         self.queue.mark_trimmed(Offset(0));
     }

@@ -1,8 +1,9 @@
 //! `meta.redb`, which stores a hub's epoch, the entries of its checkpoint, and facts about its log, such as
 //! whether it may have unsynced data.
 //!
-//! The file is always synced, whatever the hub's durability. The space of deleted entries is reused. The file
-//! is rewritten when it grows much larger than its content, with a lower threshold while the hub is idle.
+//! The file is a database of redb, an embedded key-value store. It is always synced, whatever the hub's
+//! durability. The space of deleted entries is reused. When the file grows much larger than its content, it
+//! is *rewritten*: replaced by a compact copy. The threshold for that is lower while the hub is idle.
 
 pub mod checkpoint_format;
 
@@ -54,7 +55,7 @@ const IDLE_REWRITE_THRESHOLD: RewriteThreshold =
 /// Replaces [`RewriteThreshold::file_bytes_min`] while disk space is low.
 const LOW_SPACE_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
-/// The log's epoch: 16 bytes, u128 LE.
+/// The key of the log's epoch: 16 bytes, u128 LE. This key and the following ones are in the `state` table.
 const EPOCH_KEY: &str = "epoch";
 /// The kernel boot id under which the log may have unsynced writes. Absent if everything is synced.
 const UNSYNCED_BOOT_KEY: &str = "unsynced-boot";
@@ -216,8 +217,8 @@ impl Meta {
         self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space).map(drop)
     }
 
-    /// Shrinks the file if it exceeds the idle threshold and there is space for a copy. Returns false only if
-    /// a reader of the file prevented the check, so that it must be repeated later.
+    /// Rewrites the file if it exceeds `IDLE_REWRITE_THRESHOLD` and there is space for a copy. Returns false
+    /// only if a reader held the file's lock, so that nothing was done and the call must be repeated later.
     pub fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool> {
         self.rewrite_if_exceeds(IDLE_REWRITE_THRESHOLD, space)
     }
@@ -291,12 +292,13 @@ impl Meta {
     }
 
     /// Rewrites the file if it exceeds `threshold`, is open for writing, and there is space for a copy.
-    /// Returns false if a reader prevented the check.
+    /// Returns false if a reader held the file's lock, so that nothing was done. Otherwise returns true,
+    /// whether or not the file was rewritten.
     ///
-    /// A failed rewrite normally keeps the old file and is only logged. It is a fatal error if it leaves
-    /// unknown whether the old or the new file would survive a power failure.
+    /// A failed rewrite normally keeps the old file and is only logged. But if the failure leaves it unknown
+    /// whether the old or the new file would survive a power failure, this returns a fatal error.
     fn rewrite_if_exceeds(&self, threshold: RewriteThreshold, space: &SpaceTracker) -> Result<bool> {
-        // Do not wait for the lock: a scan of all checkpoint entries can take a long time.
+        // Do not wait for the lock: a reader that scans all checkpoint entries can hold it for a long time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };
         let Some(file) = &*guard else { return Ok(true) };
         let file_bytes = file.file.len().unwrap_or(0);

@@ -4,10 +4,14 @@
 //!   sealed, only read            active, written
 //! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
 //! ```
+//!
 //! A segment is sealed when it is full, when it has reached a minimum size and at least half of its records
-//! have been trimmed, or when a commit to it has failed. Its file never changes after that, except that an
-//! empty segment is reused after a failed commit. While disk space is low, segments are sealed earlier (see
-//! `QueueState::should_roll` in `log/committer.rs`).
+//! are no longer needed, or when a commit to it has failed. While disk space is low, segments are sealed
+//! earlier (see `QueueState::should_roll` in `log/committer.rs`).
+//!
+//! A sealed segment's file never changes, with one exception. If a failed commit leaves the segment empty,
+//! the next segment would start at the same offset and have the same file name, so the empty one becomes
+//! active again.
 
 pub mod record_batch;
 pub mod segment;
@@ -130,10 +134,14 @@ impl SegmentList {
         self.with_segment(self.active_base(), |segment| segment.checksum_at(offset))
     }
 
-    /// Appends record batches in one commit. The first must start at the log's end. A failed commit seals the
-    /// segment, and counts as a success if its records turn out to be stored. If they are not, it is retried
-    /// in a new segment, unless the failed segment was empty. An error is either definite (nothing was
-    /// stored) or fatal.
+    /// Appends record batches in one commit. The first must start at the log's end. An error is either
+    /// definite (nothing was stored) or fatal.
+    ///
+    /// If the commit fails with an error that is not fatal, the segment is sealed and read back:
+    ///
+    /// * If the records were stored despite the error, this returns `Ok`.
+    /// * If they were not, and the segment has earlier records, the commit is retried in a new segment.
+    /// * If they were not, and the segment is empty, this returns the error.
     pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
         let Some((first, _)) = batches.first() else { return Ok(()) };
         loop {
@@ -173,7 +181,8 @@ impl SegmentList {
         Ok(())
     }
 
-    /// Creates or reopens a segment that starts at `end`, if the log has no active segment.
+    /// Makes sure that the log has an active segment. If it has none, creates one at `end`, the log's end
+    /// offset. If the last segment already starts at `end`, and so is empty, that one is reopened instead.
     fn ensure_active(&self, end: Offset) -> Result<()> {
         if self.active.read().is_some() {
             return Ok(());
@@ -187,10 +196,12 @@ impl SegmentList {
         Ok(())
     }
 
-    /// Seals the active segment after a failed commit whose records start at the offset `first`. Returns two
-    /// flags. The first is true if the commit was stored despite the error, and the second if the segment was
-    /// empty before the commit. The file is synced first, so that a power loss cannot change either answer.
-    /// Any error from this function is fatal.
+    /// Seals the active segment after a commit has failed with `error`. The commit's records start at the
+    /// offset `first`. Returns `(is_stored, was_empty)`: whether the commit was stored despite the error, and
+    /// whether the segment was empty before the commit. The file is synced first, so that a power loss cannot
+    /// change either answer. If there is no active segment, returns `(false, true)`.
+    ///
+    /// Fails, always with a fatal error, if `error` is fatal or the segment can't be synced or read back.
     fn seal_after_failure(&self, first: Offset, error: &StoreError) -> Result<(bool, bool)> {
         if error.is_fatal() {
             return Err(in_doubt(error.clone()));
@@ -198,7 +209,8 @@ impl SegmentList {
         let Some(segment) = self.active.write().take() else { return Ok((false, true)) };
         let base = segment.base;
         segment.sync().map_err(|sync_error| fatal(format!("{error}; then a sync failed: {sync_error}")))?;
-        // After a failure redb writes nothing more, not even when it closes the file.
+        // `seal` closes the database. That can't add unsynced data, because after a failure redb writes
+        // nothing more, not even when it closes the file.
         let is_stored = segment.seal().and_then(|sealed| sealed.contents().has_batch_at(first));
         let is_stored = is_stored.map_err(|read_error| fatal(format!("{error}; then {read_error}")))?;
         if self.commit_log_throttle.should_log(Instant::now()) {
@@ -235,8 +247,8 @@ impl SegmentList {
         read(self.sealed_segment(base)?.contents())
     }
 
-    /// Prevents the removal of segments until the guard is dropped. A later trim removes any that were
-    /// skipped.
+    /// Prevents the removal of segments until the guard is dropped, so that a backup can copy them. Until
+    /// then, `trim` does nothing. The segments that it would have removed stay until `trim` is called again.
     pub fn pin(&self) -> PinGuard<'_> {
         *self.pin_count.lock() += 1;
         PinGuard(self)
@@ -293,7 +305,7 @@ impl SegmentList {
     /// Removes the sealed segments that lie entirely before `before`. Does nothing while a `PinGuard` exists.
     pub fn trim(&self, before: Offset) -> Result<()> {
         loop {
-            // Hold the lock during the removal, so that a new pin can't include the segment being removed.
+            // Hold this lock during the removal, so that no segment disappears after `pin` has returned.
             let pin_count = self.pin_count.lock();
             if *pin_count > 0 {
                 return Ok(());

@@ -61,9 +61,11 @@ pub fn encode_pieces(
     split(write_number, &write, piece_bytes)
 }
 
-/// Reassembles a write from its `pieces`, and splits it into pieces that hold at most `piece_bytes` of it. A
-/// change that has no effect is appended first. That gives the write another hash, so that readers don't mix
-/// its old and new pieces.
+/// Reassembles a write from its `pieces`, and splits it into pieces that hold at most `piece_bytes` of it.
+/// Use it to resend a write after the message size limit of NATS has been lowered.
+///
+/// Some of the old pieces may already be stored, and a reader must not mix them with the new ones. Readers
+/// group pieces by write number and hash, so this changes the hash by appending a change that has no effect.
 pub fn split_again(write_number: u64, pieces: &[Bytes], piece_bytes: usize) -> Vec<Bytes> {
     let mut write = Vec::from_iter(pieces.iter().map(|piece| &piece[PIECE_HEADER_BYTES..])).concat();
     // Append a delete of the empty key. It has no effect, because no part has that key.
@@ -81,14 +83,14 @@ fn split(write_number: u64, write: &[u8], piece_bytes: usize) -> Vec<Bytes> {
     write.chunks(piece_bytes).zip(0..).map(encode_piece).collect()
 }
 
-/// A checkpoint set, rebuilt from the messages read so far.
+/// A checkpoint set, rebuilt from the pieces read so far.
 #[derive(Default)]
 pub struct CheckpointSet {
     /// The set's entries, by key.
     pub parts: BTreeMap<String, Checkpoint>,
     /// The number of the last applied write.
     pub write_number: u64,
-    /// The total size of the messages read so far, in bytes.
+    /// The total size of the pieces read so far, with their headers, in bytes.
     pub stored_bytes: usize,
     /// The highest write number in any piece read.
     highest_write_number: u64,
@@ -125,7 +127,8 @@ impl CheckpointSet {
             self.parts.clear();
         } else if write_number != self.write_number + 1 {
             // Skip this write, because earlier ones are missing. That is harmless if the writer deleted them
-            // after storing a later base, because that base replaces the whole set.
+            // after storing a later base, because that base replaces the whole set when it is read. If no
+            // base follows, `has_no_gaps` returns false.
             return Some(());
         }
         self.write_number = write_number;

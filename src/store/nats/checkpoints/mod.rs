@@ -167,7 +167,8 @@ impl CheckpointSets {
         self.finish_write(writer).await?;
         let space = &self.stream.connection.space;
         let slack = (space.capacity() / COMPACTION_SLACK_DIVISOR).min(COMPACTION_SLACK_BYTES as u64) as usize;
-        // Postpone a compaction that does not fit: the deletes that shrink the set must still get through.
+        // If NATS has no space for the base, postpone the compaction rather than fail. A failure would also
+        // block the caller's write, which may delete parts and so make the base small enough.
         if writer.stored_bytes <= 2 * writer.live_bytes + slack
             || space.check(Priority::Checkpoint, writer.live_bytes).is_err()
         {

@@ -98,7 +98,8 @@ pub struct Connection {
     pub timeouts: Timeouts,
     /// Notified each time that the main connection connects or disconnects.
     pub state_changes: watch::Receiver<()>,
-    /// An idle connection to each configured URL. Empty if there is one URL and one replica.
+    /// An idle connection to each configured URL. Empty if there is only one URL and the streams have only
+    /// one replica, because there is then no other server to move to.
     pub standbys: Vec<Standby>,
     /// The estimate of the free storage in NATS.
     pub space: Arc<SpaceTracker>,
@@ -151,9 +152,9 @@ impl Connection {
         })
     }
 
-    /// Runs `operation`, but fails as soon as NATS reports a permissions violation on this connection. The
-    /// error names the permissions that the NATS user needs. NATS does not answer a denied request, so the
-    /// operation itself could only time out.
+    /// Runs `operation`, but fails as soon as NATS reports a permissions violation on this connection, or at
+    /// once if it has reported one before. The error names the permissions that the NATS user needs. NATS
+    /// does not answer a denied request, so the operation itself could only time out.
     pub async fn unless_denied<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
         let mut denial = self.denial.clone();
         let denied = async { denial.wait_for(Option::is_some).await.ok()?.clone() };
@@ -238,7 +239,8 @@ impl Connection {
             match timeout(REQUEST_TIMEOUT, request).await {
                 Ok(Ok(response)) => Ok(Some(response)),
                 Ok(Err(error)) if error.code == Some(tolerated_code) => Ok(None),
-                // All API calls are safe to retry, so their failures can count as definite.
+                // Report the failure as definite, even if the call may have taken effect. The difference
+                // matters only where a retry could do something twice, and all API calls are safe to repeat.
                 Ok(Err(error)) => Err(definite(StoreError::from(error).cause)),
                 Err(_) => Err(transient(format!("no response from {}", stream.unwrap_or("JetStream")))),
             }
@@ -349,8 +351,9 @@ async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
 /// Makes one attempt to open the main connection. Returns it with the login that worked.
 ///
 /// A NATS server with TLS either sends a plaintext greeting before the TLS handshake, or expects the
-/// handshake first. This tries the handshake first, and then the other order. If the first guess is wrong,
-/// the server's greeting makes it fail at once, whereas waiting for a greeting that never comes would take a
+/// handshake first. If the settings require TLS, this starts with the handshake. After a transient failure,
+/// it connects once more and waits for the greeting. It tries them in this order because a wrong first guess
+/// then fails at once, on the server's greeting, whereas waiting for a greeting that never comes would take a
 /// timeout.
 async fn dial(settings: &NatsSettings, next_server: &NextServer, events: &Events) -> Result<(Client, Login)> {
     let mut login = Login::new(settings)?;

@@ -74,17 +74,21 @@ impl Failover {
         }
     }
 
-    /// Moves the main connection if a standby on another server reaches more of the leaders of `streams`.
-    /// `failing_for` is the time since the failure was reported. Returns true if no further comparison is
-    /// needed: the main connection reaches all leaders, is being moved, or is reconnecting or has reconnected
-    /// by itself.
+    /// Makes one comparison, and moves the main connection if a standby on another server reaches more of the
+    /// leaders of `streams`. `failing_for` is the time since the failure was reported.
     ///
-    /// Returns false if a leader is unreachable and no other server does better. In that case, also
-    /// reconnects the standby if it is the only one and is on the same server as the main connection: the
-    /// standby's URL may also lead to other servers.
+    /// Returns true if no further comparison is needed:
     ///
-    /// Also returns false, without reconnecting anything, if a standby did better at first, but the main
-    /// connection reaches at least as many leaders when it is asked again.
+    /// * The main connection reaches all leaders.
+    /// * It is reconnecting, or has reconnected, by itself.
+    /// * This call has started to move it.
+    ///
+    /// Returns false, so that the caller compares again later, in these cases:
+    ///
+    /// * A standby did better at first, but the main connection does as well when it is asked again.
+    /// * A leader is unreachable, and no other server does better. If there is only one standby, and it is on
+    ///   the main connection's server, that standby is also reconnected. Its URL may be a load balancer that
+    ///   leads to another server next time.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main_client.connection_state() != State::Connected {
             // The main connection is already reconnecting, so there is nothing to move.

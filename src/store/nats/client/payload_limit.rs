@@ -32,9 +32,9 @@ async fn run(connection: Weak<Connection>) {
         sleep(CHECK_INTERVAL).await;
         let Some(connection) = connection.upgrade() else { return };
         let max_payload = connection.client.max_payload();
-        // A limit that fits the configured message size may still be too small: a subscription's backlog can
-        // hold larger messages, from before that size was lowered. So also react to a message that was
-        // refused as too large.
+        // The limit is too small if it does not fit the configured message size, or if a message was refused
+        // as too large since the last check. The second can happen without the first: a subscription's
+        // backlog can hold larger messages, which were published before the configured size was lowered.
         let has_refused = connection.has_refused_payload.swap(false, Ordering::Relaxed);
         if !has_refused && max_payload >= connection.settings.max_payload_min() {
             continue;
@@ -57,8 +57,9 @@ async fn run(connection: Weak<Connection>) {
 async fn current_limit(connection: &Connection) -> Option<usize> {
     let options = connection.login.options().name("oncewire limit check");
     let client = options.connect(&connection.settings.urls).await.ok()?;
-    // The NATS account may have a lower limit than the server. NATS sends that limit after the login, but
-    // before any response, so wait for the response to an arbitrary request.
+    // The NATS account may have a lower limit than the server. NATS sends the account's limit after the
+    // login, but before any response. So send an arbitrary request: once it is answered, the client knows the
+    // limit.
     query::<IgnoredAny>(&client, "$JS.API.INFO".to_owned(), REQUEST_TIMEOUT).await?;
     Some(client.max_payload())
 }

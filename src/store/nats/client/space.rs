@@ -37,8 +37,9 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
 /// A limit with fewer bytes left counts as exhausted: NATS will soon reject even heartbeats.
 const EXHAUSTED_BYTES: u64 = 4 << 10;
-/// A gateway measures again once it has written 1/`MEASURE_DIVISOR` of the free space, or of the reserve if
-/// that is larger. Its estimate drifts, because it can't see all other writers.
+/// A gateway measures again once it has written 1/`MEASURE_DIVISOR` of some limit's free space, or of that
+/// limit's reserve if the reserve is larger. This is needed because the gateway can't see all other writers,
+/// so its estimate drifts.
 const MEASURE_DIVISOR: u64 = 32;
 /// The timeout of the request for the account's usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,9 +50,11 @@ const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
-/// The assumed number of gateways that write at once. A gateway can't see the others' writes in flight. So
-/// when it checks if a `Publish` or `MessageCopy` write fits, it multiplies its own bytes in flight by this
-/// number. It also multiplies its stored `MessageCopy` writes by it when it estimates the account's usage.
+/// The assumed number of gateways that write at once. To allow for the writes that it can't see, a gateway
+/// assumes that each of the others writes as much as it does. So it multiplies two amounts by this number:
+///
+/// * Its bytes in flight, when it checks if a `Publish`, `Worker` or `MessageCopy` write fits.
+/// * Its stored `MessageCopy` writes, when it estimates the account's usage.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused as space runs out. `Publish` is refused first.
@@ -61,9 +64,11 @@ pub enum Priority {
     Publish,
     /// The records with which workers process a subscription's messages, and so reduce its backlog.
     Worker,
-    /// A checkpoint write that copies many bytes of unacknowledged messages.
+    /// A checkpoint write that contains many bytes of sessions' unacknowledged messages. They are copied from
+    /// the log into the checkpoint, so that the log can be trimmed (R13).
     MessageCopy,
-    /// Records that move, acknowledge or end sessions.
+    /// Records that keep existing sessions running or free space, such as those that move a session, end it
+    /// or raise its ack floor.
     Session,
     /// Any other checkpoint write.
     Checkpoint,
@@ -130,10 +135,12 @@ struct Limit {
     measured_at: Instant,
     /// Stored bytes that `reported_usage` may not include yet. The estimated usage is the sum of the two.
     unreported_bytes: u64,
-    /// The bytes stored in the current period and in the previous one. A period lasts at least `REPORT_LAG`,
-    /// so NATS has reported all writes from before these two periods. Their sum therefore caps
-    /// `unreported_bytes`. The cap is needed because any excess of the estimate over a new measurement is
-    /// taken for unreported writes. Without it, the estimate would never fall, even after a trim.
+    /// The bytes stored in the current period and in the previous one, in that order. A new period starts at
+    /// the first measurement after the current one has lasted `REPORT_LAG`.
+    ///
+    /// NATS has reported all writes from before these two periods, so `update` caps `unreported_bytes` at the
+    /// sum of the two. Without that cap, the estimate would never fall: `update` would take a measurement
+    /// that is lower because of a trim for one that lacks recent writes.
     recent_bytes: [u64; 2],
     /// The start of the current period of `recent_bytes`.
     rotated_at: Instant,
@@ -223,7 +230,8 @@ impl SpaceTracker {
         claim
     }
 
-    /// Adds a write that NATS has stored to the estimated usage. The write may be another gateway's.
+    /// Adds a write that NATS has stored to the estimated usage of each limit. The write may be another
+    /// gateway's. The limit of the checkpoint stream counts only checkpoint writes.
     pub fn record_stored(&self, priority: Priority, bytes: usize) {
         for (scope, limit) in &mut self.state.lock().limits {
             if matches!(scope, Scope::Checkpoints(_))
@@ -292,8 +300,12 @@ impl SpaceTracker {
         }
     }
 
-    /// Describes the exhausted limit, or gives general advice if NATS rejects writes although no known limit
-    /// is exhausted. Returns `None` if neither holds, or while disconnected.
+    /// Returns the reason why storage is exhausted, as text for an error message:
+    ///
+    /// * If a limit had less than `EXHAUSTED_BYTES` left when it was last measured, a description of that
+    ///   limit.
+    /// * Otherwise, if NATS rejected the latest write for lack of space, advice to raise the limits.
+    /// * `None` if neither holds, or while the gateway is disconnected from NATS.
     fn exhaustion_reason(&self) -> Option<String> {
         if self.client.connection_state() != ConnectionState::Connected {
             return None;
@@ -334,8 +346,8 @@ impl Limit {
         self.recent_bytes[0] += bytes;
     }
 
-    /// Stores a measurement. Recently stored bytes that it does not seem to include stay in
-    /// `unreported_bytes`.
+    /// Stores a measurement. If it is below the previous estimate, the difference is assumed to be writes
+    /// that NATS has not reported yet, and becomes `unreported_bytes`, up to the sum of `recent_bytes`.
     fn update(&mut self, usage: Usage, now: Instant) {
         if now >= self.rotated_at + REPORT_LAG {
             (self.recent_bytes, self.rotated_at) = ([0, self.recent_bytes[0]], now);
@@ -362,10 +374,11 @@ impl Limit {
     fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
         let required_bytes = match priority {
-            // A publish is admitted only while the whole reserve is free, but may then use up to half of it.
-            // Requiring its size on top of the reserve would refuse large publishes before `pressure` reports
-            // `Full`. They could then stay refused for long, because a hub's log is trimmed immediately only
-            // when `Full` is reported.
+            // A publish needs the whole reserve to be free before it is written, and half of the reserve
+            // afterwards. If it needed the whole reserve afterwards too, large publishes would be refused
+            // while `pressure`, which checks a publish of size zero, does not report `Full` yet. They could
+            // then stay refused for long, because a hub's log is trimmed immediately only when `Full` is
+            // reported.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
             // messages, because the log can't be trimmed without those copies.
@@ -407,9 +420,15 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
     format!("{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts")
 }
 
-/// Returns an account's usage per replica, or `None` if it has no limit. NATS reports the usage summed over
-/// all replicas. The limit of a *tier* (the account's streams with a given replica count) applies to one
-/// replica, whereas an account-wide limit applies to the sum over all replicas.
+/// Returns an account's usage and limit per replica, or `None` if it has no limit.
+///
+/// NATS reports the usage summed over all replicas, so it is divided by `replicas`. The limit is one of two
+/// kinds:
+///
+/// * The limit of the *tier*, that is, of the account's streams with this number of replicas. It already
+///   applies to one replica.
+/// * If there is no such tier, the account-wide limit. It applies to the sum over all replicas, so it is
+///   divided too.
 fn account_usage(account: &Account, replicas: u8) -> Option<Usage> {
     let replicas = u64::from(replicas.max(1));
     let (storage, limits, divisor) = match account.tiers.get(&format!("R{replicas}")) {

@@ -30,8 +30,9 @@ use crate::store::nats::errors::transient;
 
 /// The size limit of a direct read, in bytes. The message that reaches the limit is the last one returned.
 pub const READ_BYTES: usize = 2 << 20;
-/// The delays after which a direct read is sent and resent, until a response starts. NATS picks a replica at
-/// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
+/// The times at which a direct read is sent, measured from its start. No further request is sent once a
+/// response has arrived. Resending helps because NATS picks a replica at random for each request, and may
+/// pick a frozen one. Resends are few, because each may transfer the same bytes again.
 const READ_ATTEMPT_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
 /// The *leader's lease*: a stream's leader is trusted only if it has heard from a majority of the stream's
@@ -100,7 +101,8 @@ pub fn is_active(replica: &PeerInfo) -> bool {
 }
 
 fn is_active_within(replica: &PeerInfo, period: Duration) -> bool {
-    // `active` is the time since the leader last heard from the replica, or zero if it never did.
+    // `active` is the time since the leader last heard from the replica. It is also zero if the leader never
+    // did, so a zero counts only for a replica that is `current` (up to date).
     (replica.current || !replica.active.is_zero()) && replica.active < period.min(LEADER_LEASE)
 }
 
@@ -117,8 +119,9 @@ pub fn clock_skew_ms(
 }
 
 impl StreamInfo {
-    /// Returns true if the response is from a leader with a valid lease. During an election any replica
-    /// responds, and a partitioned leader keeps responding for a while.
+    /// Returns true if the response is from a leader with a valid lease (see `LEADER_LEASE`). That is not a
+    /// given: during an election any replica responds, and a leader that is cut off from the other replicas
+    /// keeps responding for a while.
     pub fn is_from_leader(&self) -> bool {
         self.has_majority_within(LEADER_LEASE)
     }
@@ -182,8 +185,11 @@ impl Stream {
             .collect())
     }
 
-    /// Requests the stream's state and measures the clock skew. Unless the response is from a leader with a
-    /// valid lease, fails and reports the failure, so that the connection may be moved to another server.
+    /// Requests the stream's state and measures the clock skew. `query` is the body of the `STREAM.INFO`
+    /// request. Returns `None` if the stream does not exist.
+    ///
+    /// If the response is not from a leader with a valid lease, fails with a transient error. Also reports
+    /// that error to the connection, which may then move to another server.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
         let Some(info) = self.request_info(query).await? else { return Ok(None) };
@@ -257,8 +263,9 @@ impl Stream {
         self.get(|request| request.last_by_subject(subject)).await
     }
 
-    /// Reads a batch of messages on `subject` from the sequence `from` on, from any replica. The caller must
-    /// check for gaps. A timeout is not an error: it yields the messages received so far, possibly none.
+    /// Reads messages on `subject` from the sequence `from` on, from any replica. The message that reaches a
+    /// total size of `bytes_max` is the last one returned. The caller must check for gaps. A timeout is not
+    /// an error: it yields the messages received so far, possibly none.
     ///
     /// This sends the API request itself, because the library's direct get returns only one message at a
     /// time.
@@ -268,7 +275,8 @@ impl Stream {
         from: u64,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>> {
-        // Leave space in the subscription for the end-of-batch message.
+        // The responses arrive on a NATS subscription that buffers at most `SUBSCRIPTION_MESSAGES_MAX`
+        // messages. Leave space in it for the status message that marks their end.
         let batch = SUBSCRIPTION_MESSAGES_MAX - 1;
         let body = json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
         let attempts = READ_ATTEMPT_DELAYS.map(|delay| Box::pin(self.query_replica(delay, &body)));
@@ -313,7 +321,8 @@ impl Stream {
         self.call(ErrorCode::NO_MESSAGE_FOUND, request).await
     }
 
-    /// Like [`Connection::call`], for a request that concerns this stream.
+    /// Runs an API `request` that concerns this stream, through [`Connection::call`]. Returns `None` if NATS
+    /// responds with the error code `tolerated_code`.
     async fn call<T>(
         &self,
         tolerated_code: ErrorCode,

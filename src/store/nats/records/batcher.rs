@@ -9,12 +9,15 @@
 //! * The outcome is unknown. The batcher resends the same bytes, without a time limit.
 //!
 //! If the message size limit of NATS (`max_payload`) is lowered, a batch with an unknown outcome may be too
-//! large to resend. The batcher then *withdraws* the batch by publishing a small *placeholder* with the same
-//! `Nats-Msg-Id` header. NATS deduplicates by that header, so it stores either the batch or the placeholder,
-//! and the fetcher sees which. The placeholder is a copy of an earlier batch, which readers ignore like any
-//! other duplicate.
+//! large to resend. To learn the outcome, the batcher then *withdraws* the batch: it publishes a small
+//! *placeholder* with the same `Nats-Msg-Id` header. NATS deduplicates by that header, so it stores either
+//! the batch or the placeholder, and the fetcher sees which. If it is the placeholder, the batch counts as
+//! refused. The placeholder is a copy of an earlier, stored batch, so the fold ignores its records as
+//! duplicates (R8).
 //!
-//! An append fails only if no part of it can have been stored, unless the log itself is closed or fails.
+//! While the log is running, an append fails only if none of its records can have been stored. If the log
+//! stops, because of an error or before a close has finished, an append that has been sent fails with an
+//! indefinite error: its records may have been stored.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -52,9 +55,9 @@ const PLACEHOLDER_BYTES_MAX: usize = 4 << 10;
 /// publish it as a dead letter.
 pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 
-/// Returns how many bytes a record must stay below the size limit of a NATS message. The margin ensures that
-/// a subscription's copy of a published message also fits. A message whose copy could not be stored would
-/// block its subscription for ever.
+/// Returns the margin, in bytes, by which a record must stay below the size limit of a NATS message. Only a
+/// record that publishes a message has a margin, so that a subscription's copy of that message also fits. A
+/// message whose copy could not be stored would block its subscription for ever.
 fn copy_overhead(body: &Body) -> usize {
     match body {
         Body::Published(_) | Body::Sent(_) => COPY_OVERHEAD_BYTES,
@@ -65,8 +68,9 @@ fn copy_overhead(body: &Body) -> usize {
     }
 }
 
-/// Returns true if a log or the append queue still accepts this record when it is `excess` bytes over its
-/// size limit. The record's class decides how much of the reserve beyond that limit it may use.
+/// Returns true if a log or the append queue that is `excess` bytes over its size limit still accepts this
+/// record. The *reserve* is the `RESERVE_BYTES` beyond that limit, and the record's class decides how much of
+/// it the record may use.
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
         ReserveClass::Ordinary => false,
@@ -127,8 +131,8 @@ impl Append {
         self.records.iter().all(|record| fits_reserve(&record.body, excess))
     }
 
-    /// Fails if NATS has too little space for this append. Never fails for an append that is partly sent, or
-    /// whose records are all exempt from size limits (`ReserveClass::Unconditional`).
+    /// Fails if NATS has too little space for this append. Never fails for an append whose sending has begun,
+    /// or whose records are all exempt from size limits (`ReserveClass::Unconditional`).
     fn check_space(&self, space: &SpaceTracker) -> Result<()> {
         let priority = match ReserveClass::of_all(&self.records) {
             _ if !self.is_unsent() => return Ok(()),
@@ -142,8 +146,9 @@ impl Append {
 }
 
 impl Queue {
-    /// Builds the next record batch, of at most `bytes_max` bytes unless its first record is larger. Returns
-    /// its records and its encoded message, or `None` if no records are queued.
+    /// Builds the next record batch, of at most `bytes_max` bytes unless its first record is larger, and
+    /// marks its records as in flight. Returns those records and the encoded message, or `None` if no records
+    /// are queued.
     fn build_batch(&mut self, header: BatchHeader, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
         let (mut records, mut slices, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
         for Append { records: append_records, encoded, stored_end, sent_end, .. } in &mut self.appends {
@@ -283,8 +288,11 @@ impl Batcher {
         }
     }
 
-    /// Fails the queued appends with a record that no longer fits in a message. Returns a fatal error if such an
-    /// append is partly stored: it can be neither completed nor refused, and would block the log.
+    /// Handles a lowered `max_payload`: fails with `error` each queued append that contains a record which no
+    /// longer fits in a NATS message.
+    ///
+    /// If such an append is partly stored, returns a fatal error and fails no append. That append can be
+    /// neither completed nor refused, and would block the log.
     fn refuse_too_large(&self, error: &StoreError) -> Result<()> {
         let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
         let is_too_large = |append: &Append| {
@@ -330,9 +338,13 @@ impl Batcher {
         }
     }
 
-    /// Fails the unsent appends for whose priority NATS has too little free space. If the log has reached its
-    /// size limit, also fails the unsent appends that `fits_reserve` does not allow. Does nothing for a log
-    /// without a size limit.
+    /// Fails the unsent appends that there is no space for. An append fails:
+    ///
+    /// * with `Full`, if NATS has too little free space for the append's priority.
+    /// * with `LogFull`, if the log has reached its size limit and the append does not fit in the part of the
+    ///   reserve that its records may use.
+    ///
+    /// Does nothing for the heartbeat log, which has no size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(LogLimit { bytes_max, reserve_bytes }) = self.limit() else { return };
         let space = &self.connection().space;
@@ -354,8 +366,11 @@ impl Batcher {
     /// `placeholder` is the message with which to withdraw the batch, or `None` if no small batch has been
     /// stored yet.
     ///
-    /// `Ok` holds the reason why the batch was definitely not stored. `Err` means that the stream lost the
-    /// batch or the fetcher has stopped.
+    /// So a return always means that the batch was not seen:
+    ///
+    /// * `Ok(error)`: the batch was definitely not stored, because NATS refused it or it was withdrawn. The
+    ///   batcher can continue.
+    /// * `Err(error)`: the stream lost the batch, or the fetcher has stopped. The batcher must stop.
     async fn publish(&self, mut batch: Bytes, mut placeholder: Option<Bytes>) -> Result<StoreError> {
         let (connection, source) = (self.connection(), &self.fetcher.source);
         let headers = (batch.len() > WITHDRAWABLE_BYTES_MIN).then(|| {
@@ -387,9 +402,12 @@ impl Batcher {
         };
         self.fetcher.update_known_sequence(sequence);
         loop {
-            // NATS has confirmed message number `sequence` of the stream. The fetcher may still pass that
-            // number without seeing the batch. After a withdrawal, this means that the placeholder was stored
-            // instead. Otherwise NATS has lost the batch, and has given its number to another message.
+            // NATS has confirmed that it stored a message as number `sequence`. Normally the fetcher now sees
+            // the batch, and the caller cancels this function. If the fetcher reaches that number without
+            // seeing the batch, there are two cases:
+            //
+            // * After a withdrawal, the placeholder was stored, and the batch was not.
+            // * Otherwise NATS has lost the batch, and has given its number to another message.
             let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });

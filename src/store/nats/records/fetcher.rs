@@ -8,9 +8,9 @@
 //! the fetcher accepts only the next sequence number, and reads from the stream after a gap or a silence. It
 //! never waits for a tail: a tail that lags beyond the fetcher's buffer reads from the stream itself.
 //!
-//! A stream that was rolled back may have grown again, so its length does not show that it is intact. After
-//! each reconnect, and after any other sign of a different history, the fetcher accepts no messages until it
-//! has verified its last message against the stream's leader.
+//! A stream that was rolled back may have grown again, so its length does not show that it is intact. So
+//! after each reconnect, and after any sign of a rollback, the stream is *unverified*: the fetcher accepts no
+//! messages until it has checked that the leader has the same message as the last one that it accepted.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -87,9 +87,11 @@ pub struct State {
     /// A loss that was passed to `report_loss`. The task that calls `run` first tries to record it in NATS,
     /// and then sets it as `failure`.
     reported_loss: Option<StoreError>,
-    /// The number of times that the gateway had connected to NATS when the leader last confirmed that the
-    /// stream still has the accepted messages. If this is `None`, or the gateway has reconnected since, the
-    /// stream must be verified again.
+    /// Tells whether the stream is verified. Each verification stores the current `connect_count` here: the
+    /// number of times that the gateway has connected to NATS. The stream is unverified in two cases:
+    ///
+    /// * The count has changed since, because the gateway has reconnected.
+    /// * This is `None`, because there was a sign of a rollback.
     verified_connect_count: Option<u64>,
     /// The batcher's in-flight record batch, kept so that it need not be decoded when it is read back.
     in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
@@ -221,8 +223,8 @@ impl Fetcher {
         self.state.lock().cursors.push(Arc::downgrade(cursor));
     }
 
-    /// Registers the record batch that the batcher is about to send, so that it is recognized when it
-    /// arrives.
+    /// Registers the record batch that the batcher is about to send. When the fetcher accepts a message with
+    /// this header, it sets `State::in_flight_sequence`, which tells the batcher that the batch is stored.
     pub fn register_in_flight(&self, header: BatchHeader, records: Arc<[Arc<Record>]>) {
         let mut state = self.state.lock();
         (state.in_flight_batch, state.in_flight_sequence) = (Some((header, records)), None);
@@ -237,9 +239,11 @@ impl Fetcher {
         }
     }
 
-    /// Asks the stream's leader once for its last sequence, and updates `state` from the response. The outer
-    /// error means that the request failed or that the fetcher has already failed with a loss. The inner
-    /// error means that the response indicates a loss.
+    /// Asks the stream's leader once for its last sequence. Returns one of:
+    ///
+    /// * `Ok(Ok(sequence))`: the stream looks intact, and `state` was updated from the response.
+    /// * `Ok(Err(_))`: the response indicates a loss, which is not confirmed yet.
+    /// * `Err(_)`: the request failed, or the fetcher has already failed with a loss.
     pub async fn query_leader(&self) -> Result<Result<u64>> {
         self.loss().map_or(Ok(()), Err)?;
         let known_sequence = self.state.lock().known_sequence;
@@ -281,8 +285,8 @@ impl Fetcher {
         }
     }
 
-    /// Rechecks the stream after a suspected loss, and marks it as unverified. Fails only if the loss is
-    /// confirmed.
+    /// Marks the stream as unverified after a suspected loss, and asks its leaders again until they confirm
+    /// or refute the loss. Fails only if the loss is confirmed. Errors of the requests are ignored.
     async fn recheck_intact(&self) -> Result<()> {
         let known_sequence = {
             let mut state = self.state.lock();
@@ -331,7 +335,8 @@ impl Fetcher {
             let state = self.state.lock();
             (state.last_sequence, state.last_message.map_or(0, |(_, bytes)| bytes), state.known_sequence)
         };
-        // Read the last message again, to check that the history is unchanged.
+        // Start the read at the last accepted message, so that `accept` notices if a rollback has replaced
+        // it.
         let LogSource { stream, subject, .. } = &self.source;
         for message in stream.read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES).await? {
             self.accept(&message)?;
@@ -346,8 +351,9 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Checks that the leader has the fetcher's last message, unless that was verified since the last
-    /// reconnect.
+    /// Verifies the stream, unless it is verified already: checks that the leader has the same message as the
+    /// last one that the fetcher accepted. Fails with `HistoryLost` if the leader has another message at that
+    /// sequence, and with a transient error if the leader's stream ends before it.
     async fn verify(&self, subscription: &mut Subscriber) -> Result<()> {
         let LogSource { stream, subject, .. } = &self.source;
         let connect_count = Some(stream.connection.connect_count());
@@ -381,9 +387,15 @@ impl Fetcher {
     }
 
     /// Accepts a message if it is the next in sequence: buffers its records, updates the position and size,
-    /// and wakes the tails and the batcher. Ignores an older message, unless it contradicts the last accepted
-    /// one, which marks the stream as unverified. Returns false if there is a gap before the message or the
-    /// history must be verified first.
+    /// and wakes the tails and the batcher.
+    ///
+    /// Returns true if the message was accepted, or was ignored because the fetcher is already past it.
+    /// Returns false, without accepting the message, if the caller must call `catch_up`:
+    ///
+    /// * Messages before this one are missing.
+    /// * The stream is unverified.
+    /// * The message has the sequence of the last accepted one, but another header. This marks the stream as
+    ///   unverified.
     fn accept(&self, message: &StoredMessage) -> Result<bool> {
         let (name, sequence, header) =
             (&self.source.stream.name, message.sequence, BatchHeader::decode(&message.bytes));

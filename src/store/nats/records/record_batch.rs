@@ -164,10 +164,10 @@ impl RecordBatch {
 /// Detects record batches that NATS acknowledged and then lost. This works because a batcher sends a batch
 /// only after its previous one is stored.
 ///
-/// A gap in a batcher's batch numbers alone proves nothing. The missing batches may precede the point where
-/// the check started, and the first batch seen may be a late duplicate of an even older one. So a gap counts
-/// as a loss only if `BatchHeader::previous_sequence` shows that the missing batch was stored at or after
-/// that point.
+/// The checker may start anywhere in the stream, so a gap in a batcher's batch numbers alone proves nothing.
+/// For example, if batches 1 to 5 were stored before `start_sequence`, the checker may first see batch 6. It
+/// may also see a late duplicate of batch 3, and then batch 6. So a gap counts as a loss only if
+/// `BatchHeader::previous_sequence` shows that the missing batch was stored at or after `start_sequence`.
 pub struct ContinuityChecker {
     /// The sequence from which all record batches have been checked.
     start_sequence: u64,
@@ -180,8 +180,9 @@ impl ContinuityChecker {
         Self { start_sequence: sequence, highest_numbers: HashMap::new() }
     }
 
-    /// Checks the stream's next record batch. Fails if its predecessor from the same batcher is missing. A
-    /// predecessor that was stored before `start_sequence` is not checked.
+    /// Checks the stream's next record batch, which has `header` and was stored at `sequence`. Fails if its
+    /// predecessor from the same batcher is missing. A predecessor that was stored before `start_sequence` is
+    /// not checked. `stream` is the stream's name, for the error.
     pub fn check(&mut self, stream: &str, sequence: u64, header: BatchHeader) -> Result<()> {
         if self.highest_numbers.len() == BATCHERS_MAX
             && !self.highest_numbers.contains_key(&header.batcher_id)

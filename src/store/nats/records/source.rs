@@ -19,8 +19,9 @@ use crate::store::nats::layout::{StreamKind, epoch_of};
 /// The number of consecutive responses from the stream's leader that must show a loss before it is believed.
 /// A single response may come from a server that is no longer the leader.
 const LOSS_RESPONSES_MIN: usize = 3;
-/// A replicated stream's loss should be confirmed by a second server. After this many responses, it is
-/// believed even if they all came from the same server.
+/// The number of responses that must show a loss if the stream is replicated and they all come from the same
+/// server. It is higher than `LOSS_RESPONSES_MIN`, to give a second server time to become the leader and to
+/// confirm or refute the loss.
 const LOSS_RESPONSES_MAX: usize = 10;
 /// The pause between two checks of a suspected loss.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,9 +104,11 @@ impl LogSource {
         }
     }
 
-    /// Checks that the leader's `info` shows this log intact up to `known_sequence`. `info` is `None` if the
-    /// stream does not exist. `known_sequence` must have been stored before `info` was requested, or an older
-    /// response could look like a loss.
+    /// Checks that the leader's `info` shows this log intact up to `known_sequence`, and fails with
+    /// `HistoryLost` otherwise. `info` is `None` if the stream does not exist.
+    ///
+    /// The message at `known_sequence` must have been stored before `info` was requested. Otherwise `info`
+    /// might not include it yet, which would look like a loss.
     pub fn check<'a>(&self, info: Option<&'a StreamInfo>, known_sequence: u64) -> Result<&'a StreamInfo> {
         let evidence = match info {
             None => "the stream is gone".to_owned(),

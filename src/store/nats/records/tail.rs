@@ -69,8 +69,9 @@ impl Reader {
         .boxed()
     }
 
-    /// Waits for at least one record, and returns it with those that follow it in memory. A missing record
-    /// batch is reported to the fetcher as lost history, and fails the tail.
+    /// Waits for at least one record. Returns a page with that record and the following ones that are already
+    /// in memory, up to about `PAGE_RECORDS`. A missing record batch is reported to the fetcher as lost
+    /// history, and fails the tail.
     async fn next_page(&mut self) -> Result<RecordPage> {
         let mut page = Vec::new();
         while page.len() < PAGE_RECORDS {
@@ -102,7 +103,9 @@ impl Reader {
         }
     }
 
-    /// Waits until the next record batch is stored. Tries once to read it if the fetcher has not buffered it.
+    /// Waits until the fetcher has reached the next record batch. If that batch is not in the fetcher's
+    /// buffer, tries once to read it, and the batches after it, from the stream into `unread_messages`. After
+    /// a transient error, pauses and returns `Ok` with nothing read, so that the caller tries again.
     async fn wait_for_batch(&mut self) -> Result<()> {
         let next_sequence = self.next_sequence.load(Ordering::Relaxed);
         let is_buffered = self.fetcher.wait_for(|state| match state.buffered_batch(next_sequence) {

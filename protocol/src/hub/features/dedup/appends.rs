@@ -7,8 +7,9 @@ use crate::log::{AppendKey, AppliedAppends, BootId, CounterSet};
 /// The applied append counters of each boot and shard. A shard numbers the records that it appends with a
 /// counter, which a retry keeps.
 ///
-/// Few counters are stored: each record's key also carries a bound below which all of its shard's appends are
-/// resolved. Counters below the bound are forgotten.
+/// Few counters are stored, because each record also carries `resolved_below`: when the record was proposed,
+/// its shard knew the outcome of all its appends with a lower counter. Any later record with such a counter
+/// is a duplicate, so those counters need not be remembered one by one.
 #[derive(Debug, Default)]
 pub struct AppendDedup {
     /// The counters, by boot and shard index.

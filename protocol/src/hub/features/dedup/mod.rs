@@ -75,7 +75,7 @@ impl Dedup {
         }
     }
 
-    /// Extends the window of all remembered requests.
+    /// Excludes a downtime from the age of all remembered requests, so that they expire that much later.
     pub fn add_downtime(&mut self, downtime_ms: u64) {
         self.requests.add_downtime(downtime_ms);
     }

@@ -3,9 +3,14 @@
 //! A *repeatable* request carries the time at which it was first sent, and a *plain* one does not. The kinds
 //! are kept separately, so that neither evicts the other.
 //!
-//! The *window* is the set of remembered requests. It evicts the oldest ones to stay within its limits, and
-//! remembers the latest first-sent time of the repeatable requests that it has evicted. A repeatable request
-//! that is not in the window and was first sent after that latest time can't have been evicted, so it is new.
+//! The *window* is the set of remembered requests. It evicts the oldest ones to stay within its limits. So a
+//! request that is not in the window is either new, or was executed and evicted. A plain request is then
+//! taken to be new. For repeatable requests, the window keeps the latest first-sent time of those that it has
+//! evicted:
+//!
+//! * A request that was first sent after that time can't have been evicted, so it is new.
+//! * Any other request may have been evicted, so its outcome is unknown.
+//!
 //! This test uses only the application's timestamps, not the gateway's clock.
 
 use std::collections::BTreeMap;
@@ -68,7 +73,7 @@ impl RequestWindow {
         }
     }
 
-    /// Extends the window of all remembered requests.
+    /// Excludes a downtime from the age of all remembered requests, so that they expire that much later.
     pub fn add_downtime(&mut self, downtime_ms: u64) {
         self.downtime_ms = self.downtime_ms.saturating_add(downtime_ms);
     }

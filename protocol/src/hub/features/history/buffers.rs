@@ -26,8 +26,8 @@ use crate::wire::{GroupName, Sender, unshare};
 /// The bytes that a message counts towards `history_bytes_max` on top of its payload and metadata. Like the
 /// next two constants, it decides what all gateways keep, so changing it needs a new record version.
 pub const HISTORY_MESSAGE_BYTES: usize = 300;
-/// The allowance for names, such as a message's group and user, within [`HISTORY_MESSAGE_BYTES`]. Clients
-/// choose these names, so the bytes beyond the allowance are counted in addition.
+/// The part of [`HISTORY_MESSAGE_BYTES`] that covers a message's names, such as its group and user. Clients
+/// choose these names, so if the names are longer in total, the excess is counted too.
 const NAME_BYTES: usize = 128;
 /// The maximum total size of the empty buffers, in bytes. That is enough for 100,000 buffers whose group
 /// names are of ordinary length.
@@ -52,8 +52,8 @@ pub struct History {
     expiry_queue: BTreeSet<(Time, GroupName)>,
     /// The empty buffers. Each has its number in `pages`, and the mark of its last pruned message.
     empty: BTreeMap<GroupName, (u64, Mark)>,
-    /// The groups in `empty`, ordered by the offset of their mark. Above `EMPTY_BYTES_MAX`, the first is
-    /// forgotten.
+    /// The groups in `empty`, ordered by the offset of their mark. While `empty_bytes` exceeds
+    /// `EMPTY_BYTES_MAX`, the first group's empty buffer is forgotten.
     empty_queue: BTreeSet<(Offset, GroupName)>,
     /// The size of the empty buffers, as counted against `EMPTY_BYTES_MAX`.
     empty_bytes: usize,
@@ -61,8 +61,9 @@ pub struct History {
     message_count: usize,
     /// The size of the messages, as counted against `history_bytes_max`.
     message_bytes: usize,
-    /// Stands in for the last pruned message of a group without a buffer. Such a group may have lost messages
-    /// up to this mark, but none after it.
+    /// Stands in for the last pruned message of every group that has no buffer, not even an empty one. Such a
+    /// group may have had messages that the history no longer knows of: its empty buffer was forgotten, or it
+    /// had no history rule at the time. None of those messages is after this mark.
     default_pruned_mark: Mark,
     /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
@@ -129,8 +130,9 @@ impl<'a> HistoryView<'a> {
         self.pruned.offset
     }
 
-    /// Returns an offset from which a rewind misses no message: the offset right before the oldest message's
-    /// record, or the result of `pruned` if that is later or the view has no message.
+    /// Returns an offset such that a rewind of the messages after it misses none. This is the offset right
+    /// before the oldest message's record, or the result of `pruned` if that is later or the view has no
+    /// message.
     pub fn first(&self) -> Offset {
         let oldest = self.messages().next().map_or(0, |oldest| oldest.message_ref.offset.0);
         self.pruned().max(Offset(oldest.saturating_sub(1)))
@@ -272,9 +274,11 @@ impl History {
         }
     }
 
-    /// Appends a message to its group's buffer, and prunes the buffer to `rule.messages_max`. If the group
-    /// has a buffer, even an empty one, sets `message.previous` to the mark of that buffer's last message.
-    /// The common case, a full buffer, takes only one lookup.
+    /// Appends a message to its group's buffer, and prunes the buffer to `rule.messages_max`. The common
+    /// case, a full buffer, takes only one lookup.
+    ///
+    /// The caller sets `message.previous` to `default_pruned_mark`. If the group has a buffer, even an empty
+    /// one, that value is replaced with the mark of the buffer's last message.
     fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
         let Some(Buffer { entries, .. }) = self.buffers.get_mut(group) else {
             message.previous = self.remove_empty(group).unwrap_or(message.previous);
@@ -320,8 +324,9 @@ impl History {
             (history, rules.presence.iter().map(|rule| &rule.suffix).collect())
         }
         if patterns(old) != patterns(new) {
-            // A group may have just got its first rule. None of its earlier messages were kept, so they count
-            // as pruned.
+            // A group may have just got its first history rule. A change of presence suffixes can cause that
+            // too, because companion groups keep no history. None of the group's earlier messages were kept,
+            // so they count as pruned.
             self.default_pruned_mark = self.last_message;
         }
         if !self.buffers.is_empty() || !self.empty.is_empty() {

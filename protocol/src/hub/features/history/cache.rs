@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use crate::log::{HistoryMessage, MessageRef};
 use crate::session::{MemoryBudget, SharedMessage};
 
-/// The minimum number of cache entries for a *cleanup*, which removes the entries of freed messages. The
-/// cache must also have twice as many entries as the last cleanup left. The entry of a freed message still
-/// takes about 400 bytes, because its weak reference keeps the allocation alive.
+/// A *cleanup* removes the cache entries of freed messages. It runs once the cache has at least this many
+/// entries, and at least twice as many as the last cleanup left. Until then, the entry of a freed message
+/// still takes about 400 bytes, because its weak reference keeps the allocation alive.
 const CLEANUP_ENTRIES_MIN: usize = 4_096;
 
 /// The messages that a shard has recently rewound.
@@ -21,8 +21,8 @@ pub struct RewindCache {
 }
 
 impl RewindCache {
-    /// Returns a message from a history buffer in the form that outboxes hold. Reuses the cached copy if it
-    /// is still alive. Otherwise creates a copy, charges it to `budget` and caches it.
+    /// Returns `kept`, a message from a history buffer, in the form that outboxes hold. Reuses the cached
+    /// copy if it is still alive. Otherwise creates a copy, charges it to `budget` and caches it.
     pub fn share(&mut self, kept: &HistoryMessage, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
         if self.messages.len() >= CLEANUP_ENTRIES_MIN.max(2 * self.remaining) {
             self.messages.retain(|_, message| message.strong_count() > 0);

@@ -21,13 +21,24 @@ pub struct RewindCheck<'a> {
 
 impl RewindCheck<'_> {
     /// Returns the plan to store in the record of a join: where its rewind starts, and how much it may
-    /// deliver. `asked` is the rewind that the join requests. Returns `None` if it requests none and none of
-    /// `groups` has a history rule. `is_new` returns true for a group that the session is not in yet. `free`
-    /// returns the free space in the session's outbox.
+    /// deliver.
     ///
-    /// Fails if the join requests a rewind and none of `groups` has a history rule, or if the rewind asks for
-    /// too many messages, exceeds half of the outbox's free space, or starts at a position that has another
-    /// epoch or after which messages may have been pruned.
+    /// * `asked` is the rewind that the join requests. If it is `None`, each group gets the default rewind of
+    ///   its history rule, if the rule has one.
+    /// * `groups` are the groups to join. A new session may have none.
+    /// * `is_new` returns true for a group that the session is not in yet. Only such groups are rewound.
+    /// * `free` returns the free space in the session's outbox.
+    ///
+    /// Returns `None` if `asked` is `None` and none of `groups` has a history rule.
+    ///
+    /// Only a join that requests a rewind can fail. The errors are:
+    ///
+    /// * `NoHistory`: none of `groups` has a history rule. If `groups` is empty, the join fails only if the
+    ///   hub has no history rule at all.
+    /// * `TooMany`: the rewind asks for a count above `REWIND_MESSAGES_MAX`.
+    /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a newly
+    ///   joined group may have pruned messages.
+    /// * `TooLarge`: the messages would fill more than half of the outbox's free space.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
@@ -71,8 +82,10 @@ impl RewindCheck<'_> {
         Ok(Some(Box::new(plan)))
     }
 
-    /// Returns the error for a position from which `groups` can't be rewound. The error names a position from
-    /// which they can, chosen so that the rewind gets as many messages as possible.
+    /// Returns the error for a rewind that starts at a position from which `groups` can't be rewound. The
+    /// error suggests another position: the one right before the oldest message that any of `groups` keeps.
+    /// If one of the groups has pruned a later message, it suggests that message's position, so that a rewind
+    /// from there has no gap in any group.
     pub(super) fn compacted(self, groups: &[GroupName]) -> RewindError {
         let time = self.now.max(self.state.time());
         let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));

@@ -1,5 +1,6 @@
 //! History and rewind: groups keep their last messages, and a session that joins can get those before any new
-//! message.
+//! message. A group has history if one of the hub's *history rules* matches its name. That rule says how many
+//! messages the group keeps, and for how long.
 //!
 //! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
@@ -22,9 +23,9 @@ use crate::log::{Body, Time};
 use crate::session::{MemoryBudget, ShareCharge, Throttle};
 use crate::wire::RewindOutcome;
 
-/// The time from a message's expiry until the leader of an idle hub appends a `Report` record, even an empty
-/// one, in milliseconds. The fold's time advances only with records, so an idle hub would otherwise never
-/// prune.
+/// The time from a message's expiry until the leader appends a `Report` record to get the message pruned, in
+/// milliseconds. Messages are pruned by the fold's time, which advances only with records, so an idle hub
+/// would otherwise never prune. The report may be empty, because only its timestamp matters.
 const PRUNE_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two `Report` records that are appended for pruning, in milliseconds.
 const PRUNE_INTERVAL_MS: u64 = 1_000;
@@ -36,8 +37,8 @@ const MESSAGES_PER_JOIN: u32 = 100;
 #[derive(Debug)]
 pub struct HistoryUpkeep {
     charge: ShareCharge,
-    /// The number of messages pruned because of the hub's `history_bytes_max`, as of the last update of the
-    /// statistics.
+    /// The number of messages pruned to keep the hub's whole history within its byte limit, as of the last
+    /// update of the statistics.
     reported_evictions: u64,
     /// The deadline of the timer that checks for overdue pruning, if the timer is set.
     timer: Option<Time>,
@@ -76,7 +77,8 @@ impl HistoryUpkeep {
     }
 
     /// Sets the timer for when a message may be overdue for pruning, but at least `PRUNE_INTERVAL_MS` from
-    /// now. Keeps an earlier deadline. Does nothing if there is no message or the shard is not live.
+    /// now. Does nothing if the timer is already set for an earlier time, the history has no message, or the
+    /// shard is not *live*: this boot's start record has not taken effect yet, or the boot is gone.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
         if let Some(deadline) = deadline.filter(|_| ctx.role.is_live()) {
@@ -91,9 +93,12 @@ fn prune_time(ctx: &LiveContext) -> Option<Time> {
     Some(ctx.state.history().first_expiry()?.plus_ms(PRUNE_DELAY_MS))
 }
 
-/// Adds a rewind to the statistics. If the client caused the rewind, also charges one join to its rate limit
-/// for every `MESSAGES_PER_JOIN` rewound messages. Their number is known only after the join, so the charge
-/// delays later joins. Does nothing unless the shard is live and this gateway holds the session.
+/// Adds a rewind to the statistics, and charges it to the session's rate limit on joins. Does nothing unless
+/// the shard is live and this gateway holds the session.
+///
+/// Every `MESSAGES_PER_JOIN` rewound messages count as one extra join. Their number is known only after the
+/// join, so the charge delays later joins. `is_by_client` is false if the application added the session to
+/// the groups, in which case nothing is charged.
 pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if !ctx.role.is_live() || !session.ownership.is_held_by(ctx.boot) {
@@ -112,8 +117,9 @@ pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome
     }
 }
 
-/// Lets the socket's writer send the messages that a join has rewound. They are held back so that the join's
-/// ack goes first, so call this once that ack is queued. Does nothing for other records.
+/// Lets the socket's writer send the messages that a client's join has rewound. They are held back so that
+/// the join's ack goes first, so call this once that ack is queued. Does nothing unless `validated` is a
+/// `Joined` record with a rewind.
 #[inline]
 pub fn release_rewound(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     if let Body::Joined { rewind: Some(_), .. } = validated.record.body

@@ -5,10 +5,12 @@
 //! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
 //! that changes meanwhile is copied on write.
 //!
-//! Each page has an id, under which it is stored once. Removing an item only sets a bit in a bitmap, which is
-//! stored in the checkpoint's hub part. Once half of a page's bytes are removed, the page is *compacted*:
-//! rebuilt without the removed items. That bounds both the stored size and how often a message is written
-//! again. A page gets a new id, and so is stored again, when it grows, when it is compacted, and when the
+//! Each page has an id, and a checkpoint writes only the pages whose ids are not stored yet. Removing an item
+//! does not change the id. It only sets a bit in the page's bitmap, which is stored apart from the page, in
+//! the checkpoint's hub part. Once half of a page's bytes are removed, the page is *compacted*: rebuilt
+//! without the removed items. That bounds both the stored size and how often a message is written again.
+//!
+//! A page gets a new id, and so is stored again, when it grows, when it is compacted, and when the
 //! application deletes one of its messages.
 
 use std::collections::BTreeMap;
@@ -28,7 +30,8 @@ pub struct Page {
     pub id: u64,
     /// One slot for each item. A removed item leaves an empty slot until the page is compacted.
     slots: Vec<Slot>,
-    /// A bitmap of the slots whose item has been removed. See `HistoryCheckpoint::pages`.
+    /// A bitmap of the slots whose item has been removed. Slot `i` is bit `i % 8` of byte `i / 8`, and
+    /// missing bytes count as 0.
     removed: Vec<u8>,
     /// The size of the remaining items, in bytes.
     pub bytes: usize,
@@ -73,8 +76,8 @@ pub struct Pages {
     next_number: u64,
     /// The page id that was assigned last.
     last_id: u64,
-    /// No message has a lower number. The search for the oldest message starts here, so that it does not pass
-    /// the same marks of empty buffers each time.
+    /// No message has a lower item number. The search for the oldest message starts here, so that it does not
+    /// pass the same marks of empty buffers each time.
     oldest_message_number: u64,
 }
 
@@ -89,9 +92,12 @@ impl Pages {
         self.iter().map(|page| (page.id, page.removed.clone())).collect()
     }
 
-    /// Appends a stored page, whose items come with their sizes in bytes. Returns the items that the bitmap
-    /// `removed` does not list as removed, each with its number and size. Returns `None` if one of those
-    /// remaining items is `None` in `items`.
+    /// Appends a page from a checkpoint. `items` yields the item of each slot and its size in bytes. The item
+    /// is `None` if it had been removed before the page was stored. `removed` is the bitmap of all removed
+    /// items, whether they were removed before or after that.
+    ///
+    /// Returns the remaining items, each with its number and size. Returns `None` if the checkpoint is
+    /// inconsistent: an item is `None`, but `removed` does not list it.
     pub fn restore(
         &mut self,
         id: u64,
@@ -167,9 +173,9 @@ impl Pages {
         Some(message)
     }
 
-    /// Rebuilds the page under `key` without the slots of removed items, or drops it if no item is left.
-    /// Merges each neighbour into the rebuilt page if the result fits into half a page, so that the number of
-    /// pages stays proportional to the size of the history.
+    /// Rebuilds the page under `key` without the slots of removed items, or drops it if no item is left. Also
+    /// merges the previous page and then the next page into the rebuilt one, each only if the merged size is
+    /// at most half of `PAGE_BYTES`. This keeps the number of pages proportional to the size of the history.
     fn compact(&mut self, key: u64) {
         let mut bytes = self.pages.get(&key).map_or(0, |page| page.bytes);
         let is_empty = bytes == 0;

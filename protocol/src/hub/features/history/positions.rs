@@ -13,6 +13,9 @@ pub fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
 
 /// Adds the receipt of the acknowledged request, if it has one, to an ack that reports success or a
 /// duplicate. Leaves other responses unchanged, and also an ack that already has a position.
+///
+/// `receipts` are the session's receipts. `window` holds its executed ack ids, through which a receipt is
+/// looked up.
 #[inline]
 pub fn add_to_ack(
     response: &mut Downstream,
@@ -28,18 +31,23 @@ pub fn add_to_ack(
     }
 }
 
-/// Returns the position to put in the ack of a client's publish that was rejected for repeating a message id:
-/// the position of the earlier message with that id. Returns `None` for other rejections, and if none of the
-/// publish's groups has a history rule.
+/// Returns the position to put in the ack of a client's publish, `body`, that repeats an earlier message with
+/// the same message id and content. That is the position of the earlier message.
+///
+/// Returns `None` if `body` was rejected for another reason, if none of its groups has a history rule, or if
+/// the hub no longer remembers the id.
 pub fn of_original(state: &HubState, epoch: LogEpoch, body: &Body, rejection: Rejection) -> Option<Position> {
     let (Rejection::DuplicateMessage, Body::Published(published)) = (rejection, body) else { return None };
     published.groups.iter().find_map(|group| state.rules().history_rule(group.as_str()))?;
     Some(Position::new(epoch, state.offset_of_message_id(body)?))
 }
 
-/// Returns the outcome of a command whose record `body` has taken effect at `offset`. The outcome has a
-/// position in two cases: the record adds one session to a group with history, or it has a message that
-/// history or the retained log keeps.
+/// Returns the outcome of a command whose record `body` has taken effect at `offset`. The outcome includes
+/// the record's position in two cases:
+///
+/// * The record adds one session, named by its connection id, to a group with history. The outcome then also
+///   reports the result of the rewind, if the session has a receipt for it.
+/// * The record sends a message to a group, and that group has history or the hub has log retention.
 pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome {
     let rules = ctx.state.rules();
     let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();

@@ -40,9 +40,12 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     let selected = select(plan, &views, time);
     let outcome =
         RewindOutcome { rewound: selected.messages.len() as u32, is_complete: selected.is_complete };
-    // Store a receipt for two kinds of join that have no ack id: the application adds one session to groups,
-    // or a new session's initial groups are rewound. A client needs the epoch in that receipt to recognise
-    // messages that it got in an earlier session.
+    // A join without an ack id has no ack to report its position and the outcome of its rewind. In two cases
+    // another response reports them, and takes them from the receipt that is stored here:
+    // * The application adds one session to groups. The response to its request reports them.
+    // * A new session's initial groups are rewound. The `connected` message reports them. The client needs
+    //   the position's epoch to recognise messages that it got in an earlier session, because revisions can
+    //   be compared only within one epoch.
     let needs_receipt_without_ack = match &record.body {
         Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
         _ => is_opened && plan.is_wanted(),

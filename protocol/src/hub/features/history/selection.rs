@@ -21,12 +21,20 @@ pub struct Selected<'a> {
 }
 
 /// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest.
-/// At most `REWIND_MESSAGES_MAX` come from one group.
+/// At most `REWIND_MESSAGES_MAX` come from one group. Messages past their time-to-live are skipped.
 ///
-/// `views` has the history of each group at `time`, paired with true if the session is not in that group yet.
-/// Only the groups paired with true contribute messages. But the result is incomplete if any group in `views`
-/// may have pruned a message that `plan` asks for. `RewindStart::Last` asks only for messages that the
-/// group's rule would keep, so with that start, only pruning by the hub's byte limit counts.
+/// `views` has the history at `time` of each group of the join, paired with true if the session is not in
+/// that group yet. Only the groups paired with true contribute messages.
+///
+/// The result is incomplete in these cases:
+///
+/// * One of the limits above has left out a message.
+/// * `views` has fewer groups than when `plan` was made, because a group has lost its history rule since.
+/// * The rewind starts at a time or an offset, and a group may have pruned a message after that start.
+/// * The rewind asks for the last N messages, a group has fewer than N, and the byte limit on the hub's whole
+///   history may be the cause. Messages that the group's own rule has pruned don't count as missing.
+///
+/// The last two cases also apply to a group that the session is already in.
 pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;

@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-/// Finds the positions in a queue at which a key may be.
+/// Finds the positions in a queue at which a key may be. The caller keeps the queue, and calls `push` and
+/// `pop` whenever it adds or removes an element, so that the index has one entry for each element.
 #[derive(Debug, Default)]
 pub struct QueueIndex {
     /// Selects the hash function. Clients must not know it, or they could fill one bucket on purpose.
@@ -23,8 +24,8 @@ pub struct QueueIndex {
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     hash: u32,
-    /// The number of the next older entry in the same bucket. If there is none, a number at which
-    /// `candidates` ends the list.
+    /// The number of the next older entry in the same bucket. If there is none, this is not the number of any
+    /// older entry that is still in the queue, which is how `candidates` recognises the end of the list.
     older: u32,
 }
 

@@ -14,17 +14,18 @@ use crate::log::Time;
 use crate::session::{MemoryBudget, ShareCharge};
 use window::MESSAGE_ID_BYTES;
 
-/// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. A sweep is a `Report`
-/// record, possibly empty, because applying any report removes expired ids. A busy hub needs no sweeps,
-/// because inserting a new id also removes expired ones.
+/// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. To sweep is to append a
+/// `Report` record, which may be empty: the fold removes expired ids whenever it applies a report. A busy hub
+/// needs no sweeps, because inserting a new id also removes expired ones.
 const SWEEP_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
-/// Maintains the hub-wide state that publishes are checked against: message ids, producers and open streams.
-/// Charges it to the memory budget, and frees the expired ids of an idle hub by appending empty `Report`
-/// records. The fold's time advances only with records, so an idle hub would otherwise keep those ids
-/// forever.
+/// Charges the hub's message ids, producers and open streams to the memory budget. Together they are the
+/// *publish state*: the hub-wide state that publishes are checked against.
+///
+/// Also frees the expired ids of an idle hub by appending empty `Report` records. The fold's time advances
+/// only with records, so an idle hub would otherwise keep those ids forever.
 #[derive(Debug)]
 pub struct PublishStateUpkeep {
     charge: ShareCharge,
@@ -40,8 +41,8 @@ impl PublishStateUpkeep {
     }
 
     /// Updates the memory charge, the statistics and the sweep timer after records have been applied.
-    /// `was_live` is false if those records were replayed at startup, in which case their evictions are not
-    /// counted.
+    /// `was_live` is false if those records were replayed at startup, in which case the ids that they evicted
+    /// are left out of the statistics.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
         let ids = ctx.state.message_ids();

@@ -25,20 +25,22 @@ pub struct MessageIds {
     /// The number of ids that were evicted before they expired, to stay within
     /// `MessageIdRules::messages_max`. Not stored in checkpoints.
     pub(super) evicted_early: u64,
-    /// The sum of the hub's downtimes, in milliseconds. An entry's time excludes the downtime before it.
+    /// The sum of the hub's downtimes, in milliseconds. An entry stores its time of publication minus the sum
+    /// at that time, and the current sum is added to compute its expiry. So each downtime postpones the
+    /// expiry of only the ids that were published before it.
     downtime_ms: u64,
 }
 
 impl MessageIds {
-    /// Indexes the ids in `pages`. `boot` seeds the index's hash function. It is random, so clients can't
-    /// choose ids that collide.
+    /// Indexes the ids in `pages`. `downtime_ms` is the sum of the hub's downtimes so far. `boot` seeds the
+    /// index's hash function. A boot id is random, so clients can't choose message ids that collide.
     pub fn restore(pages: RequestPages, downtime_ms: u64, boot: BootId) -> Self {
         let mut index = QueueIndex::new(boot.0 as u64);
         pages.iter().for_each(|(_, entry)| index.push(entry.digest.id as u64));
         Self { pages, index, evicted_early: 0, downtime_ms }
     }
 
-    /// Extends the window of all remembered ids.
+    /// Postpones the expiry of all remembered ids by `downtime_ms`.
     pub fn add_downtime(&mut self, downtime_ms: u64) {
         self.downtime_ms = self.downtime_ms.saturating_add(downtime_ms);
     }
@@ -58,7 +60,8 @@ impl MessageIds {
         Some(self.expiry(self.pages.get(self.pages.numbers().first + last)?, rules))
     }
 
-    /// Returns the newest entry, even an expired one, whose id hash has the same low 64 bits as `id`.
+    /// Returns the newest entry, even an expired one, that matches the low 64 bits of `id`, which is the hash
+    /// of a message id. The caller must compare the remaining bits.
     pub fn find(&self, id: u128) -> Option<&RememberedRequest> {
         let entry_at = |position| self.pages.get(self.pages.numbers().first + position as u64);
         let mut entries = self.index.candidates(id as u64).filter_map(entry_at);
@@ -101,8 +104,8 @@ impl MessageIds {
         self.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
     }
 
-    /// Forgets all ids. The numbering of entries continues instead of restarting at 0, because an entry in a
-    /// stored checkpoint page must never change.
+    /// Forgets all ids. The numbering of entries continues instead of restarting at 0: checkpoints store
+    /// entries by number and assume that a stored entry never changes, so a number must not be reused.
     pub fn clear(&mut self) {
         (0..self.len()).for_each(|_| self.pop_oldest());
     }

@@ -14,9 +14,10 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         if *steps == 0 {
             return false;
         }
-        // Another shard may have suspended or resumed the group since this record was proposed. The message
-        // is then outdated. Skipping it loses nothing, because every watcher gets a new list when the group
-        // is resumed.
+        // A message is meant for a group that is suspended, or for one that is not, as `is_suspended` says.
+        // It is outdated if another shard has suspended or resumed the group since this record was proposed.
+        // Skipping it loses nothing, because every watcher gets a new list of members when the group is
+        // resumed.
         let is_current = message.is_suspended == ctx.suspended_groups().contains(&message.group);
         if is_current && message.recipients.is_empty() {
             ctx.fan_out(source, *next_part, &message.companion, None);

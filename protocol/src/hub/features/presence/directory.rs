@@ -22,7 +22,8 @@ pub struct Directory {
 /// The members that one shard has in the watched groups.
 #[derive(Debug, Default)]
 pub struct Part {
-    /// The part includes all records up to this offset, and possibly later ones. `None` until it is filled.
+    /// The part reflects all records up to this offset, and possibly later ones. `None` until the shard has
+    /// *filled* the part, by entering all members that it has so far.
     pub applied: Option<Offset>,
     groups: BTreeMap<GroupName, Members>,
 }

@@ -19,8 +19,9 @@ pub const PENDING_PRESENCE_EVENTS_MAX: usize = 100_000;
 pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
 /// The maximum number of notifications that one record removes.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
-/// While the memory for notifications is full, each record drops the oldest waiting notifications. Their
-/// count is the number of waiting ones divided by this value, up to `NOTIFICATIONS_PER_RECORD_MAX`.
+/// While the memory for notifications is full, each record that this sender proposes drops the oldest
+/// *waiting* notifications: those whose events are neither in flight nor done. It drops one in `DROP_DIVISOR`
+/// of them, rounded up, but at most `NOTIFICATIONS_PER_RECORD_MAX`.
 const DROP_DIVISOR: usize = 8;
 
 /// One shard's state for sending presence events.
@@ -29,7 +30,7 @@ pub struct EventSender {
     /// The number, in the queue's order, of the notification at which `send` continues. Each earlier
     /// notification is done, is in flight, or waits behind an event of its session that is in flight.
     next_number: u64,
-    /// The notification of each session that has an event in flight.
+    /// For each session with an event in flight, the key of that event's notification.
     in_flight: BTreeMap<ConnectionId, NotificationKey>,
     /// The notifications whose events are done, and that the next record removes.
     done: BTreeSet<NotificationKey>,

@@ -1,15 +1,22 @@
 //! Turns notifications into messages for companion groups, and suspends and resumes groups. Runs on the
-//! leader. The *directory* lists the members of the watched groups across all shards. Each shard enters its
-//! own sessions into its *part* of the directory.
+//! leader.
+//!
+//! The *directory* lists the members of the watched groups across all shards. Each shard first *fills* its
+//! *part* of the directory with the members among its own sessions, and then enters each join and leave.
 //!
 //! The messages go into the log in `NotificationsSent` records. Each shard has at most one such record in
-//! flight, and retries it until it is stored, so a session's messages stay in order. The notifications that
-//! arrive meanwhile share the next record.
+//! flight, and retries it until it is stored, so the messages about one session stay in order. The
+//! notifications that arrive meanwhile share the next record.
 //!
-//! Messages of different shards may overtake each other. Each message about members therefore carries an
-//! offset, `at`. For a join or a leave, it is the offset of the change. A list of members includes all
-//! changes up to its `at`. That offset is never before the one at which the list's recipient became a
-//! watcher. So the watcher learns of every change: from the list, or from the change's own message.
+//! Messages of different shards may overtake each other. So that a watcher can order them, each message about
+//! members carries an offset, `at`:
+//!
+//! * A message about a join or a leave has the offset of that change.
+//! * A list of members includes all changes up to its `at`, which is never before the offset at which the
+//!   list's recipient became a watcher.
+//!
+//! So a watcher learns of every change: of those up to the list's `at` from the list, and of later ones from
+//! their own messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,9 +58,9 @@ impl MessageSender {
         Self { directory, ..Self::default() }
     }
 
-    /// Enters a join or leave of a watched group into the directory. `is_suspended` is true if the group is
-    /// suspended, in which case a leave makes it a candidate for resuming. Returns the group's new number of
-    /// members, or `None` if this shard has not filled its part of the directory.
+    /// Enters a join or leave of a watched group into the directory, and returns the group's new number of
+    /// members. `is_suspended` is true if the group is suspended, in which case a leave makes it a candidate
+    /// for resuming. Does nothing and returns `None` if this shard has not filled its part of the directory.
     pub fn on_membership(
         &mut self,
         group: &GroupName,
@@ -117,8 +124,8 @@ impl MessageSender {
         }
     }
 
-    /// Proposes the next record, unless one is in flight or there is nothing to do. If the record must wait
-    /// for another shard, sets a timer to try again.
+    /// Proposes the next record, unless one is in flight or there is nothing to do. The record can be built
+    /// only when all shards have updated the directory far enough. If one lags, sets a timer to try again.
     pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue) {
         let has_work = |sender: &Self| queue.len() > 0 || !sender.resume_candidates.is_empty();
         if self.is_appending || !has_work(self) {
@@ -133,7 +140,8 @@ impl MessageSender {
     }
 
     /// Returns a record that resumes a group, or else one for the oldest notifications. Returns `None` if
-    /// there is no such work, or if it must wait for another shard.
+    /// there is no such work, or if the directory is not up to date: some shard's part has not reached
+    /// `filled_at`, or the offset of the oldest notification.
     fn next_record(&mut self, ctx: &LiveContext, queue: &Queue) -> Option<NotificationsSent> {
         let (filled_at, directory) = (self.filled_at?, self.directory.lock());
         // Without presence rules, the other shards may have stopped updating the directory. There is no need
@@ -165,8 +173,8 @@ struct RecordBuilder<'a> {
 }
 
 impl RecordBuilder<'_> {
-    /// Returns a group's companion group, or `None` if the group is not watched or the name would be too
-    /// long.
+    /// Returns a group's companion group, or `None` if the group is not watched, or if its name plus the
+    /// suffix is too long for a group name.
     fn companion_of(&self, group: &GroupName) -> Option<GroupName> {
         let rule = self.ctx.state.rules().presence_rule(group.as_str())?;
         GroupName::new(&format!("{group}{}", rule.suffix)).ok()
@@ -190,12 +198,14 @@ impl RecordBuilder<'_> {
         }
     }
 
-    /// Returns a record for the oldest notifications. If the oldest one's group has become too large, returns
-    /// the record that suspends that group instead. Returns `None` if the queue is empty, or if the oldest
-    /// notification's offset is after `at`.
+    /// Returns a record that sends the messages for the oldest notifications, and removes those
+    /// notifications. If the oldest one's group has become too large, returns the record that suspends that
+    /// group instead. Returns `None` if the queue is empty, or if the directory does not reflect the oldest
+    /// notification's record yet, because its offset is after `self.at`.
     fn record_for_oldest(&self, queue: &Queue) -> Option<NotificationsSent> {
         let (mut sent, mut bytes) = (NotificationsSent::default(), 0);
-        // The index in `sent.messages` of each group's list. All watchers that need the list share it.
+        // For each group, the index in `sent.messages` of the message that lists its members. All watchers
+        // that need the list become recipients of that one message.
         let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
         let entries = queue.iter_from(0).map(|(_, entry)| entry).take(NOTIFICATIONS_PER_RECORD_MAX);
         for entry in entries.take_while(|entry| entry.notification.offset <= self.at) {
@@ -203,8 +213,10 @@ impl RecordBuilder<'_> {
                 (entry.notification.key(), &entry.notification.group, entry.notification.kind);
             let is_first = sent.removed_for_watchers.is_empty();
             let is_suspended = self.ctx.state.suspended_groups().contains(group);
-            // A notification is outdated if its group has since been suspended or resumed. The watchers were
-            // told of that change, so it needs no message.
+            // A `Suspended` notification is meant for a suspended group, and the other kinds for a group that
+            // is not. If the group is now in the other state, the notification is outdated and gets no
+            // message: the watchers are told when a group is suspended or resumed, and get a new list when it
+            // is resumed.
             let is_outdated = is_suspended != (kind == PresenceKind::Suspended);
             let companion = self.companion_of(group).filter(|_| !is_outdated);
             if let Some(companion) = companion.clone().filter(|_| !is_suspended && self.is_too_large(group)) {
@@ -232,17 +244,19 @@ impl RecordBuilder<'_> {
             sent.removed_for_watchers.push(key);
         }
         for PresenceMessage { recipients, .. } in &mut sent.messages {
-            // A watcher may be owed the list twice, as when it joins just before the rules change.
+            // A watcher may have two notifications that ask for the list: one from its join, for example, and
+            // one from a change of rules, after which every watcher gets a new list.
             recipients.sort_unstable();
             recipients.dedup();
         }
         (!sent.removed_for_watchers.is_empty()).then_some(sent)
     }
 
-    /// Returns the message for a notification. Returns `None` if the message is too large, which only a very
-    /// long user id can cause. That happens only if the session with that user id has already left the group.
-    /// If it were still a member, the list of members would be too large too, and the group would be
-    /// suspended.
+    /// Returns the message for a notification, or `None` if it would exceed `bytes_max`.
+    ///
+    /// That happens only for the join or leave of a session that has a very long user id and is no longer in
+    /// the group. If the session were still a member, the list of members would be too large as well, and the
+    /// caller would have suspended the group without calling this function.
     fn message(&self, entry: &Entry, companion: GroupName) -> Option<PresenceMessage> {
         let Entry { notification, members } = entry;
         let (group, identity, event) =

@@ -6,9 +6,10 @@
 //!                      `-> notification --> leader --> handler --> `NotificationsSent`
 //! ```
 //!
-//! Applying a record makes a *notification* for each change that the hub's rules ask about. Notifications are
-//! part of the fold, and are stored in their session's chunk. So all gateways have the same ones, and a new
-//! leader continues with those that are left. Only the leader sends them.
+//! When a record is applied, each join or leave that the hub's rules select for presence makes a
+//! *notification*. Notifications are part of the fold, and are stored in their session's chunk. So all
+//! gateways have the same ones, and a new leader continues with those that are left. Only the leader sends
+//! them. Its `NotificationsSent` records remove the notifications, and carry the messages for watchers.
 //!
 //! * `queue`: a queue of notifications. Companion groups and event handlers have one each.
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
@@ -112,8 +113,13 @@ impl Presence {
         }
     }
 
-    /// Makes the notifications for one session that has joined or left one group. If the group is watched,
-    /// also enters the change into the directory.
+    /// Makes the notifications for one session that has joined or left `group`:
+    ///
+    /// * One for event handlers, if the rules ask for this event.
+    /// * If `group` is watched: one for its watchers, unless it is suspended. Suspended or not, the change is
+    ///   also entered into the directory.
+    /// * If the session has joined a companion group: one for the session itself, as a new watcher. It will
+    ///   get the list of the watched group's members, or be told that the watched group is suspended.
     fn notify(&mut self, ctx: &ApplyContext, subject: &EventSubject, group: &GroupName, kind: PresenceKind) {
         let (rules, is_join) = (ctx.rules(), kind == PresenceKind::Joined);
         if rules.has_presence_event(group.as_str(), is_join) {
@@ -133,8 +139,9 @@ impl Presence {
         }
     }
 
-    /// Queues a notification for the watchers of `group`. For a join or a leave, `members` is the group's
-    /// number of members afterwards, if this shard knows it.
+    /// Queues a notification for the watchers of `group`. For `Joined` and `Left`, `subject` is the session
+    /// that has joined or left, and `members` is the group's number of members afterwards, if this shard
+    /// knows it. For the other kinds, `subject` is the one watcher that gets the message.
     fn push_for_message(
         &mut self,
         ctx: &ApplyContext,
@@ -168,14 +175,16 @@ impl Presence {
         }
     }
 
-    /// Completes a record that was applied in batches. If it is a `NotificationsSent` record, removes its
-    /// notifications. The watchers of a group that it resumes have missed changes, and get a new list.
+    /// Completes a bulk record after its last batch. Does nothing unless it is a `NotificationsSent` record,
+    /// in which case the notifications that it lists are removed from the queues. If the record resumes a
+    /// group, that group's watchers have missed changes, so they get a new list of members.
     pub fn finish_bulk(&mut self, ctx: &ApplyContext) {
         let Body::NotificationsSent(sent) = &ctx.record.body else { return };
         sent.removed_for_watchers.iter().for_each(|key| self.watcher_queue.remove(key));
         sent.removed_for_handlers.iter().for_each(|key| self.handler_queue.remove(key));
         match sent.messages.first().filter(|_| sent.changes_suspension) {
-            // Members may have left while the record was in flight.
+            // The record suspends the group. Members may have left while the record was in flight, so the
+            // group may already be small enough to be resumed.
             Some(message) if message.is_suspended => self.message_sender.consider_resuming(&message.group),
             Some(message) => self.refresh_watchers(ctx, &message.companion),
             None => {}
@@ -203,7 +212,8 @@ impl Presence {
         }
     }
 
-    /// Sends the messages that had to wait for the hub's other shards.
+    /// Tries again to send the presence messages that had to wait until the hub's other shards had applied
+    /// the log as far as this one.
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.message_sender.on_timer(ctx, &self.watcher_queue);
     }
@@ -218,8 +228,9 @@ impl Presence {
         }
     }
 
-    /// Handles a record of this shard that has been read back. If it is a `NotificationsSent` record, the
-    /// sender that proposed it, `event_sender` or `message_sender`, may propose its next one.
+    /// Handles a record that this shard has proposed, once it has been read back. If it is a
+    /// `NotificationsSent` record, the sender that proposed it, `event_sender` or `message_sender`, may
+    /// propose its next one.
     #[inline]
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::NotificationsSent(sent) = &validated.record.body else { return };
@@ -252,7 +263,8 @@ impl Presence {
     }
 }
 
-/// Builds a notification that is caused by the record being applied. The queue assigns its index.
+/// Builds a notification that is caused by the record being applied. Its `index`, which numbers the
+/// notifications that one record causes for one session, is set later by `Queue::push`.
 fn notification(
     ctx: &ApplyContext,
     subject: EventSubject,

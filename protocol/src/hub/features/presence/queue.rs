@@ -31,9 +31,9 @@ pub struct Queue {
 #[derive(Debug)]
 pub struct Entry {
     pub notification: PresenceNotification,
-    /// The group's number of members after the change, if this shard could count them at that time. Only the
-    /// leader can, from its `Directory`, the list of members across all shards. This number is not part of
-    /// the fold.
+    /// For a join or a leave that watchers are told about, the group's number of members right after it.
+    /// `None` if this shard could not count them at that time. Only the leader can, from its `Directory`, the
+    /// list of members across all shards. So this number is not part of the fold.
     pub members: Option<usize>,
 }
 
@@ -56,7 +56,8 @@ impl Queue {
         self.insert(notification, members);
     }
 
-    /// Adds a notification that already has its index.
+    /// Adds a notification that already has its index, such as one from a checkpoint. Replaces any
+    /// notification with the same key.
     pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
         self.bytes += memory_bytes(&notification);
         let replaced = self.numbers.insert(sort_key(notification.key()), self.next_number);

@@ -60,8 +60,8 @@ pub fn on_timer(ctx: &mut LiveContext) {
     }
 }
 
-/// Proposes the next report, and starts collecting a new one. Discards the report instead if the shard is not
-/// live.
+/// Proposes the next report, and starts collecting a new one. The report is discarded if the shard is not
+/// live: this boot's start record has not taken effect yet, or the log has declared the boot gone.
 fn propose(ctx: &mut LiveContext) {
     let report = std::mem::take(&mut ctx.reports.next);
     if ctx.role.is_live() {

@@ -6,6 +6,7 @@
 //! needs.
 //!
 //! * [`retained_log`]: the hub-wide state.
+//! * `restarts`: the gateway restarts that lie within the retained log.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
 
 pub mod page;
@@ -22,9 +23,9 @@ use retained_log::RetainedLog;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
 
-/// In a hub with subscriptions, every completed message may allow a higher log start. To write fewer
-/// `LogStart` records, the leader checks the log start only this many milliseconds after a record is applied,
-/// or once the log has grown by `CHECK_BYTES`.
+/// The time from applying a record to the next check of the log start in a hub with subscriptions, in
+/// milliseconds. There, every completed message may allow a higher log start, so checking at once would write
+/// too many `LogStart` records. A hub without subscriptions checks after every batch.
 const CHECK_DELAY_MS: u64 = 5_000;
 /// The growth of the log, in bytes, after which the leader checks the log start without waiting for
 /// `CHECK_DELAY_MS`.
@@ -37,7 +38,7 @@ pub struct RetentionUpkeep {
     charge: ShareCharge,
     /// True while a `LogStart` record is in flight.
     is_appending: bool,
-    /// The value of `HubState::applied_bytes` when the log start was last checked.
+    /// The total size of the applied records (`HubState::applied_bytes`) when the log start was last checked.
     checked_bytes: u64,
     /// The deadline of the timer for the next check of the log start, if the timer is set.
     deadline: Option<Time>,
@@ -101,7 +102,8 @@ impl RetentionUpkeep {
     }
 }
 
-/// Returns true in the leader's shard 0.
+/// Returns true in the only shard that proposes `LogStart` records: shard 0 of the hub's leader, or of its
+/// only gateway.
 fn may_move_start(ctx: &LiveContext) -> bool {
     ctx.sessions.shard_id().index == 0 && ctx.role.leads(ctx.state)
 }

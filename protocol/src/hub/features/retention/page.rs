@@ -50,21 +50,28 @@ pub struct Cursor {
     /// The position of `progress.next`, which binds the cursor to the log's epoch.
     position: Position,
     progress: Progress,
-    /// The hub's time when the previous page was read. The next page may be read at a gateway whose clock is
-    /// behind. That gateway uses this time instead, so that it does not list a message that the backward
-    /// search has already skipped as expired.
+    /// The time against which the previous page checked whether messages had expired. The next page uses this
+    /// time if its own gateway's clock is earlier. Otherwise a `PageStart::Last` listing could include a
+    /// message that it did not count among the newest `n`, because that message had expired.
     now: Time,
 }
 
 /// The point that a listing has reached, and its bounds.
+///
+/// A listing reads forwards. For `PageStart::Last(n)`, a *backward search* comes first: it counts `n`
+/// messages back from the newest, to find the listing's first message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Progress {
     /// The place to look at next. There need not be a message at it. While `left_to_find` is not 0, the
     /// listing searches backwards from here for its first message.
     next: MessageRef,
-    /// Messages published before this time are skipped, until the listing has its first message. `None` after
-    /// that, and for a listing that starts at a position. If the messages at `next` are gone, the listing
-    /// skips ahead while this is `Some`, and fails with `PageError::Compacted` if it is `None`.
+    /// `Some` while the listing is looking for its first message: the earliest time at which that message may
+    /// have been published, or 0 for `PageStart::Last`. `None` once the listing has a message, and always for
+    /// `PageStart::After`.
+    ///
+    /// This also decides what happens if the messages at `next` are no longer kept. With `Some`, the listing
+    /// skips ahead to the oldest kept message. With `None`, that would leave a hole in the listing, so it
+    /// fails with `PageError::Compacted`.
     since: Option<Time>,
     /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
     left_to_find: u32,
@@ -121,8 +128,8 @@ pub struct HistoryPage {
 pub enum PageError {
     /// The group has no history rule, and the hub has no log retention.
     NotKept,
-    /// Messages after the page's start may be gone, or the log never had that position. Contains the position
-    /// right before the oldest message that is kept.
+    /// Messages after the page's start may no longer be kept, or the start is a position of another epoch or
+    /// beyond the log's end. Contains the position right before the oldest message that is kept.
     Compacted(Position),
 }
 
@@ -135,8 +142,9 @@ pub struct PageReader {
     now: Time,
     messages_max: usize,
     progress: Progress,
-    /// An offset that the log must have reached, or else the page's start is a position that never existed.
-    /// For a position of another epoch, it is higher than any real offset.
+    /// The offset that the page continues after, or 0 if the page does not start at a position or cursor. If
+    /// the hub has not applied this offset, the page fails with `PageError::Compacted`. A position of another
+    /// epoch gets a value above any real offset, so it always fails.
     required_offset: Offset,
     /// The last offset of this page. The first call of `plan` sets it, so that new records can't keep the
     /// page from ending.
@@ -226,15 +234,17 @@ impl PageReader {
         });
         let log = retained.map(|(log, _)| log);
         let buffer_start = buffer.as_ref().map(|buffer| {
-            // A record may have several messages, and the buffer may have pruned only the first of them.
+            // The buffer is complete from the record after its last pruned message on. It may start earlier,
+            // within the record of that message, if only some of the record's messages were pruned.
             let oldest = buffer.messages().next().map(|message| message.message_ref);
             MessageRef::after(buffer.pruned()).min(oldest.unwrap_or(MessageRef::after(buffer.pruned())))
         });
         let oldest =
             log_start.map(MessageRef::at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
-        // If there is a retained log, leave a buffer without messages out of the computation of `first`. Such
-        // a buffer could give a position before the log start. That position would be refused as soon as the
-        // buffer pruned a message, even though the log still had all later messages.
+        // `first` is the position from which the application is told that it can list all kept messages. If
+        // there is a retained log, an empty buffer does not count. Its position could lie before the log
+        // start, and would then be refused as soon as the buffer pruned any message, even though the log
+        // still had every message after that position.
         let counts = |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
         let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
         let firsts = log_start.map(before).into_iter().chain(buffer_first);
@@ -275,8 +285,8 @@ impl PageReader {
         }
 
         if let Some(since) = progress.since {
-            // The log's index says where messages from this time begin. If that is the log start, skip
-            // nothing: the buffer may have older messages that are wanted too.
+            // Skip the spans of the log that are older than `since`. If no readable span is older, don't even
+            // skip to `log_start`: the buffer may have wanted messages from before it.
             let skip_to = log.map(|log| log.start_since(since)).filter(|offset| Some(*offset) > log_start);
             progress.next = progress.next.max(oldest).max(MessageRef::at(skip_to.unwrap_or_default()));
         }
@@ -314,8 +324,8 @@ impl PageReader {
         (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(from.offset)
     }
 
-    /// Processes the next record of the current scan. Returns true if the scan needs another record, in which
-    /// case the log has one.
+    /// Processes the next record of the current scan. Returns true if the scan needs another record. That
+    /// record is already in the log, so the caller need not wait for an append.
     pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
         self.scanned_bytes += record.encoded_bytes() as u64;
         let Scan { from, to, ref skipped, .. } = self.scan;
@@ -357,13 +367,17 @@ impl PageReader {
         self.trimmed_before = first.max(MessageRef::after(self.scan.from.offset).offset);
     }
 
-    /// Adds a message that was published at `time` to the page, unless the listing is still skipping messages
-    /// before `Progress::since`. Returns false, without adding the message, if the page was already full.
+    /// Offers the page a message that was published at `time`:
+    ///
+    /// * If the page is full, returns false. The next page starts with this message.
+    /// * If the message is older than `Progress::since`, skips it and returns true.
+    /// * Otherwise adds it and returns true.
     fn push(&mut self, message_ref: MessageRef, message: Message, time: Time) -> bool {
         self.progress.next = message_ref;
         self.is_full = self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
         if !self.is_full && self.progress.since.is_none_or(|since| time >= since) {
-            // Gateways' clocks differ, so later messages may have earlier times. They must not be left out.
+            // Stop filtering by time after the first message. Gateways' clocks differ, so a later message may
+            // have a time before `since`, and must still be listed.
             self.progress.since = None;
             self.message_bytes += message.payload.bytes.len() + message.metadata.bytes();
             self.messages.push((Message { revision: Some(message_ref.offset.0), ..message }, time));

@@ -3,10 +3,10 @@
 //!
 //! The first is its downtime, which does not count towards the age of a message.
 //!
-//! The second is whether it ended an epoch, as a start from a restored backup does. A message's *idempotency
-//! key*, by which workers recognise a repeated delivery, contains the epoch in which the message was
-//! published. That key must stay the same after a restore. Of the epoch, the key contains only the *prefix*:
-//! its upper 64 bits.
+//! The second is whether it ended an epoch, as a start from a restored backup does. Workers recognise a
+//! repeated delivery of a message by its *idempotency key*, which contains the epoch's *prefix*: its upper 64
+//! bits. The key must stay the same after a restore, so it uses the epoch in which the message was published,
+//! even if that epoch has ended.
 
 use std::collections::BTreeMap;
 

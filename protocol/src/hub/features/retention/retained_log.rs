@@ -4,9 +4,10 @@
 //! The store has the records themselves, including those that the fold has ignored. A reader can't tell which
 //! those are, so this state lists them in the *skip list*.
 //!
-//! The list has only records that `HubState::validate` ignores. A session's shard may ignore further records,
-//! but the list does not need them, because they have no messages. The shard would also ignore a publish with
-//! a duplicate ack id, but such a publish is never appended (R7).
+//! The list has only the records that hub-wide validation (`HubState::validate`) ignores. A record can also
+//! be ignored because of its session's state, which only that session's shard knows. Such records need not be
+//! listed, because they have no messages for a group. The one exception would be a publish that repeats an
+//! ack id, but that is never appended (R7).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -150,9 +151,12 @@ impl RetainedLog {
             + self.deletion_bytes
     }
 
-    /// Adds the next record of the log to the spans, whether it took effect or not, and notes a deletion of
-    /// history or an ignored message. A `LogStart` record that takes effect is left out. `time` is the fold's
-    /// time. `period_ms` is about the time for which records are retained, which sets the duration of spans.
+    /// Adds the next record of the log to the spans, whether it took effect or not. Only a `LogStart` record
+    /// that takes effect is left out. Also notes the record if it deletes a group's history, and adds it to
+    /// the skip list if it was ignored and has a message for a group.
+    ///
+    /// `time` is the fold's time. `period_ms` is about the time for which records are retained, which sets
+    /// the duration of spans.
     pub fn add(&mut self, offset: Offset, record: &Record, takes_effect: bool, time: Time, period_ms: u64) {
         match &record.body {
             // If this record were added to a span, that span would expire and cause another `LogStart`
@@ -237,7 +241,8 @@ impl RetainedLog {
             (start, bytes) = (span.end, bytes.saturating_sub(span.bytes));
         }
         if self.skipped.len() >= SKIPPED_RANGES_MAX {
-            // Pass more ranges than necessary, or every further range would need a `LogStart` record.
+            // Give up about 1/`SPAN_DIVISOR` of the ranges at once. If only the oldest were given up, every
+            // new range would need another `LogStart` record.
             let kept = SKIPPED_RANGES_MAX - SKIPPED_RANGES_MAX / SPAN_DIVISOR as usize;
             start = start.max(self.skipped[self.skipped.len() - kept].end);
         }

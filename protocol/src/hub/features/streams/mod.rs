@@ -8,9 +8,10 @@
 //! it is idle, or if one of its records could not be stored or was *fenced*: ignored because its producer
 //! epoch is no longer current. The leader ends the streams of a session that has ended.
 //!
-//! The official JavaScript client continues its streams after a resume only once it gets `Connected` again.
-//! So a session gets that message on a new socket if it has an open stream or an *unconfirmed end*: the end
-//! of a stream that its client may not have learned of.
+//! The official JavaScript client continues its streams after a resume only once it gets a second `Connected`
+//! message. So that message is sent after a resume if the session has an open stream or an *unconfirmed end*:
+//! the end of a stream that its client may not have learned of. An end is reported in a `StreamClosed`
+//! message, and is confirmed by the pong to a later ping.
 
 pub mod open;
 
@@ -76,9 +77,15 @@ pub struct StreamEnds {
 }
 
 impl StreamEnds {
-    /// Reacts to a `Streamed` record that was applied or ignored. Sends the publisher the `StreamAck` that a
-    /// start or an end is owed, fails the stream if this shard's record was fenced, and ends streams that are
-    /// left without a session.
+    /// Reacts to a `Streamed` record that was applied or ignored:
+    ///
+    /// * If the publisher's session no longer exists, the leader ends that session's open streams.
+    /// * If this shard appended the record and it was fenced, fails the stream.
+    /// * If the record is an end that this shard decided on, and was ignored although the stream is still
+    ///   open, checks again whether the stream must end.
+    /// * If a start took effect, sends the publisher a `StreamAck`.
+    /// * If an end took effect, sends a `StreamAck` if one is still owed and the stream has not failed. Then
+    ///   reports the end.
     pub fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord, streamed: &Streamed) {
         let Streamed { stream, change, number } = streamed;
         let is_own = validated.resolves_append_of(ctx.proposer)
@@ -161,8 +168,9 @@ impl StreamEnds {
         }
     }
 
-    /// On the leader, ends the streams whose session has ended, and that an earlier leader or boot has left
-    /// open.
+    /// Handles a change in the hub's live boots. If this gateway is the leader, it ends all open streams
+    /// whose session has ended. The previous leader, or this gateway before a restart, may not have got to
+    /// them.
     pub fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
         for session in ctx.state.streams().sessions() {
             self.cancel_without_session(ctx, session);
@@ -196,7 +204,8 @@ impl StreamEnds {
         {
             let progress = ctx.sessions[key].streams.get_or_insert_default().progress(&open.stream.id);
             let deadline = progress.active_at.map(|since| idle_deadline(open, since));
-            // A part that arrived in time may still wait for the log or for a rate limit.
+            // Don't end the stream while a request that arrived by the deadline is pending. It may be a part
+            // that is waiting for the log or for a rate limit.
             if deadline.is_some_and(|due| due <= ctx.now && oldest_pending.is_none_or(|time| time > due))
                 && !std::mem::replace(&mut progress.is_ending, true)
             {
@@ -239,8 +248,9 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Sends the session's socket the messages that are due: `Connected`, the unconfirmed ends, and a ping to
-/// confirm them. Returns the time of the next ping, if one is needed.
+/// Sends the session's socket the messages that are due: the second `Connected` after a resume, a
+/// `StreamClosed` for each unconfirmed end, and a ping whose pong will confirm those ends. Returns the time
+/// of the next ping, if one is needed.
 fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool) -> Option<Time> {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Session { identity, streams, resume_token, outbox, retention_seconds, .. } = &mut ctx.sessions[key];
@@ -284,16 +294,17 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
 /// before that ping, so those ends are now confirmed.
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
-    // Requests that are still pending may have been sent before the client learned of the ends.
+    // A pending request may have been sent before the client learned of the ends. So a start request that has
+    // arrived by now may still be a retry for an ended stream, and not a new stream with the same id.
     let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
     if let Some(streams) = &mut session.streams {
         streams.confirm_ends(handle.attach_id, ping.sent_at, repeats_until);
     }
 }
 
-/// Fails the streams that have records in the session's batch, whose append has definitely failed. A
-/// `StreamNack` response could ask for the parts again, but the official JavaScript client would not resend
-/// them.
+/// Handles the definite failure of the append of the session's batch, by failing each stream that has a
+/// record in that batch. The protocol can ask for parts again, with a `StreamNack` response, but the official
+/// JavaScript client would not resend them.
 pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     let records = ctx.sessions[key].requests.unresolved_records();
     let failed: Vec<_> = records.filter(|record| matches!(record.body, Body::Streamed(_))).cloned().collect();
@@ -305,8 +316,9 @@ pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Fails a stream because one of its records could not be stored or was fenced. The publisher is told at
-/// once, because the log may be unable to store the stream's end for a while.
+/// Fails a stream because one of its records could not be stored or was fenced. If that record was the start,
+/// the stream never opened. Otherwise the stream accepts no more requests, and is ended with `error`. The
+/// publisher is sent `StreamClosed` at once, because the log may be unable to store that end for a while.
 fn fail(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -331,11 +343,14 @@ fn fail(
     }
 }
 
-/// Returns false for a `StreamNack` that must not be sent. A `StreamNack` refuses a part, and names the part
-/// number that the stream expects next. That number was chosen on the assumption that the parts before the
-/// refused one in the session's batch take effect. Clients take the number as an ack of all parts below it,
-/// so it must match `open`, the session's open streams in the applied state (R3). Returns true for any other
-/// kind of response.
+/// Returns true if `response` may be sent now that its batch is resolved. `open` holds the session's open
+/// streams in the applied state.
+///
+/// Only a `StreamNack` can become invalid. It refuses a part and names the part number that the stream
+/// expects next, which clients take as an ack of all lower numbers. The number was computed before the
+/// append, assuming that the batch's earlier parts would take effect. If they did not, the `StreamNack` would
+/// acknowledge parts that were never published (R3). So it is valid only if the stream is open and expects
+/// that number.
 pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
     let Downstream::StreamNack { stream_id, next_number, .. } = response else { return true };
     open.get(stream_id).is_some_and(|open| open.next_number == *next_number)

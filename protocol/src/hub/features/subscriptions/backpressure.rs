@@ -7,9 +7,13 @@
 //!
 //! Both are checked only before the append (R4). A shard counts its own appends in flight against
 //! `backlog_max`, but can't see those of other shards and gateways, so the backlog may exceed that limit.
-//! Some records are also exempt: see `Admission::admit`. `backlog_bytes_max` refuses publishes only under
-//! `BacklogPolicy::Refuse`. A publish is refused instead of being delayed, because a delayed publish would
-//! block the settlements that its session sends after it.
+//! Some records are also exempt: see `Admission::admit`.
+//!
+//! `backlog_bytes_max` refuses publishes only under `BacklogPolicy::Refuse`. Under `BacklogPolicy::Skip`, the
+//! subscription drops its oldest messages to stay within the limit.
+//!
+//! A publish is refused rather than delayed, because a delayed publish would block the settlements that its
+//! session sends after it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,7 +25,8 @@ use crate::log::{BacklogPolicy, Body, Offset, Proposer, Settlement};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
 /// The growth of the log, in bytes, after which the backlogs' sizes are measured again. Measuring them for
-/// each publish would cost too much (R15), so that is done only while a backlog is at its byte limit.
+/// every append would cost too much (R15). It is done for every append only while a backlog is at its byte
+/// limit, so that publishes are accepted again as soon as it has shrunk.
 const MEASURE_INTERVAL_BYTES: u64 = 16 << 10;
 
 /// The refusal of a publish because of a subscription's backlog.
@@ -70,9 +75,12 @@ impl BacklogLimit {
 #[derive(Debug, Default)]
 pub struct Backpressure {
     /// The messages that have passed `Admission::admit` and are being appended, oldest first. The fold may
-    /// not count them yet. There is one entry for each message and each subscription with a `backlog_max`
-    /// that takes it. An entry is a pair: the counter from the key of the append's last record, and the
-    /// subscription's id.
+    /// not count them yet. A message has one entry for each subscription that takes it and has a
+    /// `backlog_max`.
+    ///
+    /// An entry is `(counter, subscription id)`. A shard numbers the records that it proposes
+    /// (`AppendKey::counter`), and `counter` is the number of the last record in the message's append. The id
+    /// is the offset of the record that created the subscription.
     in_flight: VecDeque<(u64, Offset)>,
     /// Like `in_flight`, for the admitted messages whose append has not begun. Each entry is a subscription's
     /// id.
@@ -111,7 +119,7 @@ impl Backpressure {
     }
 
     /// Counts the admitted messages as in flight until the last record of their append is resolved.
-    /// `last_counter` is the counter in that record's key.
+    /// `last_counter` is that record's `AppendKey::counter`.
     #[inline]
     pub fn on_append(&mut self, last_counter: u64) {
         if !self.admitted.is_empty() {
@@ -153,11 +161,14 @@ impl Backpressure {
 }
 
 impl<'a> Admission<'a, '_> {
-    /// Checks a record that is otherwise ready to be appended, and counts its messages if it is admitted.
-    /// `can_refuse` is false if the record's sender would not learn of a refusal, which exempts the record
-    /// from `backlog_max`. A transaction with settlements is exempt from `backlog_bytes_max`, and also from
-    /// the `backlog_max` of each subscription in which it completes a delivery. Subscriptions take no stream
-    /// parts, so streams are not checked here.
+    /// Checks a record that is otherwise ready to be appended, and counts its messages if it is admitted. The
+    /// error names the subscription and the limit that it has reached. There are these exemptions:
+    ///
+    /// * If `can_refuse` is false, `backlog_max` does not apply. Pass false for a client's request without an
+    ///   ack id, because the client would not learn of the refusal.
+    /// * A transaction with settlements is exempt from `backlog_bytes_max`, and from the `backlog_max` of
+    ///   each subscription in which it completes a delivery.
+    /// * Records of streams are always admitted here, because subscriptions take no stream parts.
     pub fn admit(&mut self, body: &Body, can_refuse: bool) -> Result<(), (&'a Subscription, BacklogLimit)> {
         let settlements = match body {
             Body::Published(_) | Body::Sent(_) => &[][..],

@@ -9,8 +9,8 @@
 //!   |---- head: in memory ----|---- gap ----|---- tail: in memory ----|
 //! ```
 //!
-//! The *tail* collects the messages that are published during the last scans of a gap. Without it, a steady
-//! flow of messages would keep the gap from ever closing.
+//! The *tail* collects the messages that are published once a scan has been planned to reach the gap's end.
+//! Without it, each of them would extend the gap, and a steady flow would keep the gap from ever closing.
 
 use std::collections::VecDeque;
 
@@ -20,9 +20,9 @@ use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::log::{MessageRef, Offset, QueuedMessage, Time};
 use crate::session::MemoryBudget;
 
-/// Returns true if buffers may take messages that no worker can get yet. Buffers are charged to the memory
-/// share for hub-wide state, which requests need too, so they take such messages only while less than half of
-/// that share is used.
+/// Returns true if there is enough memory to buffer messages in advance, before a worker can take them. That
+/// is the case while less than half of the memory share for hub-wide state is used. Buffers are charged to
+/// that share, and must leave room for the other hub-wide state that requests create.
 pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
     budget.hub_state_bytes() < budget.hub_state_bytes_max() / 2
 }
@@ -103,8 +103,9 @@ impl Buffer {
         }
     }
 
-    /// Frees the waiting messages that the cursor has passed. Also frees the copies of open messages, unless
-    /// the subscription has an open message that is not leased.
+    /// Frees the messages that the cursor has passed. Also frees the copies of open messages if all of the
+    /// subscription's open messages are leased, because none then waits to be delivered again or to be
+    /// published as a dead letter.
     pub fn free_unneeded(&mut self, subscription: &Subscription) {
         self.head.remove_before(subscription.cursor());
         if !self.open.list.is_empty() && subscription.open().all(|open| open.is_leased()) {
@@ -141,8 +142,8 @@ impl Buffer {
     }
 
     /// Plans a scan of the start of the gap, or returns `None` if there is no gap. The scan collects messages
-    /// until they use `bytes_max` of memory. If it is planned to reach the gap's end, the buffer starts a
-    /// tail, unless it has one.
+    /// until they use `bytes_max` of memory. With 0, it only finds the place and time of the first message.
+    /// If the scan's range reaches the gap's end, the buffer starts a tail, unless it has one.
     pub fn scan_gap(
         &mut self,
         subscription: &Subscription,

@@ -33,7 +33,8 @@ impl DeadLetter<'_> {
         let others =
             message.metadata.iter().filter(|(key, _)| additions.iter().all(|(added, _)| added != key));
         let entries = others.chain(additions.iter().map(|(key, value)| (*key, value.as_str())));
-        // This can't fail, because the limits of delivered metadata allow for the longest additions.
+        // This can't exceed the size limits: those of `Metadata::delivered` are higher than a publisher's, by
+        // enough for the longest possible `additions`.
         let metadata = Metadata::delivered(entries).unwrap_or_else(|_| message.metadata.clone());
         let selection = Selection::unfiltered(Audience::Group(group.clone()));
         let message = Sent { selection, ttl_seconds: 0, payload: message.payload.clone(), metadata };

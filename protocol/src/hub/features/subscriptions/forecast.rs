@@ -17,11 +17,12 @@ use crate::wire::Outcome;
 pub struct Capacity {
     /// The number of further messages that the workers' credit allows them to take.
     pub credit: usize,
-    /// The number of further messages that `outstanding_max` allows to be open.
+    /// The number of further messages that may be open, under the subscription's `outstanding_max` setting.
     pub openable_count: usize,
 }
 
-/// The capacity that each record in flight will add to one subscription, by the counter in the record's key.
+/// The capacity that each record in flight will add to one subscription. A record is identified by its
+/// *counter* (`AppendKey::counter`), which increases with each record that the shard proposes.
 #[derive(Debug, Default)]
 pub struct Forecast(VecDeque<(u64, Capacity)>);
 

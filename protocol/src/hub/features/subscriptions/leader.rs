@@ -20,8 +20,9 @@ pub const SCANS_MAX: usize = 4;
 /// message may be copied for a thousand subscriptions, which would otherwise fill the store's queue for all
 /// writers.
 const APPENDING_BYTES_MAX: usize = 8 << 20;
-/// The limit on the memory of one subscription's buffer, in bytes. A scan may take the buffer beyond the
-/// limit by half of the limit, plus one message.
+/// The limit on the memory of one subscription's buffer, in bytes. It is lower if the hub has many
+/// subscriptions: see `HUB_BUFFER_BYTES_MAX`. A scan can make the buffer as large as 1.5 times the limit,
+/// plus one message.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
@@ -50,16 +51,17 @@ pub struct Leader {
     appending_bytes: usize,
     /// The subscriptions that wait for `appending_bytes` to fall below its limit.
     append_queue: VecDeque<Offset>,
-    /// The counter, from the append key, of this shard's newest record that has been added to the forecasts.
-    /// A *forecast* predicts the further leases that records in flight will make possible.
+    /// The counter of the newest record that has been added to the forecasts. A shard numbers the records
+    /// that it proposes with an increasing *counter* (`AppendKey::counter`). A *forecast* predicts the
+    /// further leases that the shard's records in flight will make possible.
     forecast_through: u64,
-    /// This shard's records up to this counter are taken to be no longer in flight, and are removed from the
-    /// forecasts.
+    /// This shard's records up to this counter have been read back or may have failed, so the forecasts no
+    /// longer include them.
     resolved_through: u64,
     /// The sum of the entries' `counted_bytes`.
     buffered_bytes: usize,
-    /// The value of `HubState::applied_bytes` at the last check of the subscriptions with
-    /// `BacklogPolicy::Skip`.
+    /// The total size of the applied records (`HubState::applied_bytes`) when the subscriptions with
+    /// `BacklogPolicy::Skip` were last checked.
     checked_bytes: u64,
 }
 
@@ -172,8 +174,8 @@ impl Leader {
         }
     }
 
-    /// Notes that the record in flight for a subscription has been read back, or has definitely failed. After
-    /// a failure, the next record waits until `retry_at`.
+    /// Notes that the record in flight for the subscription `id` has been read back, or has definitely
+    /// failed. The subscription's next record is not proposed before `retry_at`. Pass `Time(0)` for no delay.
     pub fn on_resolved(&mut self, id: Offset, retry_at: Time) {
         self.appending_bytes -= self.appending.remove(&id).unwrap_or(0);
         if let Some(entry) = self.entries.get_mut(&id) {
@@ -312,8 +314,9 @@ impl Leader {
             ctx.timers.set_earlier(&mut entry.deadline, deadline, timer);
         }
 
-        // Even without workers, the first waiting message must be found: its age decides when it becomes a
-        // dead letter, and the log before it can be trimmed.
+        // The gap is scanned either to refill the buffer, or just to search for the first waiting message.
+        // The search is needed even without workers: that message's age decides when it becomes a dead
+        // letter, and the log before it can be trimmed.
         let bytes_max = buffer_bytes_max(subscriptions) / 2;
         let is_refill = needs_refill && entry.buffer.is_low(bytes_max);
         let is_search = entry.buffer.is_low(1) && entry.buffer.first_published_at().is_none();

@@ -93,10 +93,12 @@ impl SubscriptionUpkeep {
         self.pulls.is_empty() && !self.leader.as_ref().is_some_and(|leader| leader.is_scanning())
     }
 
-    /// Passes a record to the pulls and the leader's state right after its validation, and creates that state
-    /// if this shard needs it. This can't wait until the record is fully applied. Validation has already
-    /// added the record's messages to the subscriptions, and the leader may plan between two batches of a
-    /// transaction, so the leader's buffers must have those messages by then.
+    /// Passes a record that has just been validated to the pulls and to the leader's state. Creates the
+    /// leader's state if this is the leader's shard 0 and has none yet.
+    ///
+    /// This can't wait until the record is fully applied, which may take several batches for a transaction.
+    /// Validation has already counted the record's messages as waiting in their subscriptions. The leader may
+    /// plan its next record between those batches, so its buffers must have the messages by then.
     #[inline]
     pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if self.is_used || ctx.state.subscriptions().is_some() {
@@ -160,9 +162,10 @@ impl SubscriptionUpkeep {
     pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
         let Some(leader) = &mut self.leader else { return };
         leader.discard_forecasts();
-        // After an indefinite failure, workers may have been unable to renew, so leases get a grace period in
-        // which they don't expire. A definite failure may mean that the store is full. Leases must then still
-        // expire, so that the backlog can shrink.
+        // If the append's outcome is unknown, the store may be unreachable, so that workers can't renew their
+        // leases. Start a grace period, in which no lease expires. Don't do so after a definite failure,
+        // which may mean that the store is full: leases must then still expire, so that the backlog can
+        // shrink.
         if certainty == FailureCertainty::Indefinite {
             leader.restart_grace(now);
         }

@@ -20,9 +20,8 @@ use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 pub const LEADER_RECORD_BYTES_MAX: usize = 256 << 10;
 /// The approximate encoded size of a dead letter without its payload, metadata and group, in bytes.
 const DEAD_LETTER_BYTES: usize = 128;
-/// While messages are leased, a backlog may exceed `backlog_bytes_max` by their size, plus
-/// `backlog_bytes_max` divided by this number. The second amount allows for the other bytes of the records
-/// that lease them. The whole allowance is at most `backlog_bytes_max`. See `skip_above_bytes`.
+/// The other bytes of `Assigned` records, besides the leased messages' payloads and metadata, are allowed for
+/// as `backlog_bytes_max` divided by this number. See `skip_above_bytes`.
 const LEASE_ROOM_DIVISOR: u64 = 16;
 
 /// Determines the work that is due for one subscription.
@@ -72,7 +71,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the plan. If several records are due, it has only the most urgent one. Records that end open
-    /// messages come before deliveries, because `outstanding_max` limits the number of open messages.
+    /// messages come before deliveries, because they make room under `outstanding_max`, the subscription's
+    /// limit on open messages.
     pub fn plan(&self) -> Plan {
         let has_credit = self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
         let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
@@ -89,15 +89,18 @@ impl<'a> Planner<'a> {
         Plan { record, open_to_read, needs_refill, deadline }
     }
 
-    /// Returns the time at which a message expires. Downtime doesn't count: no worker could take the message
-    /// then, and a wall clock that is ahead at a start looks the same.
+    /// Returns the time at which a message has been kept for the subscription's `retention_seconds`, and so
+    /// expires. The gateway's downtime doesn't count, for two reasons. No worker could take the message
+    /// meanwhile. And a gateway that starts with its wall clock wrongly ahead sees the error as downtime,
+    /// which must not expire messages.
     fn retention_end(&self, published_at: Time) -> Time {
         let log = self.ctx.state.readable_log();
         let downtime_ms = log.map_or(0, |log| log.restarts.downtime_ms_since(published_at));
         published_at.plus_ms(downtime_ms).plus_seconds(self.subscription.settings().retention_seconds.into())
     }
 
-    /// Returns the epoch in a message's idempotency key: the one in which it was published.
+    /// Returns the upper 64 bits of the epoch in which a message was published. They are part of its delivery
+    /// ids, by which workers recognise a repeated delivery, so they must not change with the log's epoch.
     fn epoch_prefix_of(&self, message: &QueuedMessage) -> u64 {
         let log = self.ctx.state.readable_log();
         let ended = log.and_then(|log| log.restarts.ended_epoch_of(message.origin.offset));
@@ -126,8 +129,8 @@ impl<'a> Planner<'a> {
         LEADER_RECORD_BYTES_MAX.min(self.ctx.config.response_bytes_max)
     }
 
-    /// Returns the cursor to store in a record that leases or ends `messages`. They must be any number of
-    /// open messages, followed by the first waiting ones without a gap.
+    /// Returns the cursor to store in a record that leases or ends `messages`. Those may include any open
+    /// messages. Any waiting messages among them must be the oldest waiting ones, with none left out.
     fn cursor_after(&self, messages: impl Iterator<Item = MessageRef>) -> MessageRef {
         let waiting = messages.filter(|message| *message >= self.subscription.cursor());
         self.buffer.cursor_after(waiting.count(), self.subscription)
@@ -167,11 +170,15 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the record that publishes the dead letters, if there are any. They include the waiting
-    /// messages that are past the subscription's retention. The record drops them instead if there is no dead
-    /// letter group, or if neither a subscription nor history keeps that group's messages. If the first dead
-    /// letter is not in memory, returns `None` and adds all dead letters that are open messages to
-    /// `open_to_read`.
+    /// Returns the record that ends dead letters, or `None` if there are none. They are the open messages
+    /// that have a `dead_reason`, followed by the waiting messages that are past the subscription's
+    /// retention.
+    ///
+    /// * If there is no dead letter group, or neither a subscription nor history keeps that group's messages,
+    ///   the record drops them.
+    /// * Otherwise it publishes them to that group, up to the first one that is not in memory.
+    /// * If they are to be published and the very first is not in memory, returns `None`, and adds the open
+    ///   ones to `open_to_read`.
     fn end_dead_messages(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let open: Vec<_> =
             self.subscription.open().filter_map(|open| Some((open, self.dead_reason(open)?))).collect();
@@ -223,10 +230,16 @@ impl<'a> Planner<'a> {
         Some(Body::Transaction(Transaction { user_id, items, advanced, ..Transaction::default() }))
     }
 
-    /// Returns an `Assigned` record with the messages that are due for another attempt, and then waiting
-    /// ones, as far as the workers' credit goes. The record ends before the first message that is not in
-    /// memory. If that leaves it empty, returns `None`, and asks in `open_to_read` for the due messages to be
-    /// read. All messages of a record have the same epoch.
+    /// Returns an `Assigned` record with the open messages that are due for another attempt, followed by
+    /// waiting messages. Returns `None` if no message can be assigned. The record ends before the first
+    /// message that:
+    ///
+    /// * no worker has credit for, or that would exceed `outstanding_max`, even with the `expected` capacity;
+    /// * is past the subscription's retention;
+    /// * would make the record too large;
+    /// * was published in another epoch than the first message, because the record names only one epoch; or
+    /// * is not in memory. If that is the first due open message, all due ones are added to `open_to_read`,
+    ///   unless that set is already in use for dead letters.
     fn assign(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let is_due = |open: &&OpenMessage| {
             matches!(open.state, OpenState::Backoff { until } if until <= self.ctx.now)
@@ -294,10 +307,12 @@ impl<'a> Planner<'a> {
 
 /// Returns the size of the backlog above which `BacklogPolicy::Skip` drops messages, in bytes.
 ///
-/// That size is `backlog_bytes_max` plus an allowance for leased messages, because the `Assigned` record that
-/// leases a message writes it to the log again. Without the allowance, delivering the oldest message of a
-/// full backlog would take the backlog over its limit. That very message would then be dropped, and workers
-/// could complete nothing.
+/// That size is `backlog_bytes_max`, plus an allowance while any message is leased. The allowance is the size
+/// of the leased messages plus `backlog_bytes_max / LEASE_ROOM_DIVISOR`, but at most `backlog_bytes_max`.
+///
+/// It is needed because the `Assigned` record that leases a message writes it to the log again, which
+/// enlarges the backlog. Without the allowance, delivering the oldest message of a full backlog would take
+/// the backlog over its limit. That very message would then be dropped, and workers could complete nothing.
 fn skip_above_bytes(subscription: &Subscription) -> u64 {
     let limit = subscription.settings().backlog_bytes_max;
     let leases = subscription.open().filter(|open| open.is_leased());

@@ -1,10 +1,14 @@
 //! Pulls: the application's requests for a subscription's next messages.
 //!
-//! A pull is a worker that is removed from its subscription as soon as a record leases messages to it. The
-//! pull is answered from the fold, when messages are leased to it or when its `Leave` record takes effect.
-//! When its wait ends, its timer only proposes that `Leave` record. If the timer answered the pull, an
-//! `Assigned` record in flight could still lease a message to the pull, and nobody would receive that
-//! message.
+//! A pull becomes a worker of its subscription with a `Join` record. It is answered when the fold removes
+//! that worker again, which happens as soon as one of these records takes effect:
+//!
+//! * an `Assigned` record that leases messages to the pull;
+//! * the pull's `Leave` record, which is proposed when its wait ends; or
+//! * the deletion of the subscription.
+//!
+//! The end of the wait does not itself answer the pull. If it did, an `Assigned` record in flight could still
+//! lease a message to the pull, and nobody would receive that message.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +60,8 @@ impl Pulls {
     }
 
     /// Proposes the `Join` record with which a pull becomes a worker of its subscription, and sets the pull's
-    /// timer. Answers with an error instead if the shard is not live, or the record is refused before the
-    /// append.
+    /// timer. Answers the pull with an error if the record is refused before the append, or if the shard is
+    /// not live: this boot's start record has not taken effect yet, or the boot is gone.
     pub fn start(&mut self, ctx: &mut LiveContext, request: PullRequest) {
         let PullRequest { id, subscription, messages_max, wait_ms } = request;
         if !ctx.role.is_live() {

@@ -11,6 +11,10 @@
 //!    `---- retention ------+--------------------------------> dead-lettered or skipped
 //! ```
 //!
+//! `Assigned` and `Advanced` are records of the leader. `complete`, `abandon` and `deadLetter` are a worker's
+//! settlements. *Retention* means that the message has become older than the subscription's
+//! `retention_seconds`. A *skipped* message is dropped without being published as a dead letter.
+//!
 //! Waiting messages are not stored here, only counted. They are the matching messages in the log from the
 //! *cursor* on.
 
@@ -72,8 +76,8 @@ pub struct Subscription {
     pub(super) workers: Workers,
 }
 
-/// Returns the memory that a subscription reserves, in bytes. The amount covers as many open messages as
-/// `outstanding_max` allows, so that processing a backlog never needs more.
+/// Returns the memory that a subscription reserves, in bytes. The amount covers `outstanding_max` open
+/// messages, the most that the subscription may have, so that processing a backlog never needs more.
 pub fn reserved_bytes(settings: &SubscriptionSettings) -> usize {
     let pattern_bytes: usize = settings.groups.iter().map(String::len).sum();
     SUBSCRIPTION_BYTES
@@ -185,9 +189,11 @@ impl Subscription {
     }
 
     /// Returns the number of waiting messages, not counting those that were published before the subscription
-    /// was created. The result is 0 once the cursor is past the newest message, whatever the stored count
-    /// says. A message that the cursor has wrongly passed over is then missing from the counts, so
-    /// `SubscriptionStatus::imbalance` reveals the mistake.
+    /// was created.
+    ///
+    /// Once the cursor is past the newest message, the result is 0 even if `self.waiting` is not. The two
+    /// differ only if a bug has moved the cursor over a message. That message then counts as received, but
+    /// not as waiting, open or ended, which `SubscriptionStatus::imbalance` detects.
     pub fn waiting(&self) -> u64 {
         if self.is_caught_up() { 0 } else { self.waiting }
     }
@@ -224,6 +230,7 @@ impl Subscription {
         self.settings = settings;
     }
 
+    /// Postpones the end of every current lease by `extra_ms`.
     pub(super) fn extend_leases(&mut self, extra_ms: u64) {
         for open in self.open.values_mut() {
             if let OpenState::Leased { until } = &mut open.state {

@@ -9,14 +9,15 @@ use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
 
 /// A request to read a part of the log. It also collects the messages that are found there.
 ///
-/// The scan covers only records that the shard has validated, and has its own copy of their skip list. So it
-/// stays correct however the hub changes meanwhile.
+/// The scan covers only records that the shard has already validated, and has its own copy of the list of
+/// those that the fold ignored. So it stays correct however the hub changes meanwhile.
 #[derive(Debug)]
 pub struct LogScan {
     /// The subscription's id: the offset of the record that created it.
     pub(super) subscription: Offset,
     patterns: Patterns,
-    /// The open messages to look for, or `None` to collect waiting messages.
+    /// If set, only the messages at these places are collected: open messages that the leader needs to read
+    /// again. If `None`, the scan collects waiting messages: all that match `patterns`.
     pub(super) wanted: Option<BTreeSet<MessageRef>>,
     /// The offset of the last record to read.
     pub(super) last: Offset,
@@ -34,9 +35,9 @@ pub struct LogScan {
 }
 
 impl LogScan {
-    /// Plans a scan from `start` up to the record at `last`, but of no more than about `SCAN_BYTES` of the
-    /// log. The scan collects messages until they use `bytes_max` of memory. If `bytes_max` is 0, it collects
-    /// none, and only finds the place and time of the first message.
+    /// Plans a scan from `start` through the record at `last`. It ends earlier if that is more than about
+    /// `SCAN_BYTES` of the log. The scan collects messages until they use `bytes_max` of memory. If
+    /// `bytes_max` is 0, it collects none, and only finds the place and time of the first message.
     pub(super) fn new(
         subscription: &Subscription,
         log: &RetainedLog,

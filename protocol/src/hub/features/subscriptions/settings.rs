@@ -7,9 +7,9 @@ use crate::session::GroupPattern;
 
 /// The maximum number of group patterns in a subscription.
 pub const SUBSCRIPTION_PATTERNS_MAX: usize = 10;
-/// The highest value of `outstanding_max`.
+/// The highest value of `outstanding_max`, the setting that limits a subscription's open messages.
 pub const OUTSTANDING_MAX: u32 = 1_000;
-/// The highest value of `deliveries_max`.
+/// The highest value of `deliveries_max`, the setting that limits the delivery attempts per message.
 pub const DELIVERIES_MAX: u32 = 100;
 /// The valid values of `retention_seconds`: one minute to 30 days.
 const RETENTION_SECONDS: RangeInclusive<u32> = 60..=30 * 86_400;

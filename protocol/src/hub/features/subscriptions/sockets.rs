@@ -8,10 +8,15 @@ use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, Offset, WorkerChange};
 use crate::wire::{ConnectionId, SubscriptionName};
 
-/// Handles a record that this shard proposed and has read back. If the record has added a worker whose socket
-/// or session has ended in the meantime, proposes that worker's `Leave` record. If the socket is still
-/// attached, sets the session's `has_workers` instead. Call this before the subscribe request is answered,
-/// because the pending request tells which socket subscribed.
+/// Handles a record that this shard proposed and has read back. Does nothing unless the record has made a
+/// session a worker. Then there are two cases:
+///
+/// * The socket that subscribed is still attached. Sets the session's `has_workers`, so that
+///   `on_socket_ended` makes the worker leave later.
+/// * That socket or the session has ended during the append. Proposes the worker's `Leave` record now.
+///
+/// Call this before the subscribe request is answered, because only the pending request tells which socket
+/// subscribed.
 #[inline]
 pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let Body::Worker(WorkerChange::Join { subscription, connection_id: Some(id), .. }) =

@@ -14,8 +14,8 @@ pub struct SubscriptionStatus {
     pub settings: SubscriptionSettings,
     /// The offset of the record that created the subscription.
     pub created: Offset,
-    /// A position up to and including which all of the subscription's messages have been completed,
-    /// dead-lettered or skipped.
+    /// A position up to and including which all of the subscription's messages have ended. A message ends
+    /// when it is completed, published as a dead letter, or *skipped*, which means dropped.
     pub position: Position,
     /// The number of messages that no worker has got yet. Those that were published before the subscription
     /// was created are not counted.
@@ -30,7 +30,8 @@ pub struct SubscriptionStatus {
     pub workers: u64,
     /// The totals since the subscription's creation.
     pub counts: SubscriptionCounts,
-    /// The approximate size of the log from `position` on, in bytes. Its limit is `backlog_bytes_max`.
+    /// The approximate size of the log from `position` on, in bytes. Its limit is
+    /// `settings.backlog_bytes_max`.
     pub backlog_bytes: u64,
 }
 
@@ -68,8 +69,9 @@ impl SubscriptionStatus {
         }
     }
 
-    /// Returns the number of messages by which the counts fail to balance. It is 0 if each received message
-    /// is waiting, open, completed, dead-lettered or skipped, and only one of these.
+    /// Returns the number of messages by which the counts fail to balance. It is 0 if each message that the
+    /// subscription has received is in exactly one of these states: waiting, open, completed, dead-lettered
+    /// or skipped.
     pub fn imbalance(&self) -> u64 {
         let SubscriptionCounts { received, completed, dead_lettered, skipped, .. } = self.counts;
         received.abs_diff(self.waiting + self.outstanding + completed + dead_lettered + skipped)

@@ -141,7 +141,8 @@ impl Subscriptions {
     }
 
     /// Applies a record that concerns only subscriptions. `log_start` is the first offset that can be read,
-    /// and `time` is the fold's time. Fails if the record must be ignored.
+    /// and so the earliest at which a new subscription may start. `time` is the fold's time. Fails if the
+    /// record must be ignored.
     pub fn apply(
         &mut self,
         offset: Offset,
@@ -160,8 +161,8 @@ impl Subscriptions {
     }
 
     /// Applies a record that publishes and takes effect: adds its messages to the subscriptions that take
-    /// them, and applies a transaction's settlements and dead letters. A transaction must have passed
-    /// `check_transaction`.
+    /// them. If it is a transaction, it must have passed `check_transaction`, and `apply_transaction` runs
+    /// first.
     pub fn apply_publish(&mut self, offset: Offset, body: &Body, time: Time) {
         if let Body::Transaction(transaction) = body {
             self.apply_transaction(offset, transaction, time);
@@ -212,9 +213,10 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Returns true if a subscription with these settings could get its own dead letters back. They would
-    /// circle for ever, and multiply wherever two subscriptions take them, because the backlog limits don't
-    /// apply to the publishing of dead letters.
+    /// Returns true if a subscription with these settings could get its own dead letters back, directly or as
+    /// the dead letters of other subscriptions. Such messages would circle for ever, and multiply wherever
+    /// two subscriptions take them. The backlog limits would not stop that, because they don't apply to the
+    /// publishing of dead letters.
     fn has_dead_letter_cycle(&self, settings: &SubscriptionSettings) -> bool {
         let (patterns, mut seen) = (Patterns::new(settings), BTreeSet::new());
         let mut groups: Vec<&GroupName> = settings.dead_letter_group.iter().collect();
@@ -263,7 +265,8 @@ impl Subscriptions {
         Some(result)
     }
 
-    /// Applies the `Worker` record that `boot` has appended at `offset`. Removing a worker always succeeds.
+    /// Applies the `Worker` record that `boot` has appended at `offset`, which adds or removes a worker. Only
+    /// adding can fail.
     fn change_worker(
         &mut self,
         offset: Offset,
@@ -301,15 +304,16 @@ impl Subscriptions {
         self.by_id.values_mut().for_each(|found| found.extend_leases(extra_ms));
     }
 
-    /// Checks that the subscription exists, and that `previous`, which a record of the leader names, is still
-    /// its `Subscription::previous`. If it is not, the leader planned the record from an outdated state, and
-    /// the record must be ignored (R14).
+    /// Checks that a record of the leader is not outdated. Each such record names, as `previous`, the offset
+    /// of the leader's last record for the subscription, or of the subscription's creation if there was none.
+    /// Fails if the subscription does not exist, or if another record of the leader has taken effect for it
+    /// since `previous`. The record was then planned from an old state, and must be ignored (R14).
     fn check_previous(&self, name: &SubscriptionName, previous: Offset) -> Result<(), IgnoreReason> {
         let is_current = self.get(name).is_some_and(|subscription| subscription.previous() == previous);
         if is_current { Ok(()) } else { Err(IgnoreReason::ConditionFailed) }
     }
 
-    /// Applies the `Assigned` record at `offset`.
+    /// Applies the `Assigned` record at `offset`, with which the leader leases messages to workers.
     fn assign(&mut self, offset: Offset, assigned: &Assigned, time: Time) -> Result<(), IgnoreReason> {
         self.check_previous(&assigned.subscription, assigned.previous)?;
         let lessees = self.update(&assigned.subscription, |found| found.assign(offset, assigned, time));
@@ -317,15 +321,21 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Applies the `Advanced` record at `offset`.
+    /// Applies the `Advanced` record at `offset`, with which the leader ends leases that have run out, drops
+    /// messages and moves the cursor.
     fn advance(&mut self, offset: Offset, advanced: &Advanced, time: Time) -> Result<(), IgnoreReason> {
         self.check_previous(&advanced.subscription, advanced.previous)?;
         self.update(&advanced.subscription, |found| found.advance(offset, advanced, false, time));
         Ok(())
     }
 
-    /// Checks a transaction's conditions on subscriptions. It changes nothing, because another of the
-    /// transaction's conditions may still fail.
+    /// Checks a transaction's conditions on subscriptions:
+    ///
+    /// * Its settlements must be well-formed, and each must name a lease that is still current.
+    /// * If it has `advanced`, it is the leader's transaction for publishing dead letters, and must pass
+    ///   `check_previous`.
+    ///
+    /// This changes nothing, because another of the transaction's conditions may still fail.
     pub fn check_transaction(&self, transaction: &Transaction) -> Result<(), IgnoreReason> {
         let Transaction { settlements, advanced, .. } = transaction;
         let is_current = |Settlement { subscription, delivery, .. }: &Settlement| {
@@ -339,7 +349,8 @@ impl Subscriptions {
             .try_for_each(|advanced| self.check_previous(&advanced.subscription, advanced.previous))
     }
 
-    /// Applies the settlements and dead letters of a transaction that takes effect.
+    /// Applies the settlements of a transaction that takes effect. If the transaction publishes dead letters,
+    /// also removes those messages from the subscription in which they died.
     fn apply_transaction(&mut self, offset: Offset, transaction: &Transaction, time: Time) {
         for settlement in &transaction.settlements {
             self.update(&settlement.subscription, |found| found.settle(settlement, time));

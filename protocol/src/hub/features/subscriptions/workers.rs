@@ -33,8 +33,8 @@ impl Load {
         Self { leases: self.leases + 1, bytes: self.bytes + u64::from(bytes) }
     }
 
-    /// Returns true if these leases are within the worker's `credit` and `bytes_max`. A single lease may
-    /// exceed `bytes_max`.
+    /// Returns true if the number of these leases is within the worker's `credit`, and the total size of
+    /// their messages is within its `bytes_max`. The size is not checked if there is only one lease.
     fn fits(self, worker: &Worker) -> bool {
         self.leases <= worker.credit && (self.leases == 1 || self.bytes <= worker.bytes_max)
     }
@@ -64,8 +64,8 @@ impl Workers {
         self.queue.iter().find(|worker| worker.connection_id.as_ref() == Some(id))
     }
 
-    /// Adds a worker at the back of the queue, and removes its session's earlier worker, if any. If there is
-    /// none to remove, fails when the subscription already has `WORKERS_MAX` workers.
+    /// Adds a worker at the back of the queue. If its session is a worker already, the new worker replaces
+    /// the old one. Otherwise this fails if the subscription already has `WORKERS_MAX` workers.
     pub fn add(&mut self, worker: Worker) -> Result<(), SubscriptionError> {
         if worker.connection_id.as_ref().is_some_and(|id| self.sessions.contains(id)) {
             self.remove_where(|other| other.connection_id == worker.connection_id);
@@ -88,8 +88,8 @@ impl Workers {
         });
     }
 
-    /// Moves the workers that have got a message to the back of the queue, except for pulls, which are
-    /// removed. `served` has those workers' ids, the offsets of their `Join` records.
+    /// Notes that the workers in `served` have got messages. Each is identified by the offset of its `Join`
+    /// record. A session moves to the back of the queue. A pull is removed, because it is answered only once.
     pub fn mark_served(&mut self, served: impl Iterator<Item = Offset>) {
         for joined in served {
             let index = self.queue.iter().position(|worker| worker.joined == joined);
@@ -98,7 +98,7 @@ impl Workers {
         }
     }
 
-    /// Counts a lease of `bytes` against a session's credit.
+    /// Counts a lease against a session's credit. `bytes` is the size of the leased message.
     pub fn add_lease(&mut self, id: &ConnectionId, bytes: u32) {
         let load = self.loads.entry(id.clone()).or_default();
         *load = load.plus(bytes);

@@ -51,15 +51,17 @@ pub enum ParseError {
     ExpectedOneName,
     #[error(transparent)]
     InvalidName(#[from] NameError),
-    /// The data is not in the named format: JSON or base64.
+    /// The message data is malformed. The field names the expected format: JSON or base64.
     #[error("the data is not valid {0}")]
     InvalidData(&'static str),
     #[error("the request is invalid: {0}")]
     InvalidRequest(#[from] DecodeError),
 }
 
-/// Parses a non-blank line. Calls `next_ack_id` if the command needs an ack id, except for a request written
-/// as JSON, which is taken as it is.
+/// Parses a non-blank line.
+///
+/// `next_ack_id` supplies the ack id for `join`, `leave`, `send`, `json`, `binary` and `event`. A line that
+/// starts with `{` is a complete request in JSON, which has an ack id only if the user has written one.
 ///
 /// # Errors
 /// Fails if the line is not a valid command.

@@ -23,8 +23,8 @@ pub struct Connector {
     pub display_url: String,
     target: Arc<Target>,
     tls: Option<Arc<ClientConfig>>,
-    /// The time for which the client keeps trying to reconnect, and roughly that for which it retries a
-    /// request.
+    /// The value of `--retry-seconds`: how long the client keeps trying to reconnect, and roughly how long it
+    /// retries a request that the gateway refuses with a temporary error.
     retry_seconds: u32,
     client: Option<Client>,
 }
@@ -107,14 +107,15 @@ impl Connector {
     }
 }
 
-/// Turns the client library's events, such as a disconnect, into notices for the user, with one notice for
-/// each series of retries.
+/// Turns the client library's events, such as a disconnect, into *notices*: status lines for the user. A
+/// series of retries gets only one notice.
 #[derive(Default)]
 pub struct Notices {
     /// True if the user has been told that the client is trying to connect or resume, and it has not
     /// succeeded yet. Further failed attempts get no notice.
     is_connecting: bool,
-    /// The error message of the last request that was retried. A retry after the same message gets no notice.
+    /// The gateway's error message for the last request that the client retried. A retry gets a notice only
+    /// if its error message differs from this one.
     last_refusal: String,
 }
 

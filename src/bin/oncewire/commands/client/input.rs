@@ -24,16 +24,17 @@ pub fn stdin_lines() -> Lines {
 /// Starts a line editor. Returns the entries typed at the prompt and a printer that writes above the prompt,
 /// or `None` if the terminal does not support line editing.
 ///
-/// A pasted entry may have several lines. Reading stops after an entry with a line that satisfies
-/// `is_last_line`.
+/// An *entry* is the text that the user submits at one prompt. It has several lines if the user has pasted
+/// them. `is_last_line` recognises a line that ends the input, such as `quit`. An entry that contains such a
+/// line is still returned, but no further prompt is shown.
 pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrinter>)> {
     let mut editor =
         DefaultEditor::with_config(rustyline::Config::builder().auto_add_history(true).build()).ok()?;
     let printer = editor.create_external_printer().ok()?;
     let mut is_finished = false;
     let entries = std::iter::from_fn(move || {
-        // Showing another prompt after the last line would leave the terminal in raw mode when the process
-        // exits.
+        // A prompt puts the terminal in raw mode until it is answered. After the last line the process exits,
+        // so another prompt would leave the terminal in that mode.
         if is_finished {
             return None;
         }

@@ -26,8 +26,8 @@ use super::runner::{self, OnSignal};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
-/// Before a request's outcome is printed, the messages that have already arrived are printed, up to this
-/// many. Without this limit, a flood of messages could keep the outcome from ever being printed.
+/// The maximum number of already received messages that are printed ahead of a request's outcome (its ack or
+/// its error). Without a limit, a flood of messages could keep the outcome from ever being printed.
 const MESSAGES_BEFORE_ACK_MAX: usize = 100;
 
 /// Arguments of `client`.
@@ -78,8 +78,8 @@ pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     })
 }
 
-/// An event or frame that a callback of the client has received. The callbacks send it to the main loop,
-/// which does all the printing.
+/// An event, such as a disconnect, or a sent or received WebSocket frame. The client library passes these to
+/// callbacks, which forward them to the main loop, because that does all the printing.
 enum Report {
     Event(Event),
     Frame(Direction, Bytes),
@@ -96,8 +96,8 @@ enum Step {
 
 /// The read-eval-print loop of `oncewire client`.
 struct Repl {
-    /// The client of the current session. `None` before the first session is open, and while a session is
-    /// lost.
+    /// The client of the current session. `None` before the first session is open, and from the loss of a
+    /// session until the `connect` command opens a new one.
     client: Option<Client>,
     display_url: String,
     /// True if the output is one JSON object per line (`--json`).
@@ -118,8 +118,9 @@ struct Repl {
     notices: Notices,
     report_sender: mpsc::UnboundedSender<Report>,
     /// Receives the events and frames from the client's callbacks. The channel is unbounded, but can't grow
-    /// forever. While the main loop is blocked in printing, it acknowledges no messages, so the gateway ends
-    /// the session once the session's outbox is full.
+    /// forever. It only backs up while the main loop is blocked in printing, and no messages are acknowledged
+    /// during that time. If messages keep arriving, the session's outbox on the gateway fills up and the
+    /// gateway ends the session, so no more frames arrive.
     reports: mpsc::UnboundedReceiver<Report>,
 }
 
@@ -288,8 +289,10 @@ impl Repl {
         Ok(())
     }
 
-    /// Prints the outcome of `request`, and updates `groups` after a successful join or leave. Returns a
-    /// request's failure as an error, for the caller to report.
+    /// Handles the outcome of `request`. After a successful join or leave, updates `groups`.
+    ///
+    /// If the request has an ack id, prints its outcome: with `--json` always, and otherwise only on success.
+    /// If the request has failed, returns the reason as an error, which the caller must show to the user.
     fn print_outcome(&mut self, request: &Upstream, result: Result<Ack, Error>) -> Result<(), Failure> {
         let description = describe(request);
         match request.ack_id() {
@@ -346,8 +349,11 @@ impl Repl {
         self.print(&escape_controls(&format!("connected to {}{user}, connection id {id}", self.display_url)))
     }
 
-    /// Prints the failure at a prompt, so that the user can continue. In a script, or if standard output is
-    /// closed, returns it instead.
+    /// Decides whether `failure` ends the run:
+    ///
+    /// - If the commands come from a script, or standard output is closed, returns `failure`, which ends the
+    ///   run.
+    /// - Otherwise prints it and returns `Ok`, so that the user can continue at the prompt.
     fn report_or_fail(&mut self, failure: Failure) -> Result<(), Failure> {
         if !self.is_interactive || matches!(failure, Failure::BrokenPipe) {
             return Err(failure);

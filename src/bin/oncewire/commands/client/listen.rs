@@ -103,9 +103,11 @@ fn history_advice(connection: &ConnectionArgs) -> String {
     format!(" To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`")
 }
 
-/// Returns `Some` once the reader of the pipe on standard output has closed it, so that `listen | head -1`
-/// does not wait for a second message. Returns `None` immediately if the output cannot be watched, as with a
-/// file.
+/// Waits until standard output is a pipe whose reader has closed it, and returns `Some`. This lets `oncewire
+/// listen | head -1` end after the first message. Otherwise it would notice the closed pipe only when it
+/// prints a second one.
+///
+/// Returns `None` immediately if standard output cannot be polled, for example because it is a file.
 async fn stdout_closed() -> Option<()> {
     // Avoid `Sender::from_owned_fd`: it makes the pipe non-blocking, so printing to a full pipe would fail.
     let descriptor = std::io::stdout().as_fd().try_clone_to_owned().ok()?;

@@ -18,8 +18,8 @@ pub enum OnSignal {
     /// Close the session, and exit with 128 plus the signal's number.
     CloseSession,
     /// Let the signal kill the process, without closing the session. This is for the interactive prompt,
-    /// whose line editor puts the terminal in raw mode. A shell restores the terminal after a process is
-    /// killed by a signal.
+    /// whose line editor puts the terminal in raw mode. Exiting with a code would leave the terminal in that
+    /// mode, because a shell restores it only after a process has been killed by a signal.
     Terminate,
 }
 
@@ -50,14 +50,15 @@ pub fn run(
         connector.close().await;
         outcome
     });
-    // Do not wait for a hung DNS lookup.
+    // Dropping the runtime would wait for its blocking tasks, and one of those may be a DNS lookup that
+    // hangs.
     runtime.shutdown_background();
     outcome
 }
 
-/// Waits for a signal, and sends the exit code (128 plus the signal's number) to `run`, which interrupts the
-/// command. If `run` has not returned after `CLOSE_TIMEOUT`, for example because printing blocks, this
-/// function exits the process.
+/// Waits for SIGINT or SIGTERM, and sends the exit code (128 plus the signal's number) to `run` through
+/// `interrupt_tx`. `run` then interrupts the command and closes the session. If `run` has not returned after
+/// `CLOSE_TIMEOUT`, for example because printing blocks, this function exits the process.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {

@@ -99,9 +99,14 @@ pub enum Gateway {
     AccessKey { endpoint: Url, keys: Box<AccessKeys>, is_dev: bool },
 }
 
-/// Parses the value of `--connect`. If `connect` is `None`, the gateway is the `oncewire dev` at
-/// `dev_address`. A loopback HTTP URL without a query is also taken to be an `oncewire dev`, and gets its
-/// publicly known key.
+/// Parses `connect`, the value of `--connect`. It is one of:
+///
+/// - `None`: the gateway is the `oncewire dev` at `dev_address`.
+/// - A `ws` or `wss` URL: a client URL, which is used as it is.
+/// - An HTTP or HTTPS URL on loopback, without a query: the gateway is the `oncewire dev` at that URL.
+/// - Anything else: a connection string, which holds the endpoint and the access key.
+///
+/// For `oncewire dev`, the access key is the publicly known `DEVELOPMENT_KEY`.
 pub fn parse_gateway(connect: Option<&Secret>, dev_address: SocketAddr) -> Result<Gateway, Failure> {
     if let Some(problem) = connect.and_then(|secret| secret.problem()) {
         return Err(invalid_target_error(&problem.to_string()));

@@ -108,8 +108,8 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
     if !args.listen.ip().is_loopback() || !args.tls_listen.ip().is_loopback() {
         return Err(usage_failure("dev listens on loopback only, because its key is public; use serve"));
     }
-    // With a non-default --listen, pick any free admin port, so that a second `dev` does not also need
-    // --admin-listen.
+    // A non-default --listen suggests that another `dev` is running, and has the default admin port. So use
+    // port 0, which picks a free port, and the user need not pass --admin-listen as well.
     let admin_port = if args.listen.to_string() == DEVELOPMENT_ADDRESS { DEVELOPMENT_ADMIN_PORT } else { 0 };
     let overrides = Overrides {
         listen: Some(args.listen),

@@ -32,16 +32,21 @@ const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
 /// The supervisor gives up after this many children in a row are killed before they are ready.
 const FAILED_STARTS_MAX: u32 = 5;
 
-/// Runs the gateway in a child process, and starts a new child whenever SIGKILL ends one. Returns the exit
-/// code of the first child that exits by itself. Returns 0 if a stop signal arrives between two children, or
-/// ends a child that has not installed its signal handlers yet.
+/// Runs the gateway in a child process, and returns the exit code for the supervisor. What happens when a
+/// child ends depends on the cause:
 ///
-/// `build_command` builds the command from the listen addresses of the last child that became ready, if any.
+/// - It exits with a code: returns that code.
+/// - SIGKILL ends it, and no stop signal has been forwarded to it: starts a new child. If a stop signal
+///   arrives before that start, returns 0.
+/// - A forwarded stop signal ends it, because it has not installed its signal handlers yet: returns 0.
+/// - A signal ends it in any other case: fails.
+///
+/// `build_command` builds each child's command. Its argument is the listen addresses of the last child that
+/// became ready, and is empty until one has.
 ///
 /// # Errors
-/// Fails if a child cannot be started, or is repeatedly killed before it is ready. Also fails if a child dies
-/// of an unexpected signal. The expected ones are SIGKILL while no stop is requested, and a forwarded SIGTERM
-/// or SIGINT.
+/// Besides the last case above, fails if a child cannot be started, or if `FAILED_STARTS_MAX` children in a
+/// row are killed before they are ready.
 pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
     block_on(async {
         let mut signals = StopSignals::listen().context("can't listen for signals")?;

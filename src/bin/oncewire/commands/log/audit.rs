@@ -84,8 +84,8 @@ fn format_subscription(status: &SubscriptionStatus) -> String {
     )
 }
 
-/// Returns the command's result, which is a failure if any hub failed its audit. `results` has the result of
-/// [`print_audit`] for each hub.
+/// Returns the command's result, which is a failure if any hub failed its audit. `results` has one entry per
+/// hub, which is true if the hub passed.
 fn finish(results: &[bool]) -> Result<(), Failure> {
     match results.iter().filter(|is_ok| !**is_ok).count() {
         0 if results.is_empty() => print("there are no hubs"),

@@ -37,9 +37,15 @@ pub(super) fn run(
     }
 }
 
-/// Folds a hub's log. Returns a summary line, and an error message if the fold failed. `report` is the result
-/// of an earlier scan of the hub's files. If that scan found damage, the fold is skipped, and the summary
-/// says `damaged` but there is no error message.
+/// Checks that a hub's log can be folded. `report` is the result of an earlier `OfflineStore::scan` of the
+/// hub's files.
+///
+/// Returns a summary line and an optional error message:
+///
+/// - If `report` already lists damage, the fold is skipped. The summary says `damaged`, and there is no
+///   message, because the caller prints the problems in `report`.
+/// - If the fold fails, the summary says `damaged`, and the message says why.
+/// - Otherwise the summary says `ok`, and there is no message.
 fn verify(
     store: &OfflineStore,
     hub: &HubName,
@@ -114,8 +120,10 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Reads the files of the hub `hub_filter`, or of all hubs, and prints a description of each. With
-/// `should_fold`, folds each hub's log and prints that result instead. Fails if any hub is damaged.
+/// Reads the files of the hub `hub_filter`, or of all hubs. Fails if any hub is damaged.
+///
+/// - Without `should_fold` (`log inspect`), prints a description of each hub's files.
+/// - With `should_fold` (`log verify`), also folds each hub's log, and prints only a summary and any damage.
 fn scan_hubs(directory: &Path, hub_filter: Option<&HubName>, should_fold: bool) -> Result<(), Failure> {
     let store = OfflineStore::open(directory)?;
     let hubs = store.hubs(hub_filter)?;

@@ -53,8 +53,11 @@ pub fn fold_record(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
     }
 }
 
-/// Loads a hub's checkpoints. They refer to the messages in outboxes by log offset, so this also reads those
-/// messages from the log. `end` is the offset after the log's last record.
+/// Restores a hub's shards from its checkpoints. `end` is the offset after the log's last record.
+///
+/// For most messages in a session's outbox, a checkpoint stores only the place in the log. So this works in
+/// two steps: a *loader* collects the checkpoints, and then becomes a *resolver*, which picks those messages
+/// out of the log's records.
 fn restore(
     store: &OfflineStore,
     hub: &HubName,
@@ -72,7 +75,8 @@ fn restore(
             outcome = loader.load(key, checkpoint.covered_offset, checkpoint.bytes)
         }
         ScanItem::Record(offset, record) => {
-            // The store yields all checkpoints before the first record.
+            // The store yields all checkpoints before the first record, so at the first record the loader is
+            // complete and can become the resolver.
             if let Ok(resolver) = resolver.get_or_insert_with(|| into_resolver(std::mem::take(&mut loader))) {
                 resolver.read(offset, &record);
             }

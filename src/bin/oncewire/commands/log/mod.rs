@@ -143,9 +143,13 @@ impl LocationArgs {
     }
 }
 
-/// Returns the data directory: `given` if it is set, else the one that the configuration file `file` selects,
-/// else the one in `defaults`, which a container image may set. Returns `None` if none of these yields a
-/// directory.
+/// Returns the data directory, from the first of these sources that is present:
+///
+/// - `given`, the directory from a flag or an environment variable.
+/// - `file`, the gateway's configuration file. The result is `None` if it selects a store other than the disk
+///   store.
+/// - `defaults`, which a container image sets through environment variables. The result is `None` if it has
+///   no data directory.
 fn data_directory(
     given: Option<&Path>,
     file: Option<&Path>,

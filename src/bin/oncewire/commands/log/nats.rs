@@ -111,9 +111,9 @@ pub(super) async fn fold_hub(
     let RestoredHub { mut shards, applied, .. } =
         restore(&*log, &shard_config(config, hub), 1, BootId(0), &budget, CheckpointConfig::default())
             .await?;
-    // Read all stored records to check that they are readable, but fold only those that the checkpoints don't
-    // cover. If the fold needs records that were trimmed, `from` is before the first stored record and the
-    // read fails.
+    // Read all stored records to check that they are readable, but fold only those from `first_needed` on,
+    // which the checkpoints don't cover. If `first_needed` has already been trimmed from the log, the read
+    // starts there anyway, so that it fails and the gap is reported.
     let first_needed = applied.map_or(Offset(0), |applied| Offset(applied.0 + 1));
     let from = first_needed.min(log.bounds().await?.first);
     let (record_count, _) = read_to_end(&*log, from, |offset, record| {

@@ -119,8 +119,8 @@ struct Subscription {
     /// The position (`EPOCH.REVISION`) up to which all messages have been completed, dead-lettered or
     /// skipped.
     position: String,
-    /// The number of messages that no worker has received yet, not counting those that were published before
-    /// the subscription was created.
+    /// The number of messages that no worker has received yet. A subscription that was created with `--from`
+    /// may also hold messages that are older than itself. Those are not counted.
     waiting: u64,
     /// The number of messages that are leased, wait for their next attempt, or are about to be published as
     /// dead letters.
@@ -213,8 +213,11 @@ async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
     print(&format!("deleted subscription {name} in hub {}; unfinished messages: {unfinished}", client.hub))
 }
 
-/// Checks that the subscription holds dead letters, and then replays them. Each of its group patterns must
-/// name the dead-letter group of some subscription, without a wildcard, which could match live groups too.
+/// Checks that the subscription `args.name` collects only dead letters, and then replays them. Each of its
+/// group patterns must meet two conditions:
+///
+/// - It matches the dead-letter group of some subscription.
+/// - It has no wildcard, which could also match groups with ordinary messages.
 ///
 /// The check comes before the first pull, because pulling an ordinary message would use up one of that
 /// message's delivery attempts, possibly the last.

@@ -56,7 +56,8 @@ pub struct RestClient {
     client: HttpClient,
     endpoint: Url,
     keys: Box<AccessKeys>,
-    /// True if the key is that of `oncewire dev`.
+    /// True if `keys` holds the publicly known access key of `oncewire dev`. This only affects the advice in
+    /// error messages.
     is_dev: bool,
     pub hub: HubName,
 }

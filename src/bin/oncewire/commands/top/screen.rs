@@ -36,8 +36,8 @@ impl View {
     }
 }
 
-/// Renders the totals and the tables of `view`, dropping rows to fit `height`. Each table keeps at least one
-/// row, so the result may still be taller.
+/// Renders the totals and the tables of `view`, dropping rows to fit `height`. A table that has rows keeps at
+/// least one, so the result may still be taller.
 pub fn render(snapshot: &Snapshot, view: View, (height, width): (usize, usize)) -> Vec<String> {
     let mut lines = render_totals(&snapshot.overview, width);
     let tables = build_tables(snapshot)
@@ -165,7 +165,8 @@ fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Sna
     overview.node.is_some().then_some((View::Hubs, nodes)).into_iter().chain(lists).collect()
 }
 
-/// Builds a table from `list`, and adds the total number of rows to the first column's title.
+/// Builds a table with a row for each item of `list`. The first column's title also shows `list.total`, the
+/// number of items that the gateway found, which may be more than it returned.
 fn build_table<Row, const COLUMNS: usize>(
     list: &List<Row>,
     header: [&str; COLUMNS],
@@ -221,7 +222,8 @@ fn status_style(status: &str) -> Style {
     }
 }
 
-/// Formats a duration in the largest unit of which it has at least two, or else in seconds.
+/// Formats a duration in the largest unit of which it has at least two, or else in seconds. For example, 90
+/// minutes is `90 min`, and 150 minutes is `2 h`.
 fn format_duration(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "min")];
     let (unit_seconds, unit) =

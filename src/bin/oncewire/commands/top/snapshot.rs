@@ -11,7 +11,7 @@ use crate::failure::Failure;
 pub struct Snapshot {
     /// The gateway's health and traffic, with a row for each hub and for each gateway of the cluster.
     pub overview: Overview,
-    /// The sessions, ordered by the size of their outboxes.
+    /// The sessions, with the one whose outbox is closest to its limit first.
     pub connections: List<Connection>,
     pub groups: List<Group>,
     /// The sessions that ended recently, each with the reason.

@@ -60,8 +60,8 @@ impl Table {
         let total_width =
             widths.iter().map(|width| width + COLUMN_GAP.len()).sum::<usize>() - COLUMN_GAP.len();
         for _ in width..total_width {
-            // Take one character from the column that is widest compared with its title. A column that is
-            // only as wide as its title does not shrink.
+            // Take one character from the column that exceeds the width of its title by the most. A column
+            // that is only as wide as its title does not shrink.
             let columns = widths.iter_mut().zip(&self.header);
             let spare_widths = columns.map(|(width, title)| (*width - title.len(), width));
             if let Some((1.., width)) = spare_widths.max_by_key(|(spare_width, _)| *spare_width) {
