@@ -119,7 +119,7 @@ impl UrlTemplate {
         // The event name is not known yet. Use a marker instead: a string that occurs nowhere else in the
         // URL. Parse the URL to normalize it, and then split the result at the marker.
         let mut marker = "event".to_owned();
-        while occurs_in_url(&marker) {
+        while sample.as_str().contains(&marker) {
             marker.push('x');
         }
         let url = self.url(hub, &marker)?;
@@ -279,6 +279,11 @@ mod tests {
             "http://a.example/event/eventx/e"
         );
         assert_eq!(expand("http://[::1]:3000/{hub}", "h", "e"), "http://[::1]:3000/h");
+    }
+
+    #[test]
+    fn a_host_may_contain_the_word_event_in_any_case() {
+        assert_eq!(expand("https://EventHub.example/{event}", "chat", "e"), "https://eventhub.example/e");
     }
 
     #[test]
