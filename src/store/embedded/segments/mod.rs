@@ -1,5 +1,7 @@
 //! The list of segments of a hub's log: appending, reading, rolling over to a new segment, and trimming.
 //!
+//! Each segment is one redb database file.
+//!
 //! ```text
 //!   sealed, only read            active, written
 //! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
