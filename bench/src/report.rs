@@ -1,6 +1,5 @@
 //! Writes results: JSON on standard output, and tables on standard error.
 
-use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
