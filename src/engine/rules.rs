@@ -42,6 +42,8 @@ pub struct ObservedRules {
     pub difference: Option<RulesDifference>,
     /// True if the level is above this gateway's `feature_level_max`.
     pub exceeds_level_max: bool,
+    /// The size limit of the hub's log, in bytes, on which the wanted rules depend.
+    log_bytes_max: u64,
 }
 
 /// A change of rules that the configuration asks for, but that the gateway will not make without an operator.
@@ -122,8 +124,9 @@ impl Engine {
                     matches!(timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await, Ok(Ok(_)))
                 }
                 Ok(None) => {
-                    if let Some(ObservedRules { level, rules, .. }) = self.last_rules(&name) {
-                        self.report_rules(&name, level, &rules, self.wanted_rules(&config, &name).as_ref());
+                    if let Some(ObservedRules { level, rules, log_bytes_max, .. }) = self.last_rules(&name) {
+                        let wanted = self.wanted_rules(&config, &name, log_bytes_max);
+                        self.report_rules(&name, level, &rules, log_bytes_max, wanted.as_ref());
                     }
                     true
                 }
@@ -175,11 +178,12 @@ impl Engine {
         loop {
             let status = hub.rules_status().await?;
             let config = self.0.current_config.get();
-            let known = self.wanted_rules(&config, name);
-            self.report_rules(name, status.level, &status.rules, known.as_ref());
+            let log_bytes_max = hub.0.log.bytes_max();
+            let known = self.wanted_rules(&config, name, log_bytes_max);
+            self.report_rules(name, status.level, &status.rules, log_bytes_max, known.as_ref());
             // Until this gateway has heard from all others, it issues no command. If its own configuration
             // asks for no change, the hub can still be served.
-            let wanted = known.clone().unwrap_or_else(|| self.own_rules(&config, name));
+            let wanted = known.clone().unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
             match status.next_action(&wanted) {
                 None => {
                     let is_ready = !awaits_first_rules(&status, wanted.level);
@@ -201,8 +205,8 @@ impl Engine {
 
     /// Returns the level and rules that a hub should have, or `None` if this gateway has not been in its
     /// cluster long enough to have heard from all other gateways.
-    fn wanted_rules(&self, config: &Config, name: &HubName) -> Option<WantedRules> {
-        let own = self.own_rules(config, name);
+    fn wanted_rules(&self, config: &Config, name: &HubName, log_bytes_max: u64) -> Option<WantedRules> {
+        let own = self.own_rules(config, name, log_bytes_max);
         let Some(node) = &self.0.node else { return Some(own) };
         let (level, common_hash) = node.common_level_and_rules()?;
         let is_agreed = common_hash == Some(self.0.current_config.rules_hash(config));
@@ -210,42 +214,55 @@ impl Engine {
     }
 
     /// Returns the level and rules that a hub would get if this were its only gateway.
-    fn own_rules(&self, config: &Config, name: &HubName) -> WantedRules {
+    fn own_rules(&self, config: &Config, name: &HubName, log_bytes_max: u64) -> WantedRules {
         let (level, mut rules) = (config.feature_level(), config.rules(name.as_str()));
         if let Some(retention) = &mut rules.log_retention {
-            retention.bytes_max = self.retained_bytes_max(config, name);
+            retention.bytes_max = self.retained_bytes_max(config, name, log_bytes_max);
         }
         WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
     }
 
     /// Returns the size limit of a hub's retained log, in bytes. Unless the log is in memory, the configured
-    /// limit is capped at a fraction of the store's capacity.
-    fn retained_bytes_max(&self, config: &Config, name: &HubName) -> u64 {
+    /// limit is capped at a fraction of the store's capacity and of `log_bytes_max`, the log's own size limit.
+    fn retained_bytes_max(&self, config: &Config, name: &HubName, log_bytes_max: u64) -> u64 {
         let configured = config.retained_bytes_max(name.as_str());
         if config.hub(name.as_str()).durability == Durability::Memory {
             return configured;
         }
         let measured = self.0.store.capacity_bytes();
         let capacity = self.0.store_capacity_bytes.fetch_min(measured, Ordering::Relaxed).min(measured);
-        configured.min(capacity / LOG_RETENTION_DIVISOR)
+        configured.min(capacity.min(log_bytes_max) / LOG_RETENTION_DIVISOR)
     }
 
     /// Returns the size of the log, in bytes, that a subscription of a hub may keep from being trimmed. It is
     /// twice the size limit of log retention. A subscription that begins at the log start has the whole
     /// retained log as its backlog, so with equal limits it could be full from the moment it is created.
-    pub fn backlog_bytes_max(&self, name: &HubName) -> u64 {
-        self.retained_bytes_max(&self.0.current_config.get(), name).saturating_mul(2)
+    pub fn backlog_bytes_max(&self, name: &HubName, hub: &HubHandle) -> u64 {
+        self.retained_bytes_max(&self.0.current_config.get(), name, hub.0.log.bytes_max()).saturating_mul(2)
     }
 
     /// Stores a hub's level and rules as its `ObservedRules`, and logs the changes since the last call. Warns
     /// if something new prevents the hub from getting the `wanted` rules. `wanted` is `None` while they are
     /// unknown.
-    fn report_rules(&self, name: &HubName, level: u8, rules: &Rules, wanted: Option<&WantedRules>) {
+    fn report_rules(
+        &self,
+        name: &HubName,
+        level: u8,
+        rules: &Rules,
+        log_bytes_max: u64,
+        wanted: Option<&WantedRules>,
+    ) {
         let difference = wanted.and_then(|wanted| RulesDifference::find(level, rules, wanted));
         let exceeds_level_max = level > self.0.current_config.get().feature_level();
         let last = self.set_last_rules(
             name,
-            ObservedRules { level, rules: rules.clone(), difference: difference.clone(), exceeds_level_max },
+            ObservedRules {
+                level,
+                rules: rules.clone(),
+                difference: difference.clone(),
+                exceeds_level_max,
+                log_bytes_max,
+            },
         );
         if exceeds_level_max && !last.as_ref().is_some_and(|last| last.exceeds_level_max) {
             tracing::warn!(
@@ -274,14 +291,18 @@ impl Engine {
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn plan_rules_change(&self, name: &HubName) -> Result<Option<RulesChange>, CommandError> {
-        let rules = self.own_rules(&self.0.current_config.get(), name).rules;
-        if self.0.node.is_none() && self.last_rules(name).is_some_and(|last| last.rules == rules) {
+        let config = self.0.current_config.get();
+        let own_rules = |log_bytes_max| self.own_rules(&config, name, log_bytes_max).rules;
+        if self.0.node.is_none()
+            && self.last_rules(name).is_some_and(|last| last.rules == own_rules(last.log_bytes_max))
+        {
             return Ok(None);
         }
         let target = self.command_target(name).await.map_err(|_| CommandError::Unavailable)?;
         let CommandTarget::Hub(hub) = target else { return Ok(None) };
         hub.catch_up().await?;
         let status = hub.rules_status().await?;
+        let rules = own_rules(hub.0.log.bytes_max());
         if status.rules == rules {
             return Ok(None);
         }

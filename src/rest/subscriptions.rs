@@ -77,9 +77,8 @@ impl From<SubscriptionSettings> for Settings {
 }
 
 impl Settings {
-    /// Validates everything but `from`, and adds `backlog_bytes_max`, the size limit of the subscription's
-    /// backlog, which comes from the gateway's configuration.
-    fn validate(self, backlog_bytes_max: u64) -> Result<SubscriptionSettings, RestError> {
+    /// Validates everything but `from`. The caller must set `backlog_bytes_max`, which depends on the hub's log.
+    fn validate(self) -> Result<SubscriptionSettings, RestError> {
         let on_backlog_full = match self.on_backlog_full.as_str() {
             "refuse" => BacklogPolicy::Refuse,
             "skip" => BacklogPolicy::Skip,
@@ -98,7 +97,7 @@ impl Settings {
             dead_letter_group: dead_letter_group.transpose()?,
             retention_seconds: self.retention_seconds,
             backlog_max: self.backlog_max,
-            backlog_bytes_max,
+            backlog_bytes_max: u64::MAX,
             on_backlog_full,
         };
         settings.validate().map_err(|error| RestError::bad_request("Request", error.to_string()))?;
@@ -211,10 +210,11 @@ pub(super) async fn put(
     let dead_letter_group = settings.dead_letter_group.as_deref().map(|group| ("deadLetterGroup", group));
     audit.set_details(groups.chain([("from", settings.from.as_str())]).chain(dead_letter_group));
     let start = Start::parse(&settings.from)?;
-    let settings = Box::new(settings.validate(api.engine.backlog_bytes_max(&request.call.hub))?);
+    let mut settings = Box::new(settings.validate()?);
     let CommandTarget::Hub(hub) = api.find_hub(request, || true).await? else {
         return Err(RestError::unavailable());
     };
+    settings.backlog_bytes_max = api.engine.backlog_bytes_max(&request.call.hub, &hub);
     let action = Action::PutSubscription { name: name.clone(), settings, start: start.in_log(hub.epoch()) };
     let outcome = execute(api, request, action, &body.bytes).await?;
     let ActionOutcome { is_created, is_duplicate, .. } =

@@ -1,10 +1,13 @@
 //! NATS accounts with limits on streams and on the size of messages.
 
+use std::sync::Arc;
+
 use futures_util::TryStreamExt;
+use futures_util::future::join_all;
 use oncewire::gateway::nats_settings;
-use oncewire::store::{CheckpointChange, NatsStore, Store};
-use oncewire_protocol::log::{BootId, CheckpointKey, Offset};
-use oncewire_protocol::wire::HubName;
+use oncewire::store::{CheckpointChange, NatsStore, Store, StoreErrorCause};
+use oncewire_protocol::log::{Body, BootId, CheckpointKey, Offset, Proposer, Published, Record, Time};
+use oncewire_protocol::wire::{HubName, Metadata, Payload, PayloadKind};
 use oncewire_test_nats::Nats;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
@@ -68,6 +71,61 @@ async fn streams_get_max_bytes_if_required_and_a_full_one_refuses_and_loses_noth
     let a = cluster.node("a").await;
     let messages = [message(1, "room", "ann", "before"), message(2, "room", "ann", "after")];
     assert_eq!(a.recover(&away).await.drain().await, messages);
+}
+
+fn record(body: Body) -> Arc<Record> {
+    let key = Proposer::first_key(BootId(1));
+    Arc::new(Record { key, time: Time(1), sequence_ack: None, body, producer: None })
+}
+
+fn published(bytes: usize) -> Arc<Record> {
+    record(Body::Published(Published {
+        publisher: None,
+        user_id: None,
+        groups: Vec::new(),
+        no_echo: false,
+        ttl_seconds: 0,
+        payload: Payload { kind: PayloadKind::Binary, bytes: vec![7; bytes].into() },
+        metadata: Metadata::default(),
+    }))
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_burst_leaves_room_for_the_records_that_free_space() {
+    let limits = account("max_bytes_required: true, max_file: 256MB", 2 << 20);
+    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), "");
+    let store = NatsStore::connect(nats_settings(&cluster.config()), BootId(1)).await.unwrap();
+    let log = store.open(&HubName::new(HUB).unwrap()).await.unwrap();
+    assert_eq!(stream_config(&cluster, "H_chat")["max_bytes"], 8 << 20);
+
+    // The first append is too large by itself, and the third after the second.
+    let appends = [7, 3, 3, 1].map(|count| log.append(vec![published(1_000_000); count]));
+    let causes = join_all(appends).await.into_iter().map(|outcome| outcome.err().map(|error| error.cause));
+    let full = Some(StoreErrorCause::LogFull { bytes_max: 4 << 20 });
+    assert_eq!(Vec::from_iter(causes), [full.clone(), None, full, None]);
+    log.append(vec![record(Body::LogStart(Offset(1)))]).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn retention_and_backlogs_fit_a_stream_that_got_less_than_its_share() {
+    let limits = account("max_bytes_required: true, max_file: 1024MB", 2 << 20);
+    let settings = format!("{PATIENT}\nlog_retention_seconds = 3600");
+    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), &settings);
+    // This leaves 3 MiB beside the three streams that all hubs share.
+    let other = json!({ "name": "OTHER", "max_bytes": 697 << 20 });
+    cluster.nats.request("$JS.API.STREAM.CREATE.OTHER", &other.to_string()).unwrap();
+    let a = cluster.node("a").await;
+    let mut ann = a.reliable("ann").await;
+    assert_eq!(stream_config(&cluster, "H_chat")["max_bytes"], 2 << 20);
+
+    let skipping = json!({ "groups": ["room"], "onBacklogFull": "skip" });
+    let subscription = send_json(&a, "PUT", "subscriptions/jobs", skipping).await.json();
+    for ack_id in 1..=30 {
+        publish_until_stored(&mut ann, ack_id, &"x".repeat(50_000)).await;
+    }
+    assert_eq!(subscription["backlogBytesMax"], 256 << 10);
 }
 
 #[tokio::test]

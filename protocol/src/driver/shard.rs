@@ -20,6 +20,7 @@ use crate::log::{
     Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record,
     ReserveClass, Time,
 };
+use crate::session::APPEND_BYTES_MAX;
 
 /// Owns a shard and orders its inputs, appends, checkpoint steps, startup and shutdown.
 #[derive(Debug)]
@@ -52,6 +53,8 @@ struct MergedAppend {
     is_mergeable: bool,
     /// Determines how much of a full log's reserve the records may use.
     class: ReserveClass,
+    /// The approximate encoded size of the records, in bytes. It is 0 if the log is not shared.
+    bytes: usize,
 }
 
 /// Startup progress. The shard first replays the existing log, and becomes live when it applies this boot's
@@ -280,22 +283,31 @@ impl ShardDriver {
     ///
     /// * A full log refuses some `ReserveClass`es and still accepts others. So classes are never mixed.
     /// * A shared log refuses a record that is too large, as an event handler's reply or a transaction may
-    ///   be. So in a shared log, only `Published`, `Joined` and `Left` records are merged.
+    ///   be. So in a shared log, only `Published`, `Joined` and `Left` records are merged, and only up
+    ///   to `APPEND_BYTES_MAX`.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
         };
         let is_mergeable = !self.shard.is_shared() || records.iter().all(is_request);
         let class = ReserveClass::of_all(&records);
-        let can_merge = |last: &&mut MergedAppend| last.is_mergeable && is_mergeable && last.class == class;
+        let bytes = if self.shard.is_shared() {
+            records.iter().map(|record| record.encoded_bytes()).sum()
+        } else {
+            0
+        };
+        let can_merge = |last: &&mut MergedAppend| {
+            last.is_mergeable && is_mergeable && last.class == class && last.bytes + bytes <= APPEND_BYTES_MAX
+        };
         match self.merged_appends.back_mut().filter(can_merge) {
             Some(last) => {
                 last.ids.push(append);
                 last.records.extend(records);
+                last.bytes += bytes;
             }
             None => {
                 let ids = vec![append];
-                self.merged_appends.push_back(MergedAppend { ids, records, is_mergeable, class });
+                self.merged_appends.push_back(MergedAppend { ids, records, is_mergeable, class, bytes });
             }
         }
     }

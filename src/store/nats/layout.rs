@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::stream::{Config, DiscardPolicy, Republish, RetentionPolicy, StorageType};
-use oncewire_protocol::log::LogEpoch;
+use oncewire_protocol::log::{Body, LogEpoch, ReserveClass};
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 
@@ -48,13 +48,32 @@ impl LogLimit {
     /// Returns the limit of a log. `hub_log_bytes_max` is the configured limit. `max_bytes` is the limit that
     /// NATS enforces on the log's stream, and is negative if there is none.
     ///
-    /// The result's `bytes_max` is at most `hub_log_bytes_max`, and stays below `max_bytes` by twice the
-    /// reserve: once for essential records, and once for other gateways' writes in flight, which this gateway
-    /// can't see. The reserve is `RESERVE_BYTES` or a quarter of `max_bytes`, whichever is smaller.
+    /// The limit and the reserve together stay below `max_bytes`. The rest is for other gateways' writes in
+    /// flight, which this gateway can't see, and for `ReserveClass::Unconditional` records.
     pub fn new(hub_log_bytes_max: u64, max_bytes: i64) -> Self {
         let max_bytes = u64::try_from(max_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
-        let reserve_bytes = RESERVE_BYTES.min(max_bytes.div_ceil(4));
-        Self { bytes_max: hub_log_bytes_max.min(max_bytes.saturating_sub(2 * reserve_bytes)), reserve_bytes }
+        let headroom = (2 * RESERVE_BYTES).min(max_bytes / 2);
+        Self {
+            bytes_max: hub_log_bytes_max.min(max_bytes - headroom),
+            reserve_bytes: RESERVE_BYTES.min(headroom / 8 * 7),
+        }
+    }
+
+    /// Returns true if `body` may be part of an append that grows the log from `start` to `end` bytes.
+    ///
+    /// Each kind of record leaves space for those that are needed to get rid of it: a message needs a delivery,
+    /// which copies it, then a settlement, and then a new log start.
+    pub fn admits(&self, body: &Body, start: u64, end: u64) -> bool {
+        let reserve_sixteenths = match body.info().class {
+            ReserveClass::Ordinary if start >= self.bytes_max => return false,
+            // Crossing the limit is allowed, or a message that is larger than the limit could never be stored.
+            ReserveClass::Ordinary => 2,
+            ReserveClass::Worker if matches!(body, Body::Assigned(_)) => 7,
+            ReserveClass::Worker => 8,
+            ReserveClass::Essential => 16,
+            ReserveClass::Unconditional => return true,
+        };
+        end.saturating_sub(self.bytes_max) <= self.reserve_bytes / 16 * reserve_sixteenths
     }
 }
 
@@ -238,12 +257,6 @@ fn storage_fraction(budget: StreamBudget, divisor: u64, bytes_min: u64, bytes_ma
 fn hub_stream_size(settings: &NatsSettings, budget: StreamBudget) -> i64 {
     let log_bytes = settings.hub_log_bytes_max;
     storage_fraction(budget, 32, 8 * MIB, log_bytes + log_bytes.min(2 * RESERVE_BYTES))
-}
-
-/// Returns the size in bytes at which a new hub's log counts as full, if the NATS account requires a
-/// `max_bytes` on each stream.
-pub fn hub_bytes_max(settings: &NatsSettings, budget: StreamBudget) -> u64 {
-    LogLimit::new(settings.hub_log_bytes_max, hub_stream_size(settings, budget)).bytes_max
 }
 
 /// Returns the settings that operators must not change, under their names in the JetStream API.

@@ -315,11 +315,7 @@ impl Store for NatsStore {
     }
 
     fn capacity_bytes(&self) -> u64 {
-        let Connection { space, settings, .. } = &*self.connection;
-        // If the NATS account requires a size limit on each stream, a hub can't store more than its stream
-        // allows.
-        let hub_bytes_max = space.stream_budget().map(|budget| layout::hub_bytes_max(settings, budget));
-        space.capacity().min(hub_bytes_max.unwrap_or(u64::MAX))
+        self.connection.space.capacity()
     }
 
     fn message_bytes_max(&self) -> usize {

@@ -4,7 +4,9 @@ use super::*;
 use crate::hub::{NewSession, OpenRequest, ShardConfig, ShardId};
 use crate::log::{BootId, SessionIdentity};
 use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
-use crate::wire::{ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream};
+use crate::wire::{
+    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, Upstream,
+};
 
 const NOW: Time = Time(1_000_000);
 const BOOT: BootId = BootId(1);
@@ -45,6 +47,15 @@ impl Fixture {
         fixture
     }
 
+    /// Creates a driver that has joined a shared log.
+    fn shared() -> Self {
+        let mut fixture = Self::new(0, true);
+        let name = crate::log::NodeName::new("gw").unwrap();
+        fixture.records(vec![Arc::new(Shard::node_started_record(BOOT, name, Offset(0), NOW, false))]);
+        fixture.turn();
+        fixture
+    }
+
     /// Delivers records to the driver as if read from the log.
     fn records(&mut self, records: Vec<Arc<Record>>) {
         assert!(self.driver.accepts_records());
@@ -65,7 +76,7 @@ impl Fixture {
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
             },
-            roles: vec!["webpubsub.joinLeaveGroup".to_owned()],
+            roles: vec!["webpubsub.joinLeaveGroup".to_owned(), "webpubsub.sendToGroup".to_owned()],
             groups: Vec::new(),
             reconnection_token: Some(ReconnectionToken("token".to_owned())),
             state: None,
@@ -82,6 +93,24 @@ impl Fixture {
         let session = self.attachments[client].session;
         let requests = vec![Request { message, bytes: 10 }];
         self.driver.handle(NOW, Input::Requests { session, requests });
+    }
+
+    /// Sends one publish for each ack id, all at once. Two such publishes fit `APPEND_BYTES_MAX`, and three don't.
+    fn publish_large(&mut self, client: usize, ack_ids: std::ops::Range<u64>) {
+        let bytes = APPEND_BYTES_MAX / 2 - 1_000;
+        let request = |ack_id| {
+            let message = Upstream::SendToGroup {
+                group: GroupName::new("group").unwrap(),
+                payload: Payload { kind: PayloadKind::Binary, bytes: vec![7; bytes].into() },
+                metadata: Metadata::default(),
+                ack_id: Some(ack_id),
+                no_echo: false,
+                ttl_seconds: 0,
+            };
+            Request { message, bytes }
+        };
+        let session = self.attachments[client].session;
+        self.driver.handle(NOW, Input::Requests { session, requests: ack_ids.map(request).collect() });
     }
 
     /// Runs the driver's due work and returns the appends that it requests.
@@ -150,6 +179,28 @@ fn appends_of_one_turn_are_merged_and_fail_together() {
     }
     let appends = fixture.turn();
     assert_eq!(appends.iter().map(|(_, records)| records.len()).sum::<usize>(), 3);
+}
+
+#[test]
+fn a_shared_log_gets_merged_appends_of_a_limited_size() {
+    let mut fixture = Fixture::shared();
+    (0..3).for_each(|_| fixture.open());
+    fixture.commit_appends();
+    (0..3).for_each(|client| fixture.publish_large(client, 1..2));
+    assert_eq!(Vec::from_iter(fixture.turn().iter().map(|(_, records)| records.len())), [2, 1]);
+}
+
+#[test]
+fn a_session_retries_a_refused_batch_in_smaller_ones() {
+    let mut fixture = Fixture::shared();
+    fixture.open();
+    fixture.commit_appends();
+    for expected in [3, 2] {
+        fixture.publish_large(0, 1..4);
+        let (handle, records) = fixture.turn().pop().unwrap();
+        assert_eq!(records.len(), expected);
+        fixture.driver.append_done(NOW, handle, Err(FailureCertainty::Definite));
+    }
 }
 
 #[test]
@@ -240,10 +291,7 @@ fn a_due_timer_fires_in_any_turn() {
 
 #[test]
 fn a_node_gone_record_is_not_merged_with_other_appends_in_a_shared_log() {
-    let mut fixture = Fixture::new(0, true);
-    let name = crate::log::NodeName::new("gw").unwrap();
-    fixture.records(vec![Arc::new(Shard::node_started_record(BOOT, name, Offset(0), NOW, false))]);
-    fixture.turn();
+    let mut fixture = Fixture::shared();
     fixture.open();
     fixture.driver.handle(NOW, Input::DeclareGone(BOOT));
     let outputs = std::iter::from_fn(|| fixture.driver.poll_output());

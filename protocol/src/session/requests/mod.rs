@@ -39,6 +39,10 @@ use crate::log::{
 };
 use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstream};
 
+/// The size up to which requests are combined into one append, in bytes, if the log might refuse a larger one.
+/// An append fails as a whole, so retries that were combined without a limit might never fit a small log.
+pub const APPEND_BYTES_MAX: usize = 256 << 10;
+
 /// A request whose validation takes more than this many steps is *costly*, and its steps count towards
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
@@ -230,7 +234,8 @@ impl RequestQueue {
     /// * after a record that ends a stream, so that a stream id names only one stream within a batch;
     /// * between a worker's requests (subscribe, unsubscribe, settle) and other requests, while the log may
     ///   be full. A full log still accepts a worker's requests, but a batch fails as a whole if it also has a
-    ///   publish, for example.
+    ///   publish, for example;
+    /// * before a request that would take it over `APPEND_BYTES_MAX`, while the log may be full.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot. Its arguments
     /// are the request, its arrival time, the ack ids of the records that are already in the batch, and the
@@ -248,11 +253,16 @@ impl RequestQueue {
         let mut call = None;
         let is_from_worker = |(_, request): &(Arrival, Request)| request.message.is_from_worker();
         let only_from_worker = self.queue.front().filter(|_| self.may_be_full).map(is_from_worker);
+        let mut batch_bytes = 0;
         while !self.is_paused()
-            && let Some((arrival, Request { message, .. })) = self.queue.front()
+            && let Some((arrival, Request { message, bytes })) = self.queue.front()
             && arrival.socket == self.batch_arrival.socket
             && only_from_worker.is_none_or(|only| only == message.is_from_worker())
         {
+            batch_bytes += bytes;
+            if self.may_be_full && batch_bytes > APPEND_BYTES_MAX && !self.batch.is_empty() {
+                break;
+            }
             let steps = steps(message);
             if steps > CHEAP_STEPS_MAX {
                 self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;

@@ -68,7 +68,7 @@ fn copy_overhead(body: &Body) -> usize {
     }
 }
 
-/// Returns true if a log or the append queue that is `excess` bytes over its size limit still accepts this
+/// Returns true if an append queue that is `excess` bytes over its size limit still accepts this
 /// record. The *reserve* is the `RESERVE_BYTES` beyond that limit, and the record's class decides how much of
 /// it the record may use.
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
@@ -126,7 +126,11 @@ impl Append {
         self.sent_end.records == 0
     }
 
-    /// Returns true if a log or queue that is `excess` bytes over its limit still accepts all these records.
+    fn unstored_bytes(&self) -> usize {
+        self.encoded.as_bytes().len() - self.stored_end.bytes
+    }
+
+    /// Returns true if a queue that is `excess` bytes over its limit still accepts all these records.
     fn fits_reserve(&self, excess: u64) -> bool {
         self.records.iter().all(|record| fits_reserve(&record.body, excess))
     }
@@ -174,7 +178,7 @@ impl Queue {
     fn irrevocable_bytes(&self) -> usize {
         let sent_appends =
             self.appends.iter().take_while(|append| !append.is_unsent() || append.records.is_empty());
-        sent_appends.map(|append| append.encoded.as_bytes().len() - append.stored_end.bytes).sum()
+        sent_appends.map(Append::unstored_bytes).sum()
     }
 
     /// Marks the in-flight record batch as stored, and resolves the appends that are now complete.
@@ -188,9 +192,9 @@ impl Queue {
         }
     }
 
-    /// Fails the appends that `should_fail` selects. For those that were sent in whole or in part, the error
-    /// is indefinite: their records may have been stored.
-    fn fail(&mut self, error: &StoreError, should_fail: impl Fn(&Append) -> bool) {
+    /// Fails the appends that `should_fail` selects, which is called in the queue's order. For those that were
+    /// sent in whole or in part, the error is indefinite: their records may have been stored.
+    fn fail(&mut self, error: &StoreError, mut should_fail: impl FnMut(&Append) -> bool) {
         for append in std::mem::take(&mut self.appends) {
             if should_fail(&append) {
                 let error = definite(error.cause.clone());
@@ -341,22 +345,29 @@ impl Batcher {
     /// Fails the unsent appends that there is no space for. An append fails:
     ///
     /// * with `Full`, if NATS has too little free space for the append's priority.
-    /// * with `LogFull`, if the log has reached its size limit and the append does not fit in the part of the
-    ///   reserve that its records may use.
+    /// * with `LogFull`, if the log's size limit does not admit it after the appends ahead of it. An append
+    ///   can't be refused once a part of it is sent, so its whole size counts.
     ///
     /// Does nothing for the heartbeat log, which has no size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
-        let Some(LogLimit { bytes_max, reserve_bytes }) = self.limit() else { return };
+        let Some(limit @ LogLimit { bytes_max, .. }) = self.limit() else { return };
         let space = &self.connection().space;
         if let Err(error) = space.check(Priority::Publish, queue.bytes) {
             queue.fail(&error, |append| append.check_space(space).is_err());
         }
-        let Some(excess) = self.fetcher.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
-        // `fits_reserve` assumes a reserve of `RESERVE_BYTES`. If this log's reserve is smaller, scale the
-        // excess up to match.
-        let excess = excess.saturating_mul(RESERVE_BYTES) / reserve_bytes;
+        let mut start = self.fetcher.state.lock().stream_bytes;
+        // The queue's memory includes its encoded records.
+        if start.saturating_add(queue.bytes as u64) < bytes_max {
+            return;
+        }
         queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
-            append.is_unsent() && !append.fits_reserve(excess)
+            let end = start.saturating_add(append.unstored_bytes() as u64);
+            let is_refused = append.is_unsent()
+                && !append.records.iter().all(|record| limit.admits(&record.body, start, end));
+            if !is_refused {
+                start = end;
+            }
+            is_refused
         });
     }
 

@@ -1,12 +1,13 @@
 //! Sets of checkpoints, trims, and a log that is full.
 
-use oncewire_protocol::log::NodeGone;
+use oncewire_protocol::log::{Assigned, MessageRef, NodeGone, WorkerChange};
+use oncewire_protocol::wire::SubscriptionName;
 
 use super::*;
 use crate::store::conformance::{CheckpointLookup, delete, save};
 use crate::store::nats::checkpoints::COMPACTION_SLACK_BYTES;
 use crate::store::nats::checkpoints::format::{CheckpointSet, PIECE_BYTES, encode_pieces};
-use crate::store::nats::layout::RESERVE_BYTES;
+use crate::store::nats::layout::{LogLimit, RESERVE_BYTES};
 use crate::store::nats::records::batcher::fits_reserve;
 
 fn checkpoints_state(nats: &Nats) -> Value {
@@ -97,6 +98,34 @@ fn a_write_has_the_documented_bytes() {
     let hash = xxhash_rust::xxh3::xxh3_64(write).to_le_bytes();
     let piece = [&b"\x07\0\0\0\0\0\0\0"[..], &hash, b"\0\0\0\0\x01\0\0\0", write].concat();
     assert_eq!(encode_pieces(7, true, [save("a", 5, "x"), delete("b")], 100), [piece]);
+}
+
+#[test]
+fn each_kind_of_record_may_end_only_within_its_share_of_the_reserve() {
+    let subscription = || SubscriptionName::new("jobs").unwrap();
+    let assigned = Body::Assigned(Box::new(Assigned {
+        subscription: subscription(),
+        previous: Offset(0),
+        epoch_prefix: 0,
+        wait_seconds: 1,
+        messages: Vec::new(),
+        cursor: MessageRef::default(),
+    }));
+    let joined = Body::Worker(WorkerChange::Join {
+        subscription: subscription(),
+        connection_id: None,
+        credit: 1,
+        bytes_max: 1,
+    });
+    let limit = LogLimit::new(u64::MAX, 8 << 20);
+    let published = &record(1, 0).body;
+    for (body, kibibytes) in
+        [(published, 448), (&assigned, 1_568), (&joined, 1_792), (&Body::LogStart(Offset(1)), 3_584)]
+    {
+        let end = (4 << 20) + (kibibytes << 10);
+        assert!(limit.admits(body, 0, end) && !limit.admits(body, 0, end + 1), "{body:?}");
+    }
+    assert!(limit.admits(published, (4 << 20) - 1, 4 << 20) && !limit.admits(published, 4 << 20, 4 << 20));
 }
 
 #[tokio::test]
