@@ -500,7 +500,8 @@ var StoreLockedError = class extends StoreError {
 // src/groups.ts
 var KEY_PREFIX = "group/";
 var REPEATS_KEY_PREFIX = "repeats/";
-var FLOOR_KEY_PREFIX = "floor/";
+var KNOWN_KEY_PREFIX = "known/";
+var RECEIVED_START_KEY_PREFIX = "received-start/";
 var EPOCH_KEY = "epoch";
 var Groups = class {
   #journal;
@@ -512,14 +513,17 @@ var Groups = class {
   /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
   #rejoins = /* @__PURE__ */ new Map();
   #repeats = /* @__PURE__ */ new Map();
+  #received = /* @__PURE__ */ new Map();
   /**
-   * For each group, the first revision that earlier sessions have not delivered in full. A session that starts in the group, such
-   * as by its token, may get older ones through `rewind_on_join` or its URL.
+   * For each group, the revisions that earlier sessions have delivered in full. A session that starts in the group, such as by its
+   * token, may get them again through `rewind_on_join` or its URL.
    */
-  #floors = /* @__PURE__ */ new Map();
+  #knownRevisions = /* @__PURE__ */ new Map();
   #restoredRequests = /* @__PURE__ */ new WeakSet();
   /** The first half of every position in the hub's log. */
   #epoch;
+  /** The epoch of the last lost session. */
+  #lostEpoch;
   constructor(journal, requests, onRejoined) {
     this.#journal = journal;
     this.#requests = requests;
@@ -532,7 +536,8 @@ var Groups = class {
     for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
     this.#restoredRequests = new WeakSet(requests);
     this.#repeats = new Map(stored.list(REPEATS_KEY_PREFIX));
-    this.#floors = new Map(stored.list(FLOOR_KEY_PREFIX));
+    this.#knownRevisions = new Map(stored.list(KNOWN_KEY_PREFIX));
+    for (const [group2, start] of stored.list(RECEIVED_START_KEY_PREFIX)) this.#received.set(group2, { start, end: start, isOpen: true });
     this.#joined = new Map(stored.list(KEY_PREFIX));
     this.#epoch = stored.get(EPOCH_KEY);
   }
@@ -543,7 +548,9 @@ var Groups = class {
   accept(frame) {
     const { group: group2, revision, sequenceId } = frame;
     if (group2 === void 0 || revision === void 0) return true;
-    if (revision < (this.#floors.get(group2) ?? 0)) return false;
+    this.#addReceived(group2, revision);
+    const known = this.#knownRevisions.get(group2);
+    if (known && known.start <= revision && revision < known.end) return false;
     const [checksum, repeats] = [checksumOf(frame), this.#repeats.get(group2)];
     const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum && (one.sequenceId ?? sequenceId) === sequenceId);
     if (repeat) {
@@ -561,17 +568,23 @@ var Groups = class {
     const epoch = position?.split(".")[0];
     if (epoch !== void 0 && epoch !== this.#epoch) this.#journal.set(EPOCH_KEY, this.#epoch = epoch);
   }
-  /** Prepares to drop what a new session's own rewind repeats. Revisions of another epoch can't be compared. */
+  /** Prepares to drop what a new session's own rewind repeats. Only revisions before `position` are dropped, so a live message never is. */
   onNewSession(position) {
     this.onPosition(position);
-    for (const [group2, { epoch, revision, checksums, isExact }] of this.#progress) {
-      if (epoch === void 0 || epoch !== this.#epoch) {
-        if (!this.#joined.has(group2)) this.#progress.delete(group2);
-      } else if (isExact && checksums.length > 0) {
-        this.#setFloor(group2, revision);
-        this.#setRepeats(group2, checksums.map((checksum) => ({ revision, checksum })));
+    const openedRevision = Number(position?.split(".")[1]);
+    for (const [group2, { epoch, revision }] of this.#progress) {
+      const isSameEpoch = epoch !== void 0 && epoch === this.#epoch;
+      if (isSameEpoch ? revision >= openedRevision : !this.#joined.has(group2)) this.#progress.delete(group2);
+    }
+    for (const [group2, { start, end }] of this.#received) {
+      const last = this.#progress.get(group2);
+      if (position === void 0 || this.#epoch !== this.#lostEpoch || end > openedRevision) {
+        this.#received.delete(group2);
+      } else if (last?.revision === end - 1 && last.isExact && last.checksums.length > 0) {
+        this.#setKnownRevisions(group2, { start, end: last.revision });
+        this.#setRepeats(group2, last.checksums.map((checksum) => ({ revision: last.revision, checksum })));
       } else {
-        this.#setFloor(group2, revision + 1);
+        this.#setKnownRevisions(group2, { start, end });
       }
     }
   }
@@ -586,7 +599,7 @@ var Groups = class {
     if (frame.type === "leaveGroup") return this.#forget(group2);
     const { position, rewound, complete } = response;
     if (rewound && !request.isRejoin) {
-      this.#setFloor(group2, void 0);
+      this.#setKnownRevisions(group2, void 0);
       this.#setRepeats(group2, void 0);
     }
     const isNew = request.isRejoin || !this.#joined.has(group2);
@@ -607,7 +620,9 @@ var Groups = class {
       if (hasGap) this.#progress.delete(group2);
     }
     for (const group2 of this.#repeats.keys()) this.#setRepeats(group2, void 0);
-    for (const group2 of this.#floors.keys()) this.#setFloor(group2, void 0);
+    for (const group2 of this.#knownRevisions.keys()) this.#setKnownRevisions(group2, void 0);
+    for (const [group2, received] of this.#received) this.#setReceived(group2, hasGap ? void 0 : { ...received, isOpen: false });
+    this.#lostEpoch = this.#epoch;
     this.#journal.set(EPOCH_KEY, this.#epoch = void 0);
   }
   /** Joins the lost session's groups again. */
@@ -650,13 +665,30 @@ var Groups = class {
     this.#progress.delete(group2);
     this.#rejoins.delete(group2);
     this.#setRepeats(group2, void 0);
-    this.#setFloor(group2, void 0);
+    this.#setKnownRevisions(group2, void 0);
+    this.#setReceived(group2, void 0);
     this.#journal.set(KEY_PREFIX + group2, void 0);
   }
-  #setFloor(group2, revision) {
-    if (revision !== void 0) this.#floors.set(group2, revision);
-    else if (!this.#floors.delete(group2)) return;
-    this.#journal.set(FLOOR_KEY_PREFIX + group2, revision);
+  #addReceived(group2, revision) {
+    const received = this.#received.get(group2);
+    if (!received || revision < received.start || !received.isOpen && revision >= received.end) {
+      this.#setReceived(group2, { start: revision, end: revision + 1, isOpen: true });
+    } else if (received.isOpen) {
+      received.end = Math.max(received.end, revision + 1);
+    } else {
+      this.#setReceived(group2, { ...received, isOpen: true });
+    }
+  }
+  /** Stores the start of an open range, so that a process that resumes the session can continue it. */
+  #setReceived(group2, received) {
+    if (received) this.#received.set(group2, received);
+    else if (!this.#received.delete(group2)) return;
+    this.#journal.set(RECEIVED_START_KEY_PREFIX + group2, received?.isOpen ? received.start : void 0);
+  }
+  #setKnownRevisions(group2, range) {
+    if (range) this.#knownRevisions.set(group2, range);
+    else if (!this.#knownRevisions.delete(group2)) return;
+    this.#journal.set(KNOWN_KEY_PREFIX + group2, range);
   }
   #setRepeats(group2, repeats) {
     if (repeats) this.#repeats.set(group2, repeats);

@@ -11,7 +11,8 @@ import type { Request, Requests } from "./requests.js";
 
 const KEY_PREFIX = "group/";
 const REPEATS_KEY_PREFIX = "repeats/";
-const FLOOR_KEY_PREFIX = "floor/";
+const KNOWN_KEY_PREFIX = "known/";
+const RECEIVED_START_KEY_PREFIX = "received-start/";
 const EPOCH_KEY = "epoch";
 
 /** The last revision that has arrived from a group with history, or that of its join. */
@@ -36,6 +37,18 @@ interface Repeat {
   sequenceId?: number;
 }
 
+/** The revisions from `start` up to, but not including, `end`. */
+interface RevisionRange {
+  start: number;
+  end: number;
+}
+
+/** Revisions of a group that have arrived without a gap. */
+interface Received extends RevisionRange {
+  /** False from the loss of a session until the next message, which continues the range only if it is within it. */
+  isOpen: boolean;
+}
+
 export interface Rejoined {
   group: string;
   /** True if history has filled the gap between the two sessions. False means that messages may be missing. */
@@ -54,14 +67,17 @@ export class Groups {
   /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
   readonly #rejoins = new Map<string, boolean>();
   #repeats = new Map<string, Repeat[]>();
+  readonly #received = new Map<string, Received>();
   /**
-   * For each group, the first revision that earlier sessions have not delivered in full. A session that starts in the group, such
-   * as by its token, may get older ones through `rewind_on_join` or its URL.
+   * For each group, the revisions that earlier sessions have delivered in full. A session that starts in the group, such as by its
+   * token, may get them again through `rewind_on_join` or its URL.
    */
-  #floors = new Map<string, number>();
+  #knownRevisions = new Map<string, RevisionRange>();
   #restoredRequests = new WeakSet<Request>();
   /** The first half of every position in the hub's log. */
   #epoch: string | undefined;
+  /** The epoch of the last lost session. */
+  #lostEpoch: string | undefined;
 
   constructor(journal: Journal, requests: Requests, onRejoined: (rejoined: Rejoined) => void) {
     this.#journal = journal;
@@ -77,7 +93,8 @@ export class Groups {
     for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
     this.#restoredRequests = new WeakSet(requests);
     this.#repeats = new Map(stored.list<Repeat[]>(REPEATS_KEY_PREFIX));
-    this.#floors = new Map(stored.list<number>(FLOOR_KEY_PREFIX));
+    this.#knownRevisions = new Map(stored.list<RevisionRange>(KNOWN_KEY_PREFIX));
+    for (const [group, start] of stored.list<number>(RECEIVED_START_KEY_PREFIX)) this.#received.set(group, { start, end: start, isOpen: true });
     this.#joined = new Map(stored.list<boolean>(KEY_PREFIX));
     this.#epoch = stored.get(EPOCH_KEY);
   }
@@ -90,7 +107,9 @@ export class Groups {
   accept(frame: MessageFrame): boolean {
     const { group, revision, sequenceId } = frame;
     if (group === undefined || revision === undefined) return true;
-    if (revision < (this.#floors.get(group) ?? 0)) return false;
+    this.#addReceived(group, revision);
+    const known = this.#knownRevisions.get(group);
+    if (known && known.start <= revision && revision < known.end) return false;
     const [checksum, repeats] = [checksumOf(frame), this.#repeats.get(group)];
     const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum && (one.sequenceId ?? sequenceId) === sequenceId);
     if (repeat) {
@@ -110,17 +129,25 @@ export class Groups {
     if (epoch !== undefined && epoch !== this.#epoch) this.#journal.set(EPOCH_KEY, (this.#epoch = epoch));
   }
 
-  /** Prepares to drop what a new session's own rewind repeats. Revisions of another epoch can't be compared. */
+  /** Prepares to drop what a new session's own rewind repeats. Only revisions before `position` are dropped, so a live message never is. */
   onNewSession(position: string | undefined): void {
     this.onPosition(position);
-    for (const [group, { epoch, revision, checksums, isExact }] of this.#progress) {
-      if (epoch === undefined || epoch !== this.#epoch) {
-        if (!this.#joined.has(group)) this.#progress.delete(group);
-      } else if (isExact && checksums.length > 0) {
-        this.#setFloor(group, revision);
-        this.#setRepeats(group, checksums.map((checksum) => ({ revision, checksum })));
+    // A revision that the log has not reached means that an older copy was put back, which will use it for other messages.
+    const openedRevision = Number(position?.split(".")[1]);
+    for (const [group, { epoch, revision }] of this.#progress) {
+      const isSameEpoch = epoch !== undefined && epoch === this.#epoch;
+      if (isSameEpoch ? revision >= openedRevision : !this.#joined.has(group)) this.#progress.delete(group);
+    }
+    for (const [group, { start, end }] of this.#received) {
+      const last = this.#progress.get(group);
+      if (position === undefined || this.#epoch !== this.#lostEpoch || end > openedRevision) {
+        this.#received.delete(group);
+      } else if (last?.revision === end - 1 && last.isExact && last.checksums.length > 0) {
+        // The last revision may be incomplete.
+        this.#setKnownRevisions(group, { start, end: last.revision });
+        this.#setRepeats(group, last.checksums.map((checksum) => ({ revision: last.revision, checksum })));
       } else {
-        this.#setFloor(group, revision + 1);
+        this.#setKnownRevisions(group, { start, end });
       }
     }
   }
@@ -137,7 +164,7 @@ export class Groups {
     const { position, rewound, complete } = response;
     if (rewound && !request.isRejoin) {
       // The application has asked for these messages.
-      this.#setFloor(group, undefined);
+      this.#setKnownRevisions(group, undefined);
       this.#setRepeats(group, undefined);
     }
     const isNew = request.isRejoin || !this.#joined.has(group);
@@ -162,7 +189,9 @@ export class Groups {
       if (hasGap) this.#progress.delete(group);
     }
     for (const group of this.#repeats.keys()) this.#setRepeats(group, undefined);
-    for (const group of this.#floors.keys()) this.#setFloor(group, undefined);
+    for (const group of this.#knownRevisions.keys()) this.#setKnownRevisions(group, undefined);
+    for (const [group, received] of this.#received) this.#setReceived(group, hasGap ? undefined : { ...received, isOpen: false });
+    this.#lostEpoch = this.#epoch;
     this.#journal.set(EPOCH_KEY, (this.#epoch = undefined));
   }
 
@@ -214,14 +243,33 @@ export class Groups {
     this.#progress.delete(group);
     this.#rejoins.delete(group);
     this.#setRepeats(group, undefined);
-    this.#setFloor(group, undefined);
+    this.#setKnownRevisions(group, undefined);
+    this.#setReceived(group, undefined);
     this.#journal.set(KEY_PREFIX + group, undefined);
   }
 
-  #setFloor(group: string, revision: number | undefined): void {
-    if (revision !== undefined) this.#floors.set(group, revision);
-    else if (!this.#floors.delete(group)) return;
-    this.#journal.set(FLOOR_KEY_PREFIX + group, revision);
+  #addReceived(group: string, revision: number): void {
+    const received = this.#received.get(group);
+    if (!received || revision < received.start || (!received.isOpen && revision >= received.end)) {
+      this.#setReceived(group, { start: revision, end: revision + 1, isOpen: true });
+    } else if (received.isOpen) {
+      received.end = Math.max(received.end, revision + 1);
+    } else {
+      this.#setReceived(group, { ...received, isOpen: true });
+    }
+  }
+
+  /** Stores the start of an open range, so that a process that resumes the session can continue it. */
+  #setReceived(group: string, received: Received | undefined): void {
+    if (received) this.#received.set(group, received);
+    else if (!this.#received.delete(group)) return;
+    this.#journal.set(RECEIVED_START_KEY_PREFIX + group, received?.isOpen ? received.start : undefined);
+  }
+
+  #setKnownRevisions(group: string, range: RevisionRange | undefined): void {
+    if (range) this.#knownRevisions.set(group, range);
+    else if (!this.#knownRevisions.delete(group)) return;
+    this.#journal.set(KNOWN_KEY_PREFIX + group, range);
   }
 
   #setRepeats(group: string, repeats: Repeat[] | undefined): void {

@@ -1,8 +1,13 @@
 /** Sockets that are cut, sockets that are dead without saying so, and sessions that are gone. */
 import assert from "node:assert/strict";
+import { cp, rename, rm } from "node:fs/promises";
+import { test } from "node:test";
 
 import { fileStore, memoryStore, SessionLostError } from "oncewire-client";
 
+import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { ProxyProcess } from "../../../tests/sdk/js/support/proxy.js";
+import { fetchRest } from "../../../tests/sdk/js/support/service.js";
 import { clientOf, collect, CONFIG, connect, Deployment, DOWN, numbers, observe, onEachDeployment, PROTOCOLS, publishAll } from "./support/scene.js";
 import { serviceOf, temporaryDirectory, unplug, until, within } from "./support/scene.js";
 
@@ -131,6 +136,22 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     });
   }
 
+  await t.test("a rewind brings the messages that are older than those of the lost session", async (t) => {
+    const [route, group] = [await deployment.route(), "kept.older"];
+    const [client, producer] = [await connect(t, route, { claims: { groups: ["lobby.older"] } }), await connect(t, deployment.gateways[0])];
+    await client.join("other");
+    const messages = collect(client);
+    const add = (rewind) => fetchRest(deployment.gateways[0], "PUT", `chat/groups/${group}/connections/${client.connectionId}?rewind=${rewind}`);
+    await publishAll(producer, group, [1, 2, 3]);
+    await add(1);
+    await until("the newest message", () => messages.length === 1);
+    await endSession(route, client, () => {});
+    await add(3);
+    await publishAll(producer, group, [4]);
+    await until("the last message", () => messages.at(-1).data.json === 4);
+    assert.deepEqual(messages.map(({ data }) => data.json), [3, 1, 2, 4]);
+  });
+
   await t.test("a rejoin tells the messages of a transaction apart", async (t) => {
     const [route, group] = [await deployment.route(), "kept.echo"];
     const [client, producer] = [await connect(t, route), await connect(t, deployment.gateways[0])];
@@ -235,4 +256,27 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     await Promise.all([client.close(), restarted.close()]);
     deployment.gateways = before;
   });
+});
+
+test("after a rollback that keeps the epoch, a rewound group gets every new message", async (t) => {
+  const gateway = await Gateway.start(t, { disk: true, toml: CONFIG });
+  const proxy = await ProxyProcess.start(t).open(gateway);
+  const publish = async (values) => {
+    for (const value of values) await serviceOf(gateway).group("lobby.rollback").sendToAll({ value });
+  };
+  const client = await connect(t, proxy, { claims: { groups: ["lobby.rollback"] } });
+  const [messages, { connectionId }] = [collect(client), client];
+  const copy = `${gateway.dataFolder}.copy`;
+  await cp(gateway.dataFolder, copy, { recursive: true, filter: (name) => !name.endsWith("control") });
+  await publish(numbers(30));
+  await until("the old messages", () => messages.length === 30);
+  await gateway.kill();
+  await rm(gateway.dataFolder, { recursive: true });
+  await rename(copy, gateway.dataFolder);
+  await gateway.launch();
+  await until("a new session", () => ![undefined, connectionId].includes(client.connectionId));
+  // The last of these has a higher revision than all old messages.
+  await publish(numbers(70).slice(30));
+  await until("the last message", () => messages.at(-1).data.json.value === 70);
+  assert.deepEqual(messages.map(({ data }) => data.json.value), numbers(70));
 });

@@ -11,6 +11,7 @@
 //! process rewinds only from a message or a join that it has seen itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use oncewire_protocol::wire::{ErrorName, GroupName, SequenceId, Upstream};
 
@@ -69,11 +70,17 @@ pub(super) struct Group {
     /// application again.
     #[prost(message, repeated, tag = 8)]
     repeats: Vec<Repeat>,
-    /// Messages with a lower revision are dropped as repeats, because they precede the point where the lost
-    /// session stopped. A rewind of a new session's initial groups can deliver such messages. Zero drops
-    /// none.
+    /// Earlier sessions have delivered the revisions from this one up to `first_new_revision`. A session that
+    /// starts in the group, such as by its token, may get them again through `rewind_on_join` or its URL.
+    #[prost(uint64, tag = 11)]
+    first_known_revision: u64,
+    /// The first later revision that earlier sessions have not delivered in full, or 0 to drop nothing.
     #[prost(uint64, tag = 9)]
     first_new_revision: u64,
+    /// The start of the group's range in `Groups::received`, once the current session has had a message. Later
+    /// messages of this session extend that range, also in a later process.
+    #[prost(uint64, optional, tag = 12)]
+    received_start: Option<u64>,
     /// True if the session is in the group although the application has not asked to join it, as with an
     /// initial group. Such a group is tracked only to drop repeated messages.
     #[prost(bool, tag = 10)]
@@ -106,6 +113,9 @@ pub(super) struct Groups {
     groups: BTreeMap<GroupName, Group>,
     /// How far each group has been read. A group has no entry while this process does not know that.
     cursors: BTreeMap<GroupName, Cursor>,
+    /// For each group, the latest range of revisions that has arrived without a gap. A new session continues
+    /// the range only if its first message is within it.
+    received: BTreeMap<GroupName, Range<u64>>,
     /// The groups whose next rejoin can be reported as complete (`Event::Rejoined`): it rewinds to exactly
     /// where the lost session stopped, and no earlier rejoin may have left a gap unreported.
     exact_rejoins: BTreeSet<GroupName>,
@@ -123,6 +133,7 @@ impl Groups {
         Self {
             groups,
             cursors: BTreeMap::new(),
+            received: BTreeMap::new(),
             exact_rejoins: BTreeSet::new(),
             restored_joins,
             initial_epoch: None,
@@ -187,19 +198,30 @@ impl Groups {
     /// Prepares to drop the messages that the rewind of a new session's initial groups will repeat.
     /// `position` is the log position in the session's `connected` message. Nothing is dropped in a group
     /// that was read in another epoch, because revisions of different epochs can't be compared.
+    /// Only revisions before `position` are dropped, so a live message never is.
     pub fn on_initial_rewind(&mut self, position: &str) {
-        self.initial_epoch = parse_position(position).map(|(epoch, _)| epoch.to_owned());
+        let Some((epoch, opened_revision)) = parse_position(position) else { return };
+        self.initial_epoch = Some(epoch.to_owned());
         for (name, group) in &mut self.groups {
-            if group.epoch != self.initial_epoch {
+            let (received, cursor) = (self.received.get(name), self.cursors.get(name));
+            let is_same_epoch = group.epoch == self.initial_epoch;
+            // An older copy of the log has been put back, and will use these revisions for other messages.
+            let is_rolled_back = is_same_epoch
+                && (received.is_some_and(|range| range.end > opened_revision)
+                    || cursor.is_some_and(|cursor| cursor.revision >= opened_revision));
+            if is_rolled_back || !is_same_epoch {
                 group.repeats.clear();
-                if group.is_implicit {
+                self.received.remove(name);
+                if is_rolled_back || group.is_implicit {
                     group.epoch.clone_from(&self.initial_epoch);
                     self.cursors.remove(name);
+                    self.exact_rejoins.remove(name);
                 }
-            } else if let Some(cursor) = self.cursors.get(name) {
-                // If `repeats` lists the received messages of the cursor's revision, the others of that
-                // revision are still new. Otherwise, the whole revision counts as received.
-                group.first_new_revision = cursor.revision.saturating_add(group.repeats.is_empty().into());
+            } else if let Some(&Range { start, end }) = received {
+                // The last revision may be incomplete. `repeats` then has the messages that did arrive.
+                let last =
+                    group.repeats.first().map(|repeat| repeat.revision).filter(|last| *last == end - 1);
+                (group.first_known_revision, group.first_new_revision) = (start, last.unwrap_or(end));
             }
         }
     }
@@ -220,7 +242,14 @@ impl Groups {
         let (group, checksum) = (self.groups.get_mut(name)?, checksum(data));
         let position =
             group.epoch.as_ref().filter(|_| !group.is_implicit).map(|epoch| format!("{epoch}.{revision}"));
-        if revision < group.first_new_revision {
+        let received = self.received.entry(name.clone()).or_default();
+        let start = group.received_start.or(received.contains(&revision).then_some(received.start));
+        let end = revision.saturating_add(1);
+        *received = start
+            .filter(|start| *start <= revision)
+            .map_or(revision..end, |start| start..end.max(received.end));
+        group.received_start = Some(received.start);
+        if (group.first_known_revision..group.first_new_revision).contains(&revision) {
             return Some(Arrival { position, is_repeat: true });
         }
         if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
@@ -246,9 +275,10 @@ impl Groups {
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();
         self.initial_epoch = None;
-        self.groups.retain(|name, group| !group.is_implicit || self.cursors.contains_key(name));
+        self.groups.retain(|name, group| !group.is_implicit || self.received.contains_key(name));
+        self.cursors.retain(|name, _| self.groups.contains_key(name));
         for (name, group) in &mut self.groups {
-            group.first_new_revision = 0;
+            (group.first_new_revision, group.received_start) = (0, None);
             group.repeats.clear();
             if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
                 let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
@@ -345,7 +375,12 @@ impl Groups {
         let Some(group) = self.groups.get_mut(name) else { return };
         let position = ack.position.as_deref().and_then(parse_position);
         (group.is_joined, group.needs_rejoin) = (true, false);
-        group.epoch = position.map(|(epoch, _)| epoch.to_owned());
+        let epoch = position.map(|(epoch, _)| epoch.to_owned());
+        if group.epoch.is_some() && group.epoch != epoch {
+            group.received_start = None;
+            self.received.remove(name);
+        }
+        group.epoch = epoch;
         // If the group has no cursor, start one at the join's position, except in two cases in which that is
         // not how far the group has been read:
         //
@@ -362,6 +397,7 @@ impl Groups {
 
     fn remove(&mut self, name: &GroupName) {
         self.groups.remove(name);
+        self.received.remove(name);
         self.cursors.remove(name);
         self.exact_rejoins.remove(name);
     }
@@ -502,6 +538,50 @@ mod tests {
             let is_new = rewound.map(|(revision, id, text)| fixture.receive(revision, id, text));
             assert_eq!(is_new, [epoch != "e", epoch != "e", true, true]);
         }
+    }
+
+    #[test]
+    fn nothing_is_dropped_after_a_rollback_that_keeps_the_epoch() {
+        for (position, is_rollback) in [("e.8", false), ("e.7", true), ("e.3", true)] {
+            let mut fixture = Fixture::new();
+            assert!(fixture.receive(6, 1, "a") && fixture.receive(7, 2, "b"));
+            fixture.groups.on_session_lost();
+            fixture.groups.on_initial_rewind(position);
+            fixture.groups.rejoin(&mut fixture.session);
+            assert_eq!([fixture.receive(6, 1, "a"), fixture.receive(7, 2, "b")], [is_rollback; 2]);
+            let rewind = fixture.answer(Ok(joined_at("e.20", 0)));
+            assert_eq!(rewind.as_deref(), Some(if is_rollback { "0" } else { "e.6" }));
+        }
+    }
+
+    #[test]
+    fn a_rewind_brings_the_messages_that_no_session_has_received() {
+        let mut fixture = Fixture::new();
+        // For each session, the revisions that arrive and those of them that are new.
+        let sessions: [(&[u64], &[u64]); 5] = [
+            (&[100], &[100]),
+            (&[98, 99, 100], &[98, 99]),
+            (&[99, 100, 101], &[101]),
+            (&[110], &[110]),
+            (&[105, 110, 111], &[105, 111]),
+        ];
+        for (revisions, expected) in sessions {
+            let new = revisions.iter().copied().filter(|&revision| fixture.receive(revision, revision, "a"));
+            assert_eq!(Vec::from_iter(new), expected);
+            fixture.lose_session();
+            fixture.groups.on_initial_rewind("e.200");
+        }
+    }
+
+    #[test]
+    fn an_initial_rewind_does_not_repeat_what_an_earlier_process_has_received() {
+        let mut fixture = Fixture::new();
+        fixture.receive(6, 1, "a");
+        fixture.restart();
+        fixture.receive(7, 2, "b");
+        fixture.lose_session();
+        fixture.groups.on_initial_rewind("e.20");
+        assert!(!fixture.receive(6, 1, "a") && !fixture.receive(7, 2, "b"));
     }
 
     #[test]

@@ -24,7 +24,7 @@ export declare class Groups {
     accept(frame: MessageFrame): boolean;
     /** Learns the epoch from a position in any response. */
     onPosition(position: string | undefined): void;
-    /** Prepares to drop what a new session's own rewind repeats. Revisions of another epoch can't be compared. */
+    /** Prepares to drop what a new session's own rewind repeats. Only revisions before `position` are dropped, so a live message never is. */
     onNewSession(position: string | undefined): void;
     onOutcome(request: Request, response: Response): void;
     /** With `hasGap`, messages that had arrived were dropped, so the progress no longer says what the application has. */
