@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod events;
 pub mod exactly_once;
 pub mod fanout;
+pub mod filter;
 pub mod floods;
 pub mod generator;
 pub mod growth;

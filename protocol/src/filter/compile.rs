@@ -410,7 +410,7 @@ impl Compiler {
             _ => None,
         };
         match constant_result {
-            Some(Some(literal)) => self.literal(&literal),
+            Some(Some(literal)) => self.text(TextNode::Literal(literal.into())),
             Some(None) => Value::Null,
             None => self.text(TextNode::Substring(text, start, length)),
         }

@@ -2,27 +2,80 @@
 //! program is a graph of string, integer and boolean *nodes*, each of which is one operation.
 //!
 //! A boolean node's results form a `u64` with one bit per connection, so `and`, `or` and `not` cost the same
-//! for 64 connections as for one. A boolean node is evaluated at most once per connection, and `and` and `or`
-//! skip the connections that an earlier operand has decided. String and integer nodes are computed again for
-//! each use.
+//! for 64 connections as for one. Every node is evaluated at most once per connection, and `and` and `or`
+//! skip the connections that an earlier operand has decided.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 
-use super::program::{BoolId, BoolNode, NumberId, NumberNode, Program, TextId, TextNode};
-use super::text::{contains, index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len};
+use memchr::memmem::Finder;
+
+use super::program::{BoolId, BoolNode, NumberId, NumberNode, PROPERTY_BYTES, Program, TextId, TextNode};
+use super::text::{find, saturating_i64, substring, to_lowercase, to_uppercase, utf16_index, utf16_len};
 use super::{SUBJECTS_MAX, Subject};
 
 /// Processing this many bytes of a string counts as one *step*, the unit in which the work of an evaluation
 /// is measured.
 const BYTES_PER_STEP: usize = 16;
 
+/// Connections are evaluated together until their user ids reach this size, which bounds the memory of the
+/// cached strings.
+pub const USER_ID_BYTES_AT_ONCE: usize = SUBJECTS_MAX * PROPERTY_BYTES;
+
+/// Returns the bitmask of selected connections and the number of steps taken. There must be at most
+/// [`SUBJECTS_MAX`] connections.
+pub fn evaluate(program: &Program, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
+    let (mut selected_mask, mut steps) = (0, subjects.len());
+    let (mut mask, mut bytes) = (0, 0);
+    for (index, subject) in subjects.iter().enumerate() {
+        mask |= 1 << index;
+        bytes += subject.user_id().map_or(0, str::len);
+        if bytes >= USER_ID_BYTES_AT_ONCE || index + 1 == subjects.len() {
+            let cache = Cache::new(program);
+            let mut evaluator = Evaluator::new(program, subjects, members, &cache);
+            selected_mask |= evaluator.evaluate(program.root, mask);
+            steps += evaluator.steps;
+            (mask, bytes) = (0, 0);
+        }
+    }
+    (selected_mask, steps)
+}
+
+/// The strings and integers computed so far, by node. It is not part of the [`Evaluator`], so that a
+/// substring can borrow from a cached string.
+struct Cache<'p> {
+    texts: Vec<Column<Option<Cow<'p, str>>>>,
+    numbers: Vec<Column<Option<i64>>>,
+    /// For each string literal that is searched for, its searcher.
+    finders: Vec<OnceCell<Box<Finder<'p>>>>,
+}
+
+impl Cache<'_> {
+    fn new(program: &Program) -> Self {
+        fn cells<T>(count: usize) -> Vec<OnceCell<T>> {
+            std::iter::repeat_with(OnceCell::new).take(count).collect()
+        }
+        let text_count = program.texts.len();
+        Self { texts: cells(text_count), numbers: cells(program.numbers.len()), finders: cells(text_count) }
+    }
+}
+
+/// The value of one node for each connection. It is allocated on first use, because most nodes are literals.
+type Column<T> = OnceCell<Box<[OnceCell<T>]>>;
+
+/// Returns the cell for the connection at `index`.
+fn cell<T>(column: &Column<T>, index: usize) -> &OnceCell<T> {
+    &column.get_or_init(|| (0..SUBJECTS_MAX).map(|_| OnceCell::new()).collect())[index]
+}
+
 /// The state of one evaluation. Each `u64` is a bitmask in which bit `i` stands for `subjects[i]`.
-pub struct Evaluator<'p, S> {
+struct Evaluator<'p, S> {
     program: &'p Program,
     /// The connections to evaluate the filter for.
     subjects: &'p [S],
     /// For each name in `Program::groups`, the connections that are members of that group.
     members: &'p [u64],
+    cache: &'p Cache<'p>,
     /// For each boolean node, the connections for which it has been evaluated.
     evaluated_masks: Vec<u64>,
     /// For each boolean node, the connections for which it evaluated to true.
@@ -37,30 +90,20 @@ pub struct Evaluator<'p, S> {
 }
 
 impl<'p, S: Subject> Evaluator<'p, S> {
-    /// Prepares an evaluation. Connections beyond [`SUBJECTS_MAX`] are ignored.
-    pub fn new(program: &'p Program, subjects: &'p [S], members: &'p [u64]) -> Self {
+    fn new(program: &'p Program, subjects: &'p [S], members: &'p [u64], cache: &'p Cache<'p>) -> Self {
         let node_count = program.bool_nodes.len();
         Self {
             program,
             subjects,
             members,
+            cache,
             evaluated_masks: vec![0; node_count],
             true_masks: vec![0; node_count],
             searched_masks: vec![0; program.literal_sets.len()],
             match_masks: program.literal_sets.iter().map(|set| vec![0; set.literals.len()]).collect(),
-            steps: 0,
+            // Setup costs one step per boolean node.
+            steps: node_count,
         }
-    }
-
-    /// Returns the bitmask of selected connections and the number of steps taken.
-    pub fn run(mut self) -> (u64, usize) {
-        let all_mask = match self.subjects.len() {
-            SUBJECTS_MAX.. => u64::MAX,
-            count => (1 << count) - 1,
-        };
-        let selected_mask = self.evaluate(self.program.root, all_mask);
-        // Setup costs one step per boolean node and one per connection.
-        (selected_mask, self.steps + self.evaluated_masks.len() + self.subjects.len())
     }
 
     /// Returns the connections in `mask` for which node `id` is true, and caches the result.
@@ -126,7 +169,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
             // Every search counts as four steps, enough for the ten comparisons of a set of a thousand
             // literals.
             self.steps += 4;
-            if let Some(literal) = set.find(text.as_deref()) {
+            if let Some(literal) = set.find(text) {
                 self.match_masks[literal_set][literal] |= 1 << index;
             }
         }
@@ -147,9 +190,9 @@ impl<'p, S: Subject> Evaluator<'p, S> {
             BoolNode::InGroupNamed(text) => {
                 self.steps += 2;
                 let subject = &self.subjects[index];
-                self.text(*text, index).is_some_and(|name| subject.is_in_group(&name))
+                self.text(*text, index).is_some_and(|name| subject.is_in_group(name))
             }
-            BoolNode::Contains(a, b) => self.test_strings(*a, *b, index, contains),
+            BoolNode::Contains(a, b) => self.find(*a, *b, index).is_some(),
             BoolNode::StartsWith(a, b) => {
                 self.test_strings(*a, *b, index, |text, part| text.starts_with(part))
             }
@@ -174,57 +217,76 @@ impl<'p, S: Subject> Evaluator<'p, S> {
     ) -> bool {
         let Some((a, b)) = self.text(a, index).zip(self.text(b, index)) else { return false };
         self.steps += 1 + a.len() / BYTES_PER_STEP;
-        predicate(&a, &b)
+        predicate(a, b)
+    }
+
+    /// Searches the string `a` for `b`. Returns the offset in bytes, or `None` if `b` is absent or either is
+    /// null. Runs in linear time for any input.
+    fn find(&mut self, a: TextId, b: TextId, index: usize) -> Option<usize> {
+        let (text, part) = (self.text(a, index)?.as_bytes(), self.text(b, index)?.as_bytes());
+        self.steps += 1 + text.len() / BYTES_PER_STEP;
+        match self.program.texts[b] {
+            TextNode::Literal(_) => {
+                self.cache.finders[b].get_or_init(|| Box::new(Finder::new(part))).find(text)
+            }
+            _ => find(text, part),
+        }
     }
 
     /// Evaluates a string node for the connection at `index`. `None` means null.
-    fn text(&mut self, id: TextId, index: usize) -> Option<Cow<'p, str>> {
+    #[inline]
+    fn text(&mut self, id: TextId, index: usize) -> Option<&'p str> {
         let subject = &self.subjects[index];
-        let text: Cow<'p, str> = match &self.program.texts[id] {
-            TextNode::Literal(text) => return Some(Cow::Borrowed(text)),
-            TextNode::ConnectionId => return Some(subject.connection_id().into()),
-            TextNode::UserId => return subject.user_id().map(Cow::from),
-            TextNode::Protocol => return subject.protocol().map(Cow::from),
-            TextNode::Lower(operand) => to_lowercase(&self.text(*operand, index)?).into(),
-            TextNode::Upper(operand) => to_uppercase(&self.text(*operand, index)?).into(),
-            TextNode::Trim(operand) => match self.text(*operand, index)? {
-                Cow::Borrowed(text) => text.trim().into(),
-                Cow::Owned(text) => text.trim().to_owned().into(),
-            },
+        match &self.program.texts[id] {
+            TextNode::Literal(text) => Some(text),
+            TextNode::ConnectionId => Some(subject.connection_id()),
+            TextNode::UserId => subject.user_id(),
+            TextNode::Protocol => subject.protocol(),
+            call => cell(&self.cache.texts[id], index).get_or_init(|| self.call(call, index)).as_deref(),
+        }
+    }
+
+    /// Evaluates a string function. Returns `None` for the kinds of node that `text` handles itself.
+    fn call(&mut self, call: &TextNode, index: usize) -> Option<Cow<'p, str>> {
+        self.steps += 2;
+        Some(match *call {
+            TextNode::Lower(operand) => to_lowercase(self.read(operand, index)?).into(),
+            TextNode::Upper(operand) => to_uppercase(self.read(operand, index)?).into(),
+            TextNode::Trim(operand) => self.read(operand, index)?.trim().into(),
             TextNode::Substring(operand, start, length) => {
-                let text = self.text(*operand, index)?;
-                let start = self.number(*start, index)?;
                 let length = match length {
-                    Some(length) => Some(self.number(*length, index)?),
+                    Some(length) => Some(self.number(length, index)?),
                     None => None,
                 };
-                self.steps += text.len() / BYTES_PER_STEP;
-                substring(&text, start, length)?.into()
+                substring(self.read(operand, index)?, self.number(start, index)?, length)?
             }
-            TextNode::Concat(a, b) => match (self.text(*a, index), self.text(*b, index)) {
-                (None, None) => return None,
-                (first, second) => [first.unwrap_or_default(), second.unwrap_or_default()].concat().into(),
+            TextNode::Concat(a, b) => match (self.read(a, index), self.read(b, index)) {
+                (Some(first), Some(second)) => [first, second].concat().into(),
+                (first, second) => first.or(second)?.into(),
             },
-        };
-        self.steps += 2 + text.len() / BYTES_PER_STEP;
-        Some(text)
+            TextNode::Literal(_) | TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => {
+                return None;
+            }
+        })
+    }
+
+    /// Like `text`, and counts the steps for one pass over the string.
+    fn read(&mut self, id: TextId, index: usize) -> Option<&'p str> {
+        self.text(id, index).inspect(|text| self.steps += text.len() / BYTES_PER_STEP)
     }
 
     /// Evaluates an integer node for the connection at `index`. `None` means null.
     fn number(&mut self, id: NumberId, index: usize) -> Option<i64> {
+        let column = &self.cache.numbers[id];
         match self.program.numbers[id] {
             NumberNode::Literal(number) => Some(number),
             NumberNode::GroupCount => Some(saturating_i64(self.subjects[index].group_count())),
             NumberNode::Length(text) => {
-                let text = self.text(text, index)?;
-                self.steps += text.len() / BYTES_PER_STEP;
-                Some(utf16_len(&text))
+                *cell(column, index).get_or_init(|| self.read(text, index).map(utf16_len))
             }
-            NumberNode::IndexOf(a, b) => {
-                let Some((a, b)) = self.text(a, index).zip(self.text(b, index)) else { return Some(-1) };
-                self.steps += 1 + a.len() / BYTES_PER_STEP;
-                Some(index_of(&a, &b))
-            }
+            NumberNode::IndexOf(a, b) => *cell(column, index).get_or_init(|| {
+                Some(utf16_index(self.text(a, index).unwrap_or_default(), self.find(a, b, index)))
+            }),
         }
     }
 }

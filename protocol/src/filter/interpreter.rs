@@ -105,8 +105,8 @@ fn call<'a>(function: Function, arguments: &'a [Expression], subject: &'a impl S
                 _ => None,
             };
             let part = || match arguments.len() {
-                0..3 => substring(&text(0)?, number(1)?, None),
-                _ => substring(&text(0)?, number(1)?, Some(number(2)?)),
+                0..3 => substring(&text(0)?, number(1)?, None).map(String::from),
+                _ => substring(&text(0)?, number(1)?, Some(number(2)?)).map(String::from),
             };
             string(part())
         }

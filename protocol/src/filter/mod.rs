@@ -49,24 +49,21 @@ use program::{BoolNode, Program, TextNode};
 
 /// The maximum length of a filter, in bytes.
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
-/// The maximum cost of a filter, measured in values computed per connection.
+/// The maximum cost of a filter per connection. One unit takes up to about 50 ns for a user id of 256 bytes.
 ///
-/// The *width* of a string expression estimates its length. It is the number of times that `connectionId`,
-/// `userId` and `protocol` occur in the string, plus one for every 256 bytes of each literal in it. For
-/// example, `concat(userId, protocol)` has a width of 2.
+/// The *width* of a string is its estimated length in units of 256 bytes. `connectionId`, `userId` and
+/// `protocol` each have width 1. Each of these operations costs at least one:
 ///
-/// Each operation costs as listed here, in addition to the cost of computing its operands:
+/// * `concat` costs the width of its result, and `length` that of its input.
+/// * `substring` costs 3 times the width of its input. `tolower`, `toupper` and `trim` cost 16 times that.
+/// * `contains` and `indexof` cost the width of the first string. Unless the second is a literal, they also
+///   cost 16 times the smaller width, where the second counts as at least 1.
+/// * `startswith`, `endswith` and a comparison of two non-literal strings cost the smaller width.
+/// * A numeric comparison costs one, and a test for a computed group name costs 3.
+/// * All comparisons of one string with literals together cost one.
 ///
-/// * `length`, `tolower`, `toupper`, `trim` and `substring` cost the width of their string.
-/// * `concat` costs the width of both its strings.
-/// * `contains`, `startswith`, `endswith` and `indexof` cost the width of their first string, but at least
-///   one.
-/// * A comparison of two non-literal strings costs the width of one of them, but at least one.
-/// * A numeric comparison costs one. So does `x in groups`, if `x` is not a literal.
-/// * Logical operators are free. So is `x in groups`, if `x` is a literal.
-///
-/// All comparisons of one string with literals, as in `userId eq 'a' or userId eq 'b'`, together cost as much
-/// as computing that string once, but at least one. A condition that occurs several times is counted once.
+/// Logical operators, tests for a literal group name and operations on literals alone are free. An expression
+/// that occurs several times is computed and counted once.
 pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;
@@ -149,7 +146,7 @@ pub enum FilterErrorKind {
     #[error("expressions are nested deeper than {FILTER_DEPTH_MAX}")]
     TooDeep,
     /// The cost exceeds [`FILTER_COST_MAX`].
-    #[error("the filter computes more than {FILTER_COST_MAX} values per connection")]
+    #[error("the functions and comparisons of the filter cost more than {FILTER_COST_MAX} per connection")]
     TooCostly,
     /// A syntax error, with a description of the expected token.
     #[error("{0} is expected")]
@@ -201,7 +198,7 @@ impl Filter {
         Ok(Self { text: text.into(), program })
     }
 
-    /// Returns the filter's cost in values computed per connection. See [`FILTER_COST_MAX`].
+    /// Returns the filter's cost per connection. See [`FILTER_COST_MAX`].
     pub fn cost(&self) -> usize {
         self.program.cost()
     }
@@ -234,7 +231,7 @@ impl Filter {
     /// selected, and the work done, in steps of a few nanoseconds.
     pub fn select(&self, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
         let subjects = &subjects[..subjects.len().min(SUBJECTS_MAX)];
-        evaluate::Evaluator::new(&self.program, subjects, members).run()
+        evaluate::evaluate(&self.program, subjects, members)
     }
 
     /// Returns true if the filter selects this connection.

@@ -59,13 +59,14 @@ pub enum TextNode {
     Concat(TextId, TextId),
 }
 
-/// The cost of a string node for one connection. One unit is the cost of one operation on a connection
-/// property, such as lowercasing the user id. `FILTER_COST_MAX` limits the total of a filter.
+/// The cost of a string node for one connection, in the unit of [`FILTER_COST_MAX`](super::FILTER_COST_MAX).
 #[derive(Debug, Clone, Copy)]
 pub struct TextCost {
+    /// The cost of the node's own operation.
+    own: usize,
     /// The cost of computing the string, including its operands.
     total: usize,
-    /// The string's estimated length, where a connection property, such as the user id, counts as 1.
+    /// The string's estimated length in bytes.
     width: usize,
 }
 
@@ -141,32 +142,27 @@ impl LiteralSet {
     }
 }
 
-/// This many bytes of a literal cost as much as one connection property.
-const LITERAL_BYTES_PER_COST_UNIT: usize = 256;
+/// The assumed length of a connection property, such as the user id. One pass over this many bytes costs one.
+pub const PROPERTY_BYTES: usize = 256;
+/// An operation that handles one character at a time costs as much as this many passes.
+const CHARACTER_WEIGHT: usize = 16;
+/// Counting code units up to the bounds of a substring costs as much as this many passes.
+const SUBSTRING_WEIGHT: usize = 3;
+/// The cost of looking up a computed name in a connection's groups.
+const GROUP_LOOKUP_COST: usize = 3;
+
+/// Returns the cost of an operation that passes over `bytes` bytes. No operation is free.
+fn pass_cost(bytes: usize) -> usize {
+    (bytes / PROPERTY_BYTES).max(1)
+}
 
 impl Program {
     /// Returns the worst-case cost per connection. See [`FILTER_COST_MAX`](super::FILTER_COST_MAX).
     pub fn cost(&self) -> usize {
-        let mut is_needed = vec![false; self.bool_nodes.len()];
-        is_needed[self.root] = true;
-        let mut is_set_needed = vec![false; self.literal_sets.len()];
-        let mut cost = 0;
-        for id in (0..=self.root).rev() {
-            if !is_needed[id] {
-                continue;
-            }
-            match &self.bool_nodes[id] {
-                BoolNode::Not(operand) => is_needed[*operand] = true,
-                BoolNode::All(operands) | BoolNode::Any(operands) => {
-                    operands.iter().for_each(|id| is_needed[*id] = true)
-                }
-                BoolNode::BoolEquals(a, b) => [a, b].into_iter().for_each(|id| is_needed[*id] = true),
-                BoolNode::EqualsLiteral(literal_set, _) => is_set_needed[*literal_set] = true,
-                leaf => cost += self.bool_cost(leaf),
-            }
-        }
-        let needed_sets = self.literal_sets.iter().zip(is_set_needed).filter(|(_, is_needed)| *is_needed);
-        cost + needed_sets.map(|(set, _)| self.text_cost(set.text).max(1)).sum::<usize>()
+        let texts = self.text_costs.iter().map(|cost| cost.own);
+        let numbers = self.numbers.iter().map(|node| self.own_number_cost(node));
+        let bools = self.bool_nodes.iter().map(|node| self.own_bool_cost(node));
+        texts.chain(numbers).chain(bools).sum::<usize>() + self.literal_sets.len()
     }
 
     /// Returns the approximate memory use in bytes, excluding the contents of literals.
@@ -189,68 +185,100 @@ impl Program {
             + literal_sets.iter().map(set_bytes).sum::<usize>()
     }
 
-    /// Returns the cost per connection of a boolean node, excluding its boolean operands.
+    /// Returns the cost per connection of a boolean node, including the strings and integers that it needs.
     pub fn bool_cost(&self, node: &BoolNode) -> usize {
-        match node {
+        let operand_cost = match *node {
+            BoolNode::EqualsLiteral(literal_set, _) => self.text_cost(self.literal_sets[literal_set].text),
+            BoolNode::Compare(_, a, b) => self.number_cost(a) + self.number_cost(b),
+            BoolNode::InGroupNamed(text) => self.text_cost(text),
+            BoolNode::TextEquals(a, b)
+            | BoolNode::Contains(a, b)
+            | BoolNode::StartsWith(a, b)
+            | BoolNode::EndsWith(a, b) => self.text_cost(a) + self.text_cost(b),
+            _ => 0,
+        };
+        self.own_bool_cost(node) + operand_cost
+    }
+
+    fn own_bool_cost(&self, node: &BoolNode) -> usize {
+        match *node {
             BoolNode::Constant(_)
             | BoolNode::Not(_)
             | BoolNode::All(_)
             | BoolNode::Any(_)
             | BoolNode::BoolEquals(..)
+            | BoolNode::EqualsLiteral(..)
             | BoolNode::InGroup(_) => 0,
-            BoolNode::EqualsLiteral(literal_set, _) => self.text_cost(self.literal_sets[*literal_set].text),
-            BoolNode::Compare(_, a, b) => 1 + self.number_cost(*a) + self.number_cost(*b),
-            BoolNode::InGroupNamed(text) => 1 + self.text_cost(*text),
-            BoolNode::TextEquals(a, b)
-            | BoolNode::Contains(a, b)
-            | BoolNode::StartsWith(a, b)
-            | BoolNode::EndsWith(a, b) => self.string_pair_cost(*a, *b),
+            BoolNode::Compare(..) => 1,
+            BoolNode::InGroupNamed(_) => GROUP_LOOKUP_COST,
+            BoolNode::Contains(a, b) => self.search_cost(a, b),
+            BoolNode::TextEquals(a, b) | BoolNode::StartsWith(a, b) | BoolNode::EndsWith(a, b) => {
+                pass_cost(self.width(a).min(self.width(b)))
+            }
         }
     }
 
-    /// Returns the cost of comparing the string `a` with `b`, or of searching `a` for `b`, including the cost
-    /// of computing both. It is at least 1: if `a` is a short literal, its width is 0, but the operation
-    /// still runs for each connection.
-    fn string_pair_cost(&self, a: TextId, b: TextId) -> usize {
-        self.width(a).max(1) + self.text_cost(a) + self.text_cost(b)
+    /// Returns the cost of searching the string `a` for `b`. Only the search for a literal is prepared once
+    /// for all connections.
+    fn search_cost(&self, a: TextId, b: TextId) -> usize {
+        let slow_bytes = match self.texts[b] {
+            TextNode::Literal(_) => 0,
+            _ => self.width(a).min(self.width(b).max(PROPERTY_BYTES)),
+        };
+        pass_cost(self.width(a) + CHARACTER_WEIGHT * slow_bytes)
     }
 
+    /// Returns the cost of an integer node, including its operands.
     fn number_cost(&self, id: NumberId) -> usize {
-        match self.numbers[id] {
+        let operand_cost = match self.numbers[id] {
             NumberNode::Literal(_) | NumberNode::GroupCount => 0,
-            NumberNode::Length(text) => self.width(text) + self.text_cost(text),
-            NumberNode::IndexOf(a, b) => self.string_pair_cost(a, b),
+            NumberNode::Length(text) => self.text_cost(text),
+            NumberNode::IndexOf(a, b) => self.text_cost(a) + self.text_cost(b),
+        };
+        self.own_number_cost(&self.numbers[id]) + operand_cost
+    }
+
+    fn own_number_cost(&self, node: &NumberNode) -> usize {
+        match *node {
+            NumberNode::Literal(_) | NumberNode::GroupCount => 0,
+            NumberNode::Length(text) => pass_cost(self.width(text)),
+            NumberNode::IndexOf(a, b) => self.search_cost(a, b),
         }
     }
 
     /// Returns the cost of a string node. Its operands must already be in the program.
     pub fn compute_text_cost(&self, text: &TextNode) -> TextCost {
-        let cost = |id: &TextId| self.text_costs[*id];
-        let (operand_cost, width) = match text {
-            TextNode::Literal(text) => {
-                return TextCost { total: 0, width: text.len() / LITERAL_BYTES_PER_COST_UNIT };
+        let (own, operand_cost, width) = match *text {
+            TextNode::Literal(ref text) => (0, 0, text.len()),
+            TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => (0, 0, PROPERTY_BYTES),
+            TextNode::Lower(a) | TextNode::Upper(a) | TextNode::Trim(a) => {
+                (pass_cost(CHARACTER_WEIGHT * self.width(a)), self.text_cost(a), self.width(a))
             }
-            TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => {
-                return TextCost { total: 0, width: 1 };
+            TextNode::Substring(a, start, length) => {
+                let number_cost = self.number_cost(start) + length.map_or(0, |id| self.number_cost(id));
+                let width = match length.map(|id| self.numbers[id]) {
+                    // A UTF-16 code unit takes at most three bytes.
+                    Some(NumberNode::Literal(units @ 0..)) => {
+                        self.width(a).min((units as usize).saturating_mul(3))
+                    }
+                    _ => self.width(a),
+                };
+                (pass_cost(SUBSTRING_WEIGHT * self.width(a)), self.text_cost(a) + number_cost, width)
             }
-            TextNode::Lower(operand) | TextNode::Upper(operand) | TextNode::Trim(operand) => {
-                (cost(operand).total, cost(operand).width)
+            TextNode::Concat(a, b) => {
+                let width = self.width(a) + self.width(b);
+                (pass_cost(width), self.text_cost(a) + self.text_cost(b), width)
             }
-            TextNode::Substring(operand, start, length) => {
-                let length = length.map_or(0, |length| self.number_cost(length));
-                (cost(operand).total + self.number_cost(*start) + length, cost(operand).width)
-            }
-            TextNode::Concat(a, b) => (cost(a).total + cost(b).total, cost(a).width + cost(b).width),
         };
-        TextCost { total: operand_cost + width, width }
+        TextCost { own, total: own + operand_cost, width }
     }
 
-    /// Returns the cost of one use of a string. Strings are not cached, so every use pays it.
+    /// Returns the cost of a string node, including its operands.
     fn text_cost(&self, id: TextId) -> usize {
         self.text_costs[id].total
     }
 
-    /// Returns a string's estimated length, where one connection property counts as 1.
+    /// Returns a string's estimated length in bytes.
     fn width(&self, id: TextId) -> usize {
         self.text_costs[id].width
     }

@@ -1,4 +1,5 @@
 mod compiled;
+mod text;
 
 use std::collections::BTreeSet;
 
@@ -228,7 +229,7 @@ fn every_kind_of_nesting_is_limited() {
         let error = Filter::parse(&build(FILTER_DEPTH_MAX + 1)).unwrap_err();
         assert_eq!(error.kind, FilterErrorKind::TooDeep);
     }
-    let calls = |depth: usize| format!("{}userId{} eq 'ann'", "trim(".repeat(depth), ")".repeat(depth));
+    let calls = |depth: usize| format!("{}userId{} eq 'ann'", "concat(".repeat(depth), ",'')".repeat(depth));
     assert_eq!(selected(&calls(FILTER_DEPTH_MAX)), "A");
     assert_eq!(Filter::parse(&calls(FILTER_DEPTH_MAX + 1)).unwrap_err().kind, FilterErrorKind::TooDeep);
 }

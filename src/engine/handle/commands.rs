@@ -18,9 +18,9 @@ use super::{HubHandle, request};
 use crate::engine::shard::{Inbox, ShardMessage};
 use crate::traces::SpanIds;
 
-/// A command is *costly* if its filter, the expression that selects its sessions, evaluates more than this
-/// many values per session. Costly commands run one at a time.
-pub(crate) const CHEAP_FILTER_COST_MAX: usize = 8;
+/// A command is *costly* if its filter, the expression that selects its sessions, costs more than this per
+/// session. That is enough for `tolower(trim(userId))` and a few tests. Costly commands run one at a time.
+pub(crate) const CHEAP_FILTER_COST_MAX: usize = 40;
 /// A command is costly if it names more than this many groups.
 pub(crate) const CHEAP_GROUPS_MAX: usize = 100;
 

@@ -233,7 +233,7 @@ fn the_longest_filters_cost_less_than_ten_times_a_short_one() {
 
 #[test]
 fn the_cost_per_connection_is_limited() {
-    let clauses: [fn(usize) -> String; 9] = [
+    let clauses: [fn(usize) -> String; 8] = [
         |n| format!("contains(userId,'{n}')"),
         |n| format!("startswith(protocol,'{n}')"),
         |n| format!("endswith(connectionId,'{n}')"),
@@ -241,15 +241,11 @@ fn the_cost_per_connection_is_limited() {
         |n| format!("indexof(connectionId,'{n}') gt length(groups)"),
         |n| format!("indexof(userId,'{n}') in (null)  or  length(groups) lt {n}"),
         |n| format!("contains('{n}',userId) or endswith(userId,'{n}')"),
-        |n| format!("contains('{}{n}',userId)", "x".repeat(250)),
-        |n| format!("contains(userId,'{n}')"),
+        |n| format!("contains(tolower(userId),'{n}')"),
     ];
     for (index, clause) in clauses.into_iter().enumerate() {
         let text = |count: usize| (0..count).map(clause).collect::<Vec<_>>().join(" or ");
         assert!(Filter::parse(&text(40)).is_ok(), "clause {index}");
-        if text(FILTER_COST_MAX + 60).len() > FILTER_BYTES_MAX {
-            continue;
-        }
         let error = Filter::parse(&text(FILTER_COST_MAX + 60)).unwrap_err();
         assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooCostly }, "clause {index}");
         assert!(
@@ -286,11 +282,60 @@ fn a_concatenation_costs_in_proportion_to_its_length() {
         Filter::parse(&format!("{} eq 'x'", doubled(5))).unwrap_err().kind,
         FilterErrorKind::TooCostly
     );
-    let lowered =
-        |times: usize| format!("{}{}{} eq 'x'", "tolower(".repeat(times), doubled(2), ")".repeat(times));
-    assert!(Filter::parse(&lowered(20)).is_ok());
-    assert_eq!(Filter::parse(&lowered(25)).unwrap_err().kind, FilterErrorKind::TooCostly);
-    let long_steps = "x".repeat(8_000);
-    let copied = format!("{}concat('{long_steps}',userId){} eq 'x'", "trim(".repeat(4), ")".repeat(4));
-    assert_eq!(Filter::parse(&copied).unwrap_err().kind, FilterErrorKind::TooCostly);
+    // Literals of under 256 bytes add up.
+    let padded = (0..20).fold("userId".to_owned(), |text, _| format!("concat({text},'{}')", "x".repeat(250)));
+    assert_eq!(Filter::parse(&format!("{padded} eq 'x'")).unwrap_err().kind, FilterErrorKind::TooCostly);
+}
+
+#[test]
+fn operations_cost_as_documented() {
+    let list = "x".repeat(2048);
+    for (text, cost) in [
+        ("'a' in groups and not ('b' in groups)", 0),
+        ("userId in ('a','b') or userId eq 'c'", 1),
+        ("userId eq connectionId", 1),
+        ("length(userId) gt 1 and length(userId) lt 9", 3),
+        ("concat('a',userId) in groups", 4),
+        ("substring(userId,1) eq 'a'", 4),
+        ("trim(userId) eq 'a'", 17),
+        ("contains(tolower(userId),'a') or contains(tolower(userId),'b')", 18),
+        ("tolower(substring(userId,0,4)) eq 'a'", 5),
+        ("toupper(concat(userId,protocol)) eq 'a'", 35),
+        ("contains(userId,connectionId)", 17),
+        (&format!("contains('{list}',userId)"), 24),
+        // No operation is free, even if its string is made of a short literal alone.
+        ("tolower(toupper(substring('a',length(groups)))) eq 'a'", 4),
+    ] {
+        assert_eq!(Filter::parse(text).unwrap().cost(), cost, "{text}");
+    }
+}
+
+fn users(user_id: impl Fn(usize) -> String) -> Vec<TestSubject> {
+    let subject = |n| TestSubject {
+        id: String::new(),
+        user: Some(user_id(n)),
+        protocol: None,
+        groups: BTreeSet::new(),
+    };
+    (0..SUBJECTS_MAX).map(subject).collect()
+}
+
+#[test]
+fn a_value_that_is_used_many_times_is_computed_once() {
+    let subjects = users(|_| "é".repeat(500));
+    let steps = |count| {
+        let filter = Filter::parse(&or_clauses("length(tolower(userId)) eq ", "", count)).unwrap();
+        filter.select(&subjects, &[]).1
+    };
+    assert!(steps(50) < 2 * steps(1), "{} and {} steps", steps(50), steps(1));
+}
+
+#[test]
+fn connections_with_long_user_ids_are_evaluated_in_parts() {
+    let filter = Filter::parse("endswith(tolower(userId),'a') and 'g' in groups").unwrap();
+    let share = evaluate::USER_ID_BYTES_AT_ONCE / SUBJECTS_MAX;
+    for bytes in [share, share + 5, 3 * share, evaluate::USER_ID_BYTES_AT_ONCE] {
+        let subjects = users(|n| "x".repeat(bytes - 1) + ["A", "B"][n % 2]);
+        assert_eq!(filter.select(&subjects, &[u64::MAX << 4]).0, 0x5555_5555_5555_5550, "{bytes}");
+    }
 }

@@ -180,8 +180,8 @@ fn a_15_kb_filter_over_ten_thousand_sessions_takes_few_batches() {
         join_clauses(" and ", 600, &|n| format!("not('g{n}' in groups)")),
         join_clauses(" or ", 330, &|n| format!("('g{n}' in groups and not (userId eq 'u{n}'))")),
         join_clauses(" or ", 100, &|n| format!("contains(userId,'x{n}')")),
-        join_clauses(" or ", 49, &|n| format!("contains(toupper(userId),'x{n}')")),
-        join_clauses(" or ", 49, &|n| format!("concat(userId,'x{n}') in groups")),
+        join_clauses(" or ", 84, &|n| format!("contains(toupper(userId),'x{n}')")),
+        join_clauses(" or ", 25, &|n| format!("concat(userId,'x{n}') in groups")),
     ] {
         world.command(send_action(filtered(&filter), "m"));
         world.store();
