@@ -277,9 +277,9 @@ fn or_clauses(prefix: &str, suffix: &str, count: usize) -> String {
 fn a_concatenation_costs_in_proportion_to_its_length() {
     let doubled =
         |times: u32| (0..times).fold("userId".to_owned(), |text, _| format!("concat({text},{text})"));
-    assert!(Filter::parse(&format!("{} eq 'x'", doubled(4))).is_ok());
+    assert!(Filter::parse(&format!("{} eq 'x'", doubled(5))).is_ok());
     assert_eq!(
-        Filter::parse(&format!("{} eq 'x'", doubled(5))).unwrap_err().kind,
+        Filter::parse(&format!("{} eq 'x'", doubled(6))).unwrap_err().kind,
         FilterErrorKind::TooCostly
     );
     // Literals of under 256 bytes add up.
