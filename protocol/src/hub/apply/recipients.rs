@@ -6,9 +6,10 @@
 //! queries are served between batches, and see the hub as it was before the record.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasherDefault, Hasher};
 
 use indexmap::IndexMap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::filter::{Filter, IndexLookup, SUBJECTS_MAX, Subject, set_bit_indexes};
 use crate::hub::{SessionKey, SessionTable};
@@ -45,13 +46,28 @@ struct Window {
     /// The index in `RecipientSearch::candidates` after the window's last candidate.
     end: usize,
     /// Each candidate's index within the window. Empty if the filter names no group.
-    indexes: IndexMap<SessionKey, usize, BuildHasherDefault<DefaultHasher>>,
+    indexes: IndexMap<SessionKey, usize, BuildHasherDefault<KeyHasher>>,
     /// The number of the filter's groups looked up so far.
     groups_done: usize,
     /// Membership bitmasks. The window is divided into *blocks* of [`SUBJECTS_MAX`] candidates. The list has
     /// the masks of the first block, one per group that the filter names, then those of the second block, and
     /// so on. Bit `i` of a mask is set if the block's candidate `i` is in that group.
     membership_masks: Vec<u64>,
+}
+
+/// A fast hasher for session keys, which clients don't choose. A window hashes one key for each member of each
+/// group that the filter names.
+#[derive(Default)]
+struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = xxh3_64_with_seed(bytes, self.0);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 impl RecipientSearch {
@@ -118,7 +134,7 @@ impl Window {
     }
 
     /// Fills in the bitmasks of `group`, which must be the next of the filter's `group_count` groups.
-    /// Iterates over the group's members or the window's candidates, whichever are fewer. Returns the steps
+    /// Iterates over the group's members or the window's candidates, whichever is faster. Returns the steps
     /// taken.
     fn load_next_group(&mut self, sessions: &SessionTable, group: &str, group_count: usize) -> usize {
         let group_index = self.groups_done;
@@ -128,7 +144,8 @@ impl Window {
         let mut set_member_bit = |position: usize| {
             masks[position / SUBJECTS_MAX * group_count + group_index] |= 1 << (position % SUBJECTS_MAX);
         };
-        if members.len() < self.indexes.len() {
+        // A lookup in the window takes a quarter of the time of one in the group.
+        if members.len() < 4 * self.indexes.len() {
             let positions = members.keys().filter_map(|key| self.indexes.get(key));
             positions.for_each(|position| set_member_bit(*position));
         } else {
