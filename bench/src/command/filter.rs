@@ -35,8 +35,8 @@ const ALPHABETS: &[(&str, &str)] =
 /// Measure how long a publish waits while its hub evaluates a filter at the cost limit.
 ///
 /// Each filter repeats one clause as often as the gateway accepts, and is evaluated for every session. While
-/// a REST send with that filter is in progress, a client publishes one message after another. A round's result
-/// is the longest time that it waits for an ack. This is wall-clock time, so use an idle machine.
+/// a REST send with that filter is in progress, a client publishes one message after another. A round's
+/// result is the longest time that it waits for an ack. This is wall-clock time, so use an idle machine.
 #[derive(clap::Args)]
 pub struct FilterArgs {
     /// Sessions in the hub, each with its own user id.

@@ -55,21 +55,6 @@ struct Window {
     membership_masks: Vec<u64>,
 }
 
-/// A fast hasher for session keys, which clients don't choose. A window hashes one key for each member of each
-/// group that the filter names.
-#[derive(Default)]
-struct KeyHasher(u64);
-
-impl Hasher for KeyHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = xxh3_64_with_seed(bytes, self.0);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
-}
-
 impl RecipientSearch {
     /// Starts a search. Collects all candidates (the sessions that may match) at once, and deducts one step
     /// for each from `steps`.
@@ -161,6 +146,21 @@ impl Window {
         let window_start = self.end.saturating_sub(self.indexes.len());
         let start = evaluated.saturating_sub(window_start) / SUBJECTS_MAX * group_count;
         self.membership_masks.get(start..start + group_count).unwrap_or_default()
+    }
+}
+
+/// A fast hasher for session keys, which clients don't choose. A window hashes one key for each member of
+/// each group that the filter names.
+#[derive(Default)]
+struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = xxh3_64_with_seed(bytes, self.0);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
     }
 }
 
