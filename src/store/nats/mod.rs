@@ -125,9 +125,10 @@ impl NatsStore {
 
     async fn connect_with(settings: NatsSettings, boot: BootId, timeouts: Timeouts) -> Result<Self> {
         validation::check_replicas(&settings)?;
-        let connection = Arc::new(Connection::open(settings, timeouts).await?);
+        // Both futures are large. Unboxed, they can overflow the stack in a debug build.
+        let connection = Arc::new(Box::pin(Connection::open(settings, timeouts)).await?);
         failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
-        connection.unless_denied(Self::join(Arc::clone(&connection), boot)).await
+        connection.unless_denied(Box::pin(Self::join(Arc::clone(&connection), boot))).await
     }
 
     /// Does the part of [`NatsStore::connect`] that follows the login to NATS.
