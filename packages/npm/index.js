@@ -56,6 +56,9 @@ class Gateway {
 
   clientUrl({ hub = "chat", user, roles = DEFAULT_ROLES, groups = [], ...unknown } = {}) {
     for (const name of Object.keys(unknown)) throw new TypeError(`clientUrl has no option ${name}`);
+    if (!isStrings(user === undefined ? [hub] : [hub, user]) || !isStrings(roles) || !isStrings(groups)) {
+      throw new TypeError("clientUrl takes strings as hub and user, and arrays of strings as roles and groups");
+    }
     const flags = [
       `--endpoint=${this.endpoint}`,
       `--hub=${hub}`,
@@ -114,9 +117,13 @@ class Gateway {
   }
 }
 
+function isStrings(values) {
+  return Array.isArray(values) && values.every((value) => typeof value === "string");
+}
+
 /** Returns the JSON line for a socket fault. Refuses an undefined field: JSON would omit it, and the fault would hit every socket. */
 function socketRequest(command, filter) {
-  if (typeof filter !== "object" || Object.values(filter).some((value) => typeof value !== "string")) {
+  if (typeof filter !== "object" || filter === null || !isStrings(Object.values(filter))) {
     throw new TypeError(`${command} takes nothing, or an object whose user or connectionId is a string`);
   }
   return JSON.stringify({ [command]: filter });

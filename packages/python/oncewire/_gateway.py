@@ -50,6 +50,7 @@ class Gateway:
     def __init__(self, settings: Mapping[str, Any]) -> None:
         request = json.dumps(dict(settings), default=os.fspath)
         self._lock = threading.Lock()
+        self._unanswered = 0
         self._final_log: str | None = None
         self._log_file = tempfile.TemporaryFile()
         try:
@@ -139,11 +140,15 @@ class Gateway:
         with self._lock:
             if self._final_log is not None:
                 raise GatewayError(f"can't {action}: the gateway is stopped")
+            self._unanswered += 1
             # A failed write is reported below, with the exit code.
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.write(f"{line}\n".encode())
                 self._process.stdin.flush()
-            text = self._process.stdout.readline()
+            # Skips the answers to calls that were interrupted, such as by Ctrl-C or a test's timeout.
+            while self._unanswered:
+                text = self._process.stdout.readline()
+                self._unanswered -= 1
             answer = json.loads(text) if text else {"error": f"oncewire ended with exit code {self._process.wait()}"}
             if "error" in answer:
                 raise GatewayError(f"can't {action}: {answer['error']}\n{self.log}".strip())

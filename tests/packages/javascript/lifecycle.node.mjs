@@ -62,6 +62,10 @@ test("a client URL has its user and roles, and settings take effect", async (t) 
   await assert.rejects(open(`${gateway.endpoint}/client/hubs/chat`), /401/);
   assert.throws(() => gateway.clientUrl({ hub: "no spaces" }), /--hub/);
   assert.throws(() => gateway.clientUrl({ userId: "ann" }), /no option userId/);
+  for (const options of [{ user: null }, { hub: null }, { groups: [undefined] }, { groups: "lobby" }, { roles: "admin" }]) {
+    assert.throws(() => gateway.clientUrl(options), /arrays of strings/);
+  }
+  await assert.rejects(gateway.dropSocket(null), /takes nothing, or an object/);
 });
 
 test("a failed start says why, and leaves nothing", async (t) => {

@@ -1,5 +1,6 @@
 """The fixture, its faults with the official SDKs, and its cleanup."""
 
+import contextlib
 import json
 import os
 import signal
@@ -100,6 +101,23 @@ def test_a_failed_start_says_why_and_neither_it_nor_stop_leaves_anything(tmp_pat
     assert os.listdir(tmp_path) == []
     with pytest.raises(oncewire.GatewayError, match="the gateway is stopped"):
         gateway.restart()
+
+
+def test_a_call_after_an_interrupted_one_gets_its_own_answer(oncewire_gateway):
+    previous = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            signal.alarm(1)
+            oncewire_gateway.drop_socket()
+    finally:
+        signal.signal(signal.SIGALRM, previous)
+    # The interrupted fault still waits for a socket. This one ends the wait.
+    socket = websocket.WebSocket()
+    with contextlib.suppress(OSError, websocket.WebSocketException):
+        socket.connect(oncewire_gateway.client_url())
+    with pytest.raises(oncewire.GatewayError, match="invalid type"):
+        oncewire_gateway.drop_socket(user=42)
+    socket.shutdown()
 
 
 def run_pytest(directory, body):
