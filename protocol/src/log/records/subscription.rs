@@ -270,6 +270,7 @@ pub enum SubscriptionError {
     DeadLettersNotKept,
     /// The subscription could get its own dead letters back: it takes the messages of its dead letter group,
     /// or a chain of other subscriptions and their dead letter groups leads to one of its groups.
+    #[error("The dead letters would return to this subscription.")]
     DeadLetterCycle,
 }
 
