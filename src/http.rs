@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use axum::http::{Request, Response};
@@ -17,7 +17,7 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use url::Url;
+use url::{Position, Url};
 
 /// Maximum total size of a response's headers, in bytes.
 const HEADERS_BYTES_MAX: u32 = 32 * 1024;
@@ -47,7 +47,7 @@ pub enum ClientError {
     #[error("the system has no trusted CA certificates: install them (ca-certificates), or set tls_ca")]
     NoSystemRoots,
     /// The named environment variable is not a valid proxy URL.
-    #[error("{0} must be a URL such as http://proxy:3128")]
+    #[error("{0} must be a URL such as http://proxy:3128, with any user and password percent-encoded")]
     BadProxy(&'static str),
     /// rustls or reqwest rejected its configuration.
     #[error("can't set up the HTTP client: {0}")]
@@ -139,13 +139,15 @@ impl HttpClient {
         let no_proxy = read_either_case("NO_PROXY").unwrap_or_default();
         let hosts: Vec<_> = no_proxy.split([',', ' ']).map(no_proxy_host).chain([LOOPBACK_HOSTS]).collect();
         let mut builder = Client::builder().no_proxy();
-        for (name, new_proxy) in
-            [("HTTP_PROXY", Proxy::http as fn(String) -> _), ("HTTPS_PROXY", Proxy::https)]
-        {
+        static LOGGED: [Once; 2] = [Once::new(), Once::new()];
+        let variables = [("HTTP_PROXY", Proxy::http as fn(Url) -> _), ("HTTPS_PROXY", Proxy::https)];
+        for ((name, new_proxy), logged) in variables.into_iter().zip(&LOGGED) {
             let Some(url) = read_either_case(name) else { continue };
-            // reqwest accepts a SOCKS URL, but would fail each request.
-            let is_http = url.split_once("://").is_none_or(|(scheme, _)| matches!(scheme, "http" | "https"));
-            let proxy = new_proxy(url).ok().filter(|_| is_http).ok_or(ClientError::BadProxy(name))?;
+            let url = parse_proxy_url(&url).ok_or(ClientError::BadProxy(name))?;
+            let address = &url[Position::BeforeHost..Position::AfterPort];
+            // A failure to reach the proxy looks like a failure of the server behind it.
+            logged.call_once(|| tracing::info!(proxy = address, "outgoing requests use the proxy in {name}"));
+            let proxy = new_proxy(url).map_err(|_| ClientError::BadProxy(name))?;
             builder = builder.proxy(proxy.no_proxy(NoProxy::from_string(&hosts.join(","))));
         }
         Self::build(builder, is_https, tls_ca)
@@ -274,6 +276,15 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
         .map_err(|error| ClientError::Setup(error.to_string()))?
         .with_root_certificates(roots)
         .with_no_client_auth())
+}
+
+/// Parses the URL of an HTTP proxy, whose scheme may be omitted. Returns `None` for a SOCKS proxy, and for a URL
+/// with anything after the port. That is the sign of an unescaped password, a part of which would be taken
+/// for the host.
+fn parse_proxy_url(text: &str) -> Option<Url> {
+    let scheme = if text.contains("://") { "" } else { "http://" };
+    let url = Url::parse(&format!("{scheme}{text}")).ok()?;
+    (matches!(url.scheme(), "http" | "https") && &url[Position::BeforePath..] == "/").then_some(url)
 }
 
 /// Rewrites an entry of `NO_PROXY` into a form that reqwest understands.

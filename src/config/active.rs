@@ -72,6 +72,12 @@ impl Config {
     /// # Errors
     /// Fails if the new values conflict with old values that only a restart can change.
     pub fn reload(&self, mut new_config: Self) -> Result<ReloadOutcome, ConfigError> {
+        if let (Some(old), Some(new)) = (&self.nats_password, &mut new_config.nats_password)
+            && old.has_same_source(new)
+        {
+            // The NATS store reads the password again at each reconnect, so a new one needs no restart.
+            new.clone_from(old);
+        }
         // A hub may have a `[hubs."name"]` section in only one of the two configurations. Add an empty
         // section to the other, so that they can be compared key by key.
         let mut old_config = self.clone();

@@ -130,6 +130,17 @@ async fn retention_and_backlogs_fit_a_stream_that_got_less_than_its_share() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
+async fn the_shared_streams_leave_room_for_a_hub_on_a_server_of_unknown_size() {
+    let limits = account("max_bytes_required: true", 2 << 20)
+        + "jetstream { sync_interval: always, max_file_store: 1GB }";
+    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), "allow_unchecked_sync = true");
+    let config = std::fs::read_to_string(&cluster.config).unwrap();
+    std::fs::write(&cluster.config, config.replace("nats_monitor_urls", "#")).unwrap();
+    cluster.node("a").await.reliable("ann").await.request_ok(publish_no_echo(1, "stored")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_max_bytes_that_deletes_old_messages_is_refused() {
     let limits = account("max_bytes_required: true", 2 << 20);
     let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), "");

@@ -18,7 +18,7 @@ use crate::support::*;
 /// The NATS servers, and the configuration that all gateways share.
 pub struct Cluster {
     pub nats: Nats,
-    config: NamedTempFile,
+    pub config: NamedTempFile,
 }
 
 impl Cluster {

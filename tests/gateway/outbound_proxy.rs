@@ -176,7 +176,8 @@ async fn loopback_hosts_and_those_in_no_proxy_are_reached_directly() {
 fn an_invalid_proxy_url_is_refused_by_name_and_is_not_quoted() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("access_key = '{ACCESS_KEY}'\ntraces_url = 'http://collector'")).unwrap();
-    for url in ["http://ann:s3cret@proxy:port", "socks5://ann:s3cret@proxy:1080"] {
+    for url in ["http://ann:s3cret@proxy:port", "socks5://ann:s3cret@proxy:1080", "http://ann:1#s3cret@proxy"]
+    {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
         command.env("HTTPS_PROXY", url).args(["config", "check"]).arg(file.path());
         let output = command.output().unwrap();

@@ -110,6 +110,22 @@ fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
 }
 
 #[test]
+fn a_new_nats_password_needs_a_restart_only_if_it_is_not_read_from_the_same_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let config = |password: &str| {
+        let text =
+            "store = 'nats'\nnats_urls = ['nats://n1']\nallow_unchecked_sync = true\nnats_user = 'ann'";
+        read(&format!("{text}\nnats_password = '{password}'")).unwrap()
+    };
+    let from_file = |password| {
+        std::fs::write(&file, password).unwrap();
+        config(&format!("{{file:{}}}", file.path().display()))
+    };
+    assert!(from_file("first").reload(from_file("second")).unwrap().restart_keys.is_empty());
+    assert_eq!(config("first").reload(config("second")).unwrap().restart_keys, ["nats_password"]);
+}
+
+#[test]
 fn a_reload_refuses_the_development_admin_key_until_the_listener_is_on_loopback() {
     let running = read("admin_listen = '0.0.0.0:1'").unwrap();
     let new_config =

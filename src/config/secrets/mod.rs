@@ -73,6 +73,11 @@ impl Secret {
             self.text = reference.read();
         }
     }
+
+    /// Returns true if both secrets are read from the same reference, such as the same file.
+    pub(super) fn has_same_source(&self, other: &Self) -> bool {
+        self.source.is_some() && self.source == other.source
+    }
 }
 
 /// Returns true if `config_value`, which is not a valid reference, was probably meant to be one: it resembles

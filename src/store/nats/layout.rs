@@ -191,6 +191,8 @@ impl StreamKind {
         config.max_bytes = match self {
             Self::Hub(_) => hub_stream_size(settings, budget),
             Self::Heartbeats => storage_fraction(budget, 16, 2 * MIB, 256 * MIB),
+            // A quarter of the assumed capacity could be all that a server has, and leave none for the hubs.
+            Self::Checkpoints if budget.capacity.is_none() => storage_fraction(budget, 4, 4 * MIB, 256 * MIB),
             Self::Checkpoints => storage_fraction(budget, 4, 4 * MIB, 16_384 * MIB),
             Self::Keys => storage_fraction(budget, 256, MIB, 16 * MIB),
         };

@@ -85,7 +85,8 @@ test("nginx brings every spelling of a hub to its one set, also for a resume", n
   const misdirected = async () => (await (await fetch(`http://${gateways["ow-1"].address}:7081/metrics`)).text()).match(/upgrades_refused_total\{reason="other_set"\} (\d+)/)?.[1] ?? "0";
   assert.equal(await misdirected(), "0");
   for (const target of misleading) players.push(await connect(t, proxy, "game_1", { url: origin + target }));
-  assert.equal(await misdirected(), "2");
+  // The metrics are cached for a second.
+  await until("two misdirected handshakes", async () => (await misdirected()) === "2");
   const chatter = await connect(t, proxy, "chat");
 
   const service = serviceOf(proxy, { hub: "Game_1" });

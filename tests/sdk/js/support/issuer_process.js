@@ -39,6 +39,8 @@ function provider(name, keys) {
 
 function replaceClaims(context, _, { payload }) {
   for (const [name, value] of Object.entries(JSON.parse(context.get("x-claims") || "{}"))) payload[name] = value ?? undefined;
+  // The provider insists on an audience, so give it one that is not serialised.
+  if (!payload.aud) Object.defineProperty(payload, "aud", { value: "hidden", enumerable: false });
 }
 
 function misbehave({ hangs, isEndless, status = 200, headers, body }, response) {
