@@ -112,10 +112,7 @@ impl UrlTemplate {
     /// # Errors
     /// Fails if a `..` segment cancels an `{event}` segment, as in `/{event}/../x`.
     pub fn for_hub(&self, hub: &str) -> Result<EventUrl, BadUrlTemplate> {
-        let occurs_in_url = |name: &str| {
-            self.parts.iter().any(|part| matches!(part, Part::Text(text) if text.contains(name)))
-                || hub.contains(name)
-        };
+        let sample = self.url(hub, "a")?;
         // The event name is not known yet. Use a marker instead: a string that occurs nowhere else in the
         // URL. Parse the URL to normalize it, and then split the result at the marker.
         let mut marker = "event".to_owned();

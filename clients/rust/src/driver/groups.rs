@@ -159,7 +159,8 @@ impl Groups {
     pub fn on_request(&mut self, request: &Upstream) {
         match request {
             Upstream::JoinGroup { group, .. } => {
-                if std::mem::take(&mut self.groups.entry(group.clone()).or_default().is_implicit) {
+                let entry = self.groups.entry(group.clone()).or_default();
+                if std::mem::take(&mut entry.is_implicit) {
                     self.cursors.remove(group);
                 }
             }
