@@ -286,7 +286,7 @@ config_tables! {
 
         /// Initial size of a socket's read buffer, in bytes. The buffer grows for larger messages.
         ///
-        /// Cost: this much memory for each idle socket. With a smaller buffer, busy sockets copy more.
+        /// Cost: this much for each socket in mid-message. With a smaller buffer, busy sockets copy more.
         websocket_read_buffer_bytes: usize = 512, range: 64..=MIB;
 
         /// Maximum number of connections per listener that have not finished their request headers or their

@@ -34,13 +34,7 @@ pub(super) struct BoundaryTracker {
     largest_frame_bytes: u32,
     /// The total size in bytes of the complete frames of the unfinished message.
     fragments_bytes: u32,
-    /// True if a message above `SMALL_MESSAGE_BYTES_MAX` has been read since the frame reader was created.
-    has_read_large_message: bool,
 }
-
-/// After a message above this size, the frame reader is recreated at the next message boundary. The reader
-/// never shrinks its buffer, so this is how an idle socket gives the memory back.
-const SMALL_MESSAGE_BYTES_MAX: usize = 16 * 1024;
 
 /// The growth factor of the buffer in which the frame reader reassembles fragments.
 const BUFFER_GROWTH_FACTOR: usize = 2;
@@ -150,22 +144,9 @@ impl BoundaryTracker {
         self.frame_bytes.max(self.largest_frame_bytes) as usize
     }
 
-    /// Notes whether a message of `bytes` bytes is large enough to make `should_recreate_reader` true. Must
-    /// be called for each message that the frame reader returns.
-    pub(super) fn record_message(&mut self, bytes: usize) {
-        self.has_read_large_message |= bytes > SMALL_MESSAGE_BYTES_MAX;
-    }
-
-    /// Returns true if the frame reader should be recreated to free its buffer: it has read a message above
-    /// `SMALL_MESSAGE_BYTES_MAX`, and the stream is now between messages.
-    pub(super) fn should_recreate_reader(&self) -> bool {
-        self.has_read_large_message && self.is_at_boundary()
-    }
-
-    /// Resets the buffer statistics. Must be called after the frame reader has been recreated.
+    /// Resets the buffer statistics. Must be called when the frame reader is dropped.
     pub(super) fn reset_buffer_stats(&mut self) {
         self.largest_frame_bytes = 0;
-        self.has_read_large_message = false;
     }
 
     /// Returns true if the bytes seen so far end at a message boundary.
@@ -259,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_buffer_of_an_earlier_large_message_is_counted_until_the_reader_is_recreated() {
+    fn the_buffer_of_an_earlier_large_message_is_counted_until_the_reader_is_dropped() {
         let mut tracker = BoundaryTracker::default();
         tracker.advance(&frame(0x81, 50_000));
         assert_eq!(tracker.partial_message_bytes(), 0);

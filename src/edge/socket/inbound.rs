@@ -96,19 +96,27 @@ impl io::Write for InboundBuffer {
     }
 }
 
-/// Creates the frame reader for a client. `read_ahead` contains bytes that were already received, and
-/// `buffer_bytes` is the initial size of the reader's buffer.
-pub(super) fn frame_reader(
-    read_ahead: &[u8],
-    buffer_bytes: usize,
-    message_bytes_max: usize,
-) -> WebSocket<InboundBuffer> {
+/// Parses the bytes in its `InboundBuffer`, and does no I/O itself. Between messages it has no state that
+/// matters, so it can be dropped, and a new one created for the next read.
+pub(super) type FrameReader = WebSocket<InboundBuffer>;
+
+/// The sizes that a frame reader is created with.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FrameLimits {
+    /// The initial size of its buffer, in bytes.
+    pub buffer_bytes: usize,
+    /// The maximum size of a message, in bytes.
+    pub message_bytes_max: usize,
+}
+
+/// Creates a frame reader. `inbound` must start at a message boundary.
+pub(super) fn frame_reader(inbound: InboundBuffer, limits: FrameLimits) -> Box<FrameReader> {
     let config = WebSocketConfig::default()
-        .read_buffer_size(buffer_bytes)
+        .read_buffer_size(limits.buffer_bytes)
         .write_buffer_size(0)
-        .max_message_size(Some(message_bytes_max))
-        .max_frame_size(Some(message_bytes_max));
-    WebSocket::from_raw_socket(InboundBuffer::new(read_ahead), Role::Server, Some(config))
+        .max_message_size(Some(limits.message_bytes_max))
+        .max_frame_size(Some(limits.message_bytes_max));
+    Box::new(WebSocket::from_raw_socket(inbound, Role::Server, Some(config)))
 }
 
 /// Reads and discards everything up to the end of the stream. Closing a connection with unread bytes would

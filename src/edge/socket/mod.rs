@@ -5,7 +5,7 @@
 //! through which they pass pongs, signs that the client is alive, and the reason for closing.
 //!
 //! There are two tasks so that waking the writer does not poll the read side, and vice versa. Both are kept
-//! small: an idle session costs a read buffer, two tasks, and its state in the engine.
+//! small: an idle session costs two tasks and its state in the engine, and no buffer.
 
 mod boundary;
 mod end_report;
@@ -282,7 +282,8 @@ mod tests {
         });
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
         let (reader_bytes, writer_bytes) = (size_of_val(&reader.run()), size_of_val(&writer.run(slot)));
+        // Up to 392 bytes, a future and tokio's bookkeeping fit in an allocation of 512 bytes.
         // The writer's size includes the hub's clock, which it needs to check message expiry.
-        assert!(reader_bytes <= 656 && writer_bytes <= 360, "{reader_bytes}, {writer_bytes}");
+        assert!(reader_bytes <= 392 && writer_bytes <= 360, "{reader_bytes}, {writer_bytes}");
     }
 }

@@ -19,13 +19,13 @@ use oncewire_protocol::session::PartialCharge;
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind, unshare};
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
-use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::boundary::BoundaryTracker;
 use super::end_report;
-use super::inbound::{InboundBuffer, drain, frame_reader};
+use super::inbound::{FrameLimits, FrameReader, InboundBuffer, drain, frame_reader};
 use super::partial_messages::PARTIAL_MESSAGE_BYTES_MIN;
 use super::{CLOSE_TIMEOUT, Settings, SocketInfo, unless_aborted};
 use crate::engine;
@@ -39,8 +39,9 @@ const STORE_CHECK_BYTES: usize = 16 << 10;
 /// Reads frames, has a `SocketReader` decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
     io: R,
-    /// The frame reader. It does no I/O itself, and only parses the bytes in its `InboundBuffer`.
-    websocket: WebSocket<InboundBuffer>,
+    /// The frame reader, while it has bytes to parse or a partial message. An idle socket has none.
+    websocket: Option<Box<FrameReader>>,
+    limits: FrameLimits,
     socket: engine::AttachedSocket,
     /// The state shared with the writer task.
     link: Link,
@@ -65,10 +66,14 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         info: Box<SocketInfo>,
         settings: Settings,
     ) -> Self {
-        let websocket = frame_reader(read_ahead, settings.read_buffer_bytes, settings.message_bytes_max);
+        let limits = FrameLimits {
+            buffer_bytes: settings.read_buffer_bytes,
+            message_bytes_max: settings.message_bytes_max,
+        };
         Self {
             io,
-            websocket,
+            websocket: (!read_ahead.is_empty()).then(|| frame_reader(InboundBuffer::new(read_ahead), limits)),
+            limits,
             socket,
             link,
             info,
@@ -139,11 +144,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if self.has_more_frames {
             return Poll::Ready(self.decode_batch());
         }
-        let result = self.websocket.get_mut().poll_fill(&mut self.io, context);
-        match result {
+        let mut inbound = InboundBuffer::default();
+        match inbound.poll_fill(&mut self.io, context) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Ok(1..)) => {
                 self.link.record_activity();
+                match &mut self.websocket {
+                    Some(websocket) => *websocket.get_mut() = inbound,
+                    None => self.websocket = Some(frame_reader(inbound, self.limits)),
+                }
                 Poll::Ready(self.decode_batch())
             }
             Poll::Ready(_) => Poll::Ready(ReadBatch { end: Some(ReadEnd::Lost), ..ReadBatch::default() }),
@@ -151,40 +160,39 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Decodes up to `MESSAGES_PER_YIELD_MAX` messages from the bytes of the last read. Once those bytes are
-    /// used up, updates the charge for a partial message, and replaces a frame reader whose buffer has grown,
-    /// to free that memory.
+    /// used up, updates the charge for a partial message, and drops the frame reader unless it holds the start
+    /// of a message or of a control frame.
     fn decode_batch(&mut self) -> ReadBatch {
         let mut batch = ReadBatch::default();
+        let Some(mut websocket) = self.websocket.take() else { return batch };
         if !std::mem::take(&mut self.has_more_frames) {
-            self.boundary.advance(self.websocket.get_ref().unread());
+            self.boundary.advance(websocket.get_ref().unread());
         }
         let mut message_count = 0;
         while batch.end.is_none() {
             if message_count == MESSAGES_PER_YIELD_MAX {
                 self.has_more_frames = true;
+                self.websocket = Some(websocket);
                 return batch;
             }
             message_count += 1;
-            match self.websocket.read() {
+            match websocket.read() {
                 Ok(message)
                     if message.len() > STORE_CHECK_BYTES && self.exceeds_store_limit(message.len()) =>
                 {
                     batch.end = Some(ReadEnd::Violation(Close::MESSAGE_TOO_LARGE));
                 }
-                Ok(message) => {
-                    self.boundary.record_message(message.len());
-                    self.handle_message(message, &mut batch);
-                }
+                Ok(message) => self.handle_message(message, &mut batch),
                 Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) => batch.end = Some(self.end_from_error(&error)),
             }
         }
-        self.websocket.get_mut().clear();
+        websocket.get_mut().clear();
         self.update_partial_charge();
-        if batch.end.is_none() && self.boundary.should_recreate_reader() {
-            let config = *self.websocket.get_config();
-            self.websocket = WebSocket::from_raw_socket(InboundBuffer::new(&[]), Role::Server, Some(config));
+        if self.boundary.is_at_boundary() {
             self.boundary.reset_buffer_stats();
+        } else {
+            self.websocket = Some(websocket);
         }
         batch
     }
@@ -247,8 +255,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         // `data` is a slice of the frame reader's buffer, which an earlier, larger message may have grown.
         // The slice would keep that whole buffer allocated, while only its own size is charged to the memory
         // budget. So copy `data` if the buffer is much larger.
-        let data =
-            unshare(data, self.boundary.buffer_bytes().max(self.websocket.get_config().read_buffer_size));
+        let data = unshare(data, self.boundary.buffer_bytes().max(self.limits.buffer_bytes));
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
         if let Err(error) = self.driver.decode_into(self.socket.attachment(), kind, &data, batch) {
             tracing::debug!(connection_id = %self.info.connection_id, %error, "message refused");
@@ -273,7 +280,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         end_report::report(&self.info, user, end, self.link.gateway_close_cause());
         // Free the read buffers now, because closing can take a while.
         self.partial_charge = None;
-        self.websocket = WebSocket::from_raw_socket(InboundBuffer::new(&[]), Role::Server, None);
+        self.websocket = None;
         self.link.take_abort_request();
         if end == ReadEnd::Aborted {
             self.info.partial_messages.log_abort(&self.info, user);

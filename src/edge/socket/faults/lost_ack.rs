@@ -15,10 +15,10 @@ use oncewire_protocol::wire::{
 };
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
-use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::edge::socket::boundary::BoundaryTracker;
-use crate::edge::socket::inbound::{InboundBuffer, frame_reader};
+use crate::edge::socket::inbound::{FrameLimits, FrameReader, InboundBuffer, frame_reader};
 
 /// The initial buffer size of the frame reader that scans for requests.
 const READ_BUFFER_BYTES: usize = 1024;
@@ -47,9 +47,8 @@ pub(super) struct RequestScanner {
     /// Tracks whether the bytes read so far end between two WebSocket messages.
     boundary: BoundaryTracker,
     /// The parser for the client's frames, created when scanning starts.
-    reader: Option<Box<WebSocket<InboundBuffer>>>,
-    /// Set once the client has sent a close frame or violated the WebSocket protocol. Later bytes are not
-    /// parsed as frames.
+    reader: Option<Box<FrameReader>>,
+    /// Set once the client has closed or violated the protocol. Later bytes are not parsed as frames.
     has_ended: bool,
     encoding: Encoding,
     message_bytes_max: usize,
@@ -78,10 +77,9 @@ impl RequestScanner {
             bytes = remainder;
         }
         self.boundary.advance(bytes);
-        let message_bytes_max = self.message_bytes_max;
-        let reader = self
-            .reader
-            .get_or_insert_with(|| Box::new(frame_reader(&[], READ_BUFFER_BYTES, message_bytes_max)));
+        let limits =
+            FrameLimits { buffer_bytes: READ_BUFFER_BYTES, message_bytes_max: self.message_bytes_max };
+        let reader = self.reader.get_or_insert_with(|| frame_reader(InboundBuffer::default(), limits));
         *reader.get_mut() = InboundBuffer::new(bytes);
         loop {
             let (kind, data) = match reader.read() {
