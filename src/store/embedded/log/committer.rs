@@ -14,14 +14,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use oncewire_protocol::log::{FailureCertainty, Offset, Record, ReserveClass};
 use tokio::sync::oneshot;
 
 use super::files::LogFiles;
 use super::tail_buffer::TailBuffer;
 use super::worker::{NextStep, WorkQueue, Worker};
-use crate::store::embedded::segments::{SegmentList, record_batch};
+use crate::store::embedded::segments::SegmentList;
+use crate::store::embedded::segments::record_batch::{self, EncodedRecords};
 use crate::store::embedded::space::{Claim, Priority, SpaceTracker};
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
@@ -261,13 +261,11 @@ pub struct Committer {
     roll_offset: Option<Offset>,
     /// The appends that were taken from the queue and are not yet completely committed.
     appends: VecDeque<Append>,
-    /// The encoding of the next record, kept if it did not fit into the previous commit.
-    next_encoded: Option<Bytes>,
 }
 
 impl Committer {
     pub fn new(files: LogFiles, space: Arc<SpaceTracker>, on_roll: Box<dyn Fn() + Send>) -> Self {
-        Self { files, space, on_roll, roll_offset: None, appends: VecDeque::new(), next_encoded: None }
+        Self { files, space, on_roll, roll_offset: None, appends: VecDeque::new() }
     }
 
     /// Seals the active segment and starts a new one at `end`. A fatal error fails the log. After any other
@@ -319,31 +317,24 @@ impl Committer {
     /// the high-water mark and calls `complete_commit`. On failure, fails the appends that had records in the
     /// commit, and the append of the first record that did not fit into it, if any.
     fn commit(&mut self, queue: &AppendQueue) {
-        let mut encoded_records = Vec::new();
-        let mut bytes = 0;
+        let expected_bytes: u64 = self.appends.iter().map(|append| append.bytes).sum();
+        let mut encoded = EncodedRecords::with_capacity(COMMIT_BYTES_MAX.min(expected_bytes as usize));
         let mut records_per_append = VecDeque::new();
-        'full: for append in &self.appends {
-            let mut count = 0;
-            for record in &append.records[append.committed_records..] {
-                let encoded = self.next_encoded.take().unwrap_or_else(|| record.encode());
-                bytes += record_batch::stored_bytes(&encoded);
-                if !encoded_records.is_empty() && bytes > COMMIT_BYTES_MAX {
-                    self.next_encoded = Some(encoded);
-                    records_per_append.push_back(count);
-                    break 'full;
-                }
-                encoded_records.push(encoded);
-                count += 1;
-            }
+        for append in &self.appends {
+            let records = &append.records[append.committed_records..];
+            let count = records.iter().take_while(|record| encoded.push(record, COMMIT_BYTES_MAX)).count();
             records_per_append.push_back(count);
+            if count < records.len() {
+                break;
+            }
         }
         let first = queue.with_tail_buffer(|tail_buffer| tail_buffer.end());
-        let batches = record_batch::build(first, &encoded_records);
+        let batches = encoded.to_batches(first);
         match self.files.segments.commit(&batches) {
             Ok(()) => {
                 let checksum = batches.last().and_then(|(_, encoded)| record_batch::checksum(encoded));
-                self.files.high_water.advance(Offset(first.0 + encoded_records.len() as u64), checksum);
-                self.complete_commit(queue, records_per_append, bytes as u64);
+                self.files.high_water.advance(Offset(first.0 + encoded.record_count() as u64), checksum);
+                self.complete_commit(queue, records_per_append, encoded.stored_bytes() as u64);
             }
             Err(error) => self.fail_commit(queue, records_per_append.len(), error),
         }
@@ -383,7 +374,6 @@ impl Committer {
     /// Fails the first `append_count` appends after their commit has failed. A fatal error also fails all
     /// other appends, both those in `self.appends` and those still in the queue.
     fn fail_commit(&mut self, queue: &AppendQueue, append_count: usize, error: StoreError) {
-        self.next_encoded = None;
         self.space.record_write_failure(&error);
         self.appends.drain(..append_count).for_each(|append| append.refuse(error.clone()));
         if error.is_fatal() {

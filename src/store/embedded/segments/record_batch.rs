@@ -9,7 +9,6 @@
 //!   length     the record, in the encoding of `oncewire_protocol::log`
 //! ```
 
-use bytes::{BufMut, Bytes};
 use oncewire_protocol::log::{Offset, Record};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -41,38 +40,67 @@ pub enum BatchError {
     Record(String),
 }
 
-/// Packs encoded records, of which the first has the offset `first`, into batches. Returns each batch with
-/// the offset of its first record. `records` must not be empty.
-///
-/// redb stores a large value in a page of 4 KiB times a power of two, and writes the whole page. Several
-/// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
-pub fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> {
-    let mut batches = Vec::new();
-    let mut bytes_left: usize = records.iter().map(stored_bytes).sum();
-    let mut index = 0;
-    while index < records.len() {
-        let bytes_max = batch_bytes_max(HEADER_BYTES + bytes_left);
-        let mut batch = Vec::with_capacity(bytes_max);
-        batch.resize(HEADER_BYTES, 0);
-        let start_index = index;
-        while let Some(record) = records.get(index)
-            && (index == start_index || batch.len() + stored_bytes(record) <= bytes_max)
-        {
-            // The length fits in a u32, because an append fails earlier if a record exceeds 1 GiB.
-            batch.put_u32_le(record.len() as u32);
-            batch.extend_from_slice(record);
-            bytes_left -= stored_bytes(record);
-            index += 1;
-        }
-        let offset = Offset(first.0 + start_index as u64);
-        batches.push((offset, write_header(offset, batch)));
-    }
-    batches
+/// The records of one commit, encoded one after another as in a batch.
+#[derive(Debug, Default)]
+pub struct EncodedRecords {
+    bytes: Vec<u8>,
+    /// The index in `bytes` at which each record ends.
+    ends: Vec<usize>,
 }
 
-/// Returns the size of a record in a batch, including its length prefix, in bytes.
-pub fn stored_bytes(record: &Bytes) -> usize {
-    LENGTH_BYTES + record.len()
+impl EncodedRecords {
+    /// Creates an empty list with space for `bytes` bytes.
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self { bytes: Vec::with_capacity(bytes), ends: Vec::new() }
+    }
+
+    /// Adds a record and returns true, unless the total size would then exceed `bytes_max`. The first record
+    /// is always added.
+    pub fn push(&mut self, record: &Record, bytes_max: usize) -> bool {
+        self.push_with(|out| record.encode_to(out), bytes_max)
+    }
+
+    fn push_with(&mut self, encode: impl FnOnce(&mut Vec<u8>), bytes_max: usize) -> bool {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(&[0; LENGTH_BYTES]);
+        encode(&mut self.bytes);
+        if start > 0 && self.bytes.len() > bytes_max {
+            self.bytes.truncate(start);
+            return false;
+        }
+        // The length fits in a u32, because an append fails earlier if a record exceeds 1 GiB.
+        let length = (self.bytes.len() - start - LENGTH_BYTES) as u32;
+        self.bytes[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+        self.ends.push(self.bytes.len());
+        true
+    }
+
+    pub fn record_count(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Returns the size of the records including their length prefixes, in bytes.
+    pub fn stored_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Packs the records, of which the first has the offset `first`, into batches. Returns each batch with
+    /// the offset of its first record.
+    ///
+    /// redb stores a large value in a page of 4 KiB times a power of two, and writes the whole page. Several
+    /// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
+    pub fn to_batches(&self, first: Offset) -> Vec<(Offset, Vec<u8>)> {
+        let mut batches = Vec::new();
+        let (mut index, mut start) = (0, 0);
+        while index < self.ends.len() {
+            let end_max = start + batch_bytes_max(HEADER_BYTES + self.bytes.len() - start) - HEADER_BYTES;
+            let next_index = self.ends.partition_point(|end| *end <= end_max).max(index + 1);
+            let (offset, end) = (Offset(first.0 + index as u64), self.ends[next_index - 1]);
+            batches.push((offset, with_header(offset, &self.bytes[start..end])));
+            (index, start) = (next_index, end);
+        }
+        batches
+    }
 }
 
 /// Returns the size limit for the next batch, in bytes, given the bytes left to pack.
@@ -91,11 +119,9 @@ fn batch_bytes_max(bytes_left: usize) -> usize {
     }
 }
 
-fn write_header(first: Offset, mut batch: Vec<u8>) -> Vec<u8> {
-    let checksum = xxh3_64_with_seed(&batch[HEADER_BYTES..], first.0);
-    batch[0] = BATCH_VERSION;
-    batch[1..HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
-    batch
+fn with_header(first: Offset, records: &[u8]) -> Vec<u8> {
+    let checksum = xxh3_64_with_seed(records, first.0);
+    [&[BATCH_VERSION][..], &checksum.to_le_bytes(), records].concat()
 }
 
 /// Verifies a stored batch whose first record has the offset `first`, and splits it into encoded records.
@@ -155,9 +181,11 @@ mod tests {
     use super::*;
 
     fn encoded_batch(first: u64, count: u64) -> Vec<u8> {
-        let records: Vec<_> =
-            (0..count).map(|n| Shard::booted_record(BootId(1), Time(n), false).encode()).collect();
-        let mut batches = build(Offset(first), &records);
+        let mut encoded = EncodedRecords::default();
+        for n in 0..count {
+            assert!(encoded.push(&Shard::booted_record(BootId(1), Time(n), false), usize::MAX));
+        }
+        let mut batches = encoded.to_batches(Offset(first));
         assert_eq!((batches.len(), batches[0].0), (1, Offset(first)));
         batches.remove(0).1
     }
@@ -167,8 +195,12 @@ mod tests {
         for (count, record_bytes) in
             [(1, 10), (1, 300_000), (3, 100_000), (64, 290), (300, 60), (1024, 290), (5, 1)]
         {
-            let records: Vec<_> = (0..count).map(|n| Bytes::from(vec![n as u8; record_bytes])).collect();
-            let batches = build(Offset(50), &records);
+            let records: Vec<_> = (0..count).map(|n| vec![n as u8; record_bytes]).collect();
+            let mut encoded = EncodedRecords::default();
+            for record in &records {
+                assert!(encoded.push_with(|out| out.extend_from_slice(record), usize::MAX));
+            }
+            let batches = encoded.to_batches(Offset(50));
             let mut read = Vec::new();
             let mut written = 0;
             for (first, encoded) in &batches {
@@ -177,12 +209,25 @@ mod tests {
                 written += (encoded.len() + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
             }
             assert_eq!(read, records);
-            let bytes: usize = records.iter().map(stored_bytes).sum();
+            let bytes = encoded.stored_bytes();
             let waste = written as f64 / bytes.max(PAGE_BYTES) as f64;
             let is_divisible = record_bytes * 4 < bytes;
             assert!(waste < if is_divisible { 1.6 } else { 2.1 }, "{count} of {record_bytes}: {waste}");
             assert!(batches.len() <= 6, "{} batches", batches.len());
         }
+    }
+
+    #[test]
+    fn only_the_first_record_may_exceed_the_limit() {
+        let push = |encoded: &mut EncodedRecords, bytes: usize| {
+            encoded.push_with(|out| out.extend(vec![7; bytes - LENGTH_BYTES]), 100)
+        };
+        assert!(push(&mut EncodedRecords::default(), 101));
+        let mut encoded = EncodedRecords::default();
+        assert_eq!([60, 41, 40].map(|bytes| push(&mut encoded, bytes)), [true, false, true]);
+        assert_eq!((encoded.record_count(), encoded.stored_bytes()), (2, 100));
+        let batches = encoded.to_batches(Offset(0));
+        assert_eq!(split(Offset(0), &batches[0].1).unwrap(), [&[7; 56][..], &[7; 36]]);
     }
 
     #[test]
