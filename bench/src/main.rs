@@ -27,6 +27,10 @@ mod token;
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 
+/// The gateway's allocator, because some commands run its stores in this process.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Benchmarks the gateway against a baseline: a minimal server that does the least possible work for the same
 /// traffic.
 ///
