@@ -21,12 +21,17 @@ pub struct Parameter<'a> {
 
 /// Returns the parameters of `query` in order, skipping empty ones.
 pub fn parameters(query: &str) -> impl Iterator<Item = Parameter<'_>> {
-    query.split('&').flat_map(|pair| {
+    query.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
+        // An access token is long and needs no decoding. These searches are much faster than the decoder.
+        if !pair.contains('%') && !pair.contains('+') {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            return Some(Parameter { name: name.into(), value: value.into(), is_utf8: true });
+        }
         // Check the name and value together. The `=` between them is ASCII, so the pair is valid UTF-8 only
         // if both are.
         let is_utf8 = percent_decode_str(pair).decode_utf8().is_ok();
-        let decoded = form_urlencoded::parse(pair.as_bytes());
-        decoded.map(move |(name, value)| Parameter { name, value, is_utf8 })
+        let (name, value) = form_urlencoded::parse(pair.as_bytes()).next()?;
+        Some(Parameter { name, value, is_utf8 })
     })
 }
 
@@ -47,7 +52,7 @@ mod tests {
 
     #[test]
     fn parameters_are_split_before_they_are_decoded_and_decoded_once() {
-        let query = "&a=1&&b=x=y&c%3Dd=%26e&f+g=%2B+%2541&h&=i&a=%C3%A9&j=%EF%BF%BD&k=%zz%2&";
+        let query = "&a=1&&b=x=y&c%3Dd=%26e&f+g=%2B+%2541&h&=i&a=%C3%A9&j=%EF%BF%BD&k=%zz%2&l=m+n&";
         let expected = [
             ("a", "1"),
             ("b", "x=y"),
@@ -58,6 +63,7 @@ mod tests {
             ("a", "é"),
             ("j", "\u{FFFD}"),
             ("k", "%zz%2"),
+            ("l", "m n"),
         ];
         assert_eq!(parse(query), valid_utf8(&expected));
         assert_eq!(parse(""), []);

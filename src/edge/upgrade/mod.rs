@@ -92,7 +92,8 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
         config,
         request_info,
     };
-    match handshake.accept(head, path_hub).await {
+    // Boxed, because the future takes kilobytes, and axum moves the handler's future several times.
+    match Box::pin(handshake.accept(head, path_hub)).await {
         Ok((response, on_upgrade, outcome)) => {
             let fault_guard = shared.edge.faults.as_ref().map(|faults| faults.track_upgrade());
             shared.tasks.spawn(handshake.complete(on_upgrade, outcome, fault_guard));
