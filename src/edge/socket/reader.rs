@@ -160,8 +160,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Decodes up to `MESSAGES_PER_YIELD_MAX` messages from the bytes of the last read. Once those bytes are
-    /// used up, updates the charge for a partial message, and drops the frame reader unless it holds the start
-    /// of a message or of a control frame.
+    /// used up, updates the charge for a partial message, and drops the frame reader unless it holds the
+    /// start of a message or of a control frame.
     fn decode_batch(&mut self) -> ReadBatch {
         let mut batch = ReadBatch::default();
         let Some(mut websocket) = self.websocket.take() else { return batch };
