@@ -115,5 +115,6 @@ impl<'a> Meter<'a> {
 }
 
 // The loads read CPU time from `/proc`.
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;

@@ -59,7 +59,7 @@ test("a key published in advance works although unknown key ids used up the cool
   await until("the old key is refused", async () => (await restStatus(gateway, stolen)) === 401);
   assert.deepEqual([await clientStatus(gateway, stolen), await restStatus(gateway, issuer.token())], [401, 202]);
   await issuer.setFaults({ "/jwks": { body: '{"keys":[]}' } });
-  await logged(gateway, "WARN", "has no key");
+  await logged(gateway, "WARN", "has no signing key");
   assert.equal(await restStatus(gateway, issuer.token()), 401);
 });
 
