@@ -23,7 +23,7 @@ def find_gateway():
         return Path(directory, "oncewire").resolve()
     if not shutil.which("cargo"):
         return shutil.which("oncewire") or sys.exit("Install Rust, or set ONCEWIRE_BIN_DIR to the directory of `oncewire`.")
-    print("Building the gateway. The first build takes about 5 minutes.", flush=True)
+    print("Building the gateway. The first build takes about 8 minutes.", flush=True)
     command = ["cargo", "build", "--release", "--bin", "oncewire", "--message-format", "json-render-diagnostics"]
     build = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
     if build.returncode != 0:
