@@ -109,6 +109,21 @@ async fn a_burst_leaves_room_for_the_records_that_free_space() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
+async fn a_small_stream_refuses_a_message_that_it_could_not_deliver_to_a_worker() {
+    let limits = account("max_bytes_required: true, max_file: 256MB, disk_max_stream_bytes: 2MB", 2 << 20);
+    let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), PATIENT);
+    let a = cluster.node("a").await;
+    send_json(&a, "PUT", "subscriptions/jobs", json!({ "groups": ["room"] })).await;
+    for (bytes, status) in [(800_000, 413), (250_000, 202)] {
+        let response = send_json(&a, "POST", "groups/room/:send", json!("x".repeat(bytes))).await;
+        assert_eq!(response.status, status, "{bytes}");
+    }
+    let pulled = a.rest_request("POST", "subscriptions/jobs/:pull?waitSeconds=30").send().await.json();
+    assert_eq!(pulled["value"][0]["data"].as_str().map(str::len), Some(250_000));
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
 async fn retention_and_backlogs_fit_a_stream_that_got_less_than_its_share() {
     let limits = account("max_bytes_required: true, max_file: 1024MB", 2 << 20);
     let settings = format!("{PATIENT}\nlog_retention_seconds = 3600");

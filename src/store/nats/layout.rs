@@ -23,11 +23,15 @@ const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 const UNLIMITED: i64 = -1;
 const MIB: u64 = 1 << 20;
 /// The size of a log's reserve: the number of bytes by which *essential* records, such as those that move or
-/// end sessions, may exceed the log's size limit. The records of subscription workers may use half of the
-/// reserve. `LogLimit::new` gives a smaller reserve to a log whose stream has a small `max_bytes`.
+/// end sessions, may exceed the log's size limit. Other records may use a part of the reserve (see
+/// `LogLimit::admits`). `LogLimit::new` gives a smaller reserve to a log whose stream has a small `max_bytes`.
 ///
 /// The queue of appends that wait to be sent to NATS has a reserve of this size too.
 pub const RESERVE_BYTES: u64 = 64 * MIB;
+/// The part of a log's reserve that ordinary records, such as publishes, may use.
+const ORDINARY_SIXTEENTHS: u64 = 2;
+/// The part of a log's reserve that a subscription's deliveries to its workers may use.
+const DELIVERY_SIXTEENTHS: u64 = 7;
 /// The storage that is divided among the streams if each needs a size limit (`max_bytes`), but the total
 /// storage of NATS is unknown or unlimited. In bytes.
 const ASSUMED_CAPACITY_BYTES: u64 = 8192 * MIB;
@@ -59,6 +63,12 @@ impl LogLimit {
         }
     }
 
+    /// Returns the size in bytes of the largest delivery that `admits` accepts however full publishes have made
+    /// the log: the difference between their parts of the reserve.
+    pub fn delivery_bytes_max(&self) -> usize {
+        (self.reserve_bytes / 16 * (DELIVERY_SIXTEENTHS - ORDINARY_SIXTEENTHS)) as usize
+    }
+
     /// Returns true if `body` may be part of an append that grows the log from `start` to `end` bytes.
     ///
     /// Each kind of record leaves space for those that are needed to get rid of it: a message needs a delivery,
@@ -67,8 +77,8 @@ impl LogLimit {
         let reserve_sixteenths = match body.info().class {
             ReserveClass::Ordinary if start >= self.bytes_max => return false,
             // Crossing the limit is allowed, or a message that is larger than the limit could never be stored.
-            ReserveClass::Ordinary => 2,
-            ReserveClass::Worker if matches!(body, Body::Assigned(_)) => 7,
+            ReserveClass::Ordinary => ORDINARY_SIXTEENTHS,
+            ReserveClass::Worker if matches!(body, Body::Assigned(_)) => DELIVERY_SIXTEENTHS,
             ReserveClass::Worker => 8,
             ReserveClass::Essential => 16,
             ReserveClass::Unconditional => return true,

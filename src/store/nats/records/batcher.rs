@@ -222,9 +222,15 @@ impl Batcher {
     pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let encoded = EncodedRecords::new(&records);
         let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
+        let delivery_bytes_max = self.limit().map_or(usize::MAX, |limit| limit.delivery_bytes_max());
         for (bytes, record) in encoded.sizes_from(0).zip(&records) {
-            if bytes + copy_overhead(&record.body) > bytes_max {
+            let overhead = copy_overhead(&record.body);
+            if bytes + overhead > bytes_max {
                 return Err(self.connection().too_large(bytes));
+            }
+            // In a small stream, a message could be stored and then never be delivered to a worker.
+            if overhead > 0 && bytes + overhead > delivery_bytes_max {
+                return Err(definite(StoreErrorCause::TooLarge { bytes }));
             }
         }
         let bytes =
