@@ -502,7 +502,7 @@ config_tables! {
 
         /// Maximum size of the log that a hub keeps for `log_retention_seconds`, in bytes. Defaults to 1 GiB,
         /// and to 32 MiB for a log in memory. The gateway uses at most an eighth of the disk's size, of
-        /// `hub_log_bytes_max` and of NATS's storage limits. This is a hub rule: lowering it needs
+        /// `hub_log_bytes_max` and of NATS's storage limit. This is a hub rule: lowering it needs
         /// `oncewire rules apply`. The backlog of a durable subscription may be twice the value that this
         /// limit had when the subscription was created or last updated.
         ///
