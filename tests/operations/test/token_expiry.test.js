@@ -20,6 +20,7 @@ const REASON = "The access token has expired.";
 
 const [issuer, application] = await Promise.all([Issuer.start(), Application.start("chat")]);
 const toml = `session_retention_seconds = 3600
+  metrics = true
   ${issuer.toml('for = ["clients"]')}
   ${page("docs/operations/identity.md").block("toml", "end_session_on_token_expiry")}
   ${application.toml("chat")}`;

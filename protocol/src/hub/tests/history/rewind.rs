@@ -202,7 +202,7 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
     let mut world = hub(keep_and_rewind(10, "1"));
     world.say("g", "a b");
     let by_token = world.open_with(NewSession { groups: vec![group("g")], ..new_session("token") });
-    assert_eq!(world.read_frames(&by_token), ["connected", "1 b@5"]);
+    assert_eq!(world.read_frames(&by_token), ["connected @6 +1", "1 b@5"]);
     assert_eq!(world.shard.take_stats().redelivered, 0);
     assert_eq!(world.rewind_outcome("g", 0), "0");
     let (alice, bob) = (world.open("alice"), world.open("bob"));
