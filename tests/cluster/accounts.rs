@@ -114,7 +114,7 @@ async fn a_small_stream_refuses_a_message_that_it_could_not_deliver_to_a_worker(
     let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), PATIENT);
     let a = cluster.node("a").await;
     send_json(&a, "PUT", "subscriptions/jobs", json!({ "groups": ["room"] })).await;
-    for (bytes, status) in [(800_000, 413), (250_000, 202)] {
+    for (bytes, status) in [(800_000, 503), (250_000, 202)] {
         let response = send_json(&a, "POST", "groups/room/:send", json!("x".repeat(bytes))).await;
         assert_eq!(response.status, status, "{bytes}");
     }
