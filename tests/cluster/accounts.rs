@@ -118,7 +118,7 @@ async fn a_small_stream_refuses_a_message_that_it_could_not_deliver_to_a_worker(
         let response = send_json(&a, "POST", "groups/room/:send", json!("x".repeat(bytes))).await;
         assert_eq!(response.status, status, "{bytes}");
     }
-    let pulled = a.rest_request("POST", "subscriptions/jobs/:pull?waitSeconds=30").send().await.json();
+    let pulled = a.rest_request("POST", "subscriptions/jobs/:pull").send().await.json();
     assert_eq!(pulled["value"][0]["data"].as_str().map(str::len), Some(250_000));
 }
 
