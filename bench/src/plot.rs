@@ -45,7 +45,7 @@ pub struct BarChart {
 pub struct LineChart {
     /// Includes the unit.
     pub title: String,
-    /// What the steps count.
+    /// The label of the horizontal axis, which names the unit of `steps`.
     pub axis: String,
     pub steps: Vec<String>,
     /// Each line's name, and its value at each step.

@@ -211,9 +211,9 @@ impl Engine {
         &self.0.current_config
     }
 
-    /// Returns the size of the largest message that the store can take now, in bytes.
-    pub fn message_bytes_max(&self) -> usize {
-        self.0.store.message_bytes_max()
+    /// Returns the size of the largest message that a hub can store now, in bytes.
+    pub fn message_bytes_max(&self, hub: &HubName) -> usize {
+        self.0.store.message_bytes_max(hub)
     }
 
     /// Returns the metric counters, which the whole gateway shares.

@@ -252,7 +252,7 @@ impl RestApi {
     /// Reads a request's body, within the limits on its size and on memory.
     async fn read_body(&self, request: &Request, body: Body) -> Result<ChargedBody, RestError> {
         let charge = MemoryCharge::new(self.engine.memory_budget(), &request.call.hub);
-        let bytes_max = self.config.http_body_bytes_max.min(self.engine.message_bytes_max());
+        let bytes_max = self.config.http_body_bytes_max.min(self.engine.message_bytes_max(&request.call.hub));
         body::read(&request.head.headers, body, bytes_max, charge).await
     }
 

@@ -86,8 +86,8 @@ impl Store for FaultyStore {
         self.inner.check_space()
     }
 
-    fn message_bytes_max(&self) -> usize {
-        self.inner.message_bytes_max()
+    fn message_bytes_max(&self, hub: &HubName) -> usize {
+        self.inner.message_bytes_max(hub)
     }
 
     fn capacity_bytes(&self) -> u64 {

@@ -98,10 +98,10 @@ pub trait Store: Send + Sync + 'static {
         u64::MAX
     }
 
-    /// Returns the size of the largest message of a client or the application that can be stored now, in
-    /// bytes. It is below the gateway's configured limits on message size only if the store's own limit, such
-    /// as `max_payload` in NATS, was lowered after the gateway started.
-    fn message_bytes_max(&self) -> usize {
+    /// Returns the size of the largest message of a client or the application that a hub can store now, in
+    /// bytes. It is below the gateway's configured limits on message size only on NATS: if `max_payload` was
+    /// lowered after the gateway started, or if the hub's log is open and its stream is small.
+    fn message_bytes_max(&self, _hub: &HubName) -> usize {
         usize::MAX
     }
 

@@ -234,6 +234,28 @@ fn a_replay_that_is_killed_at_the_last_attempt_keeps_the_dead_letter() {
 }
 
 #[test]
+fn a_replay_that_cannot_add_an_attempt_does_not_use_the_last_one() {
+    let dev = Dev::with_dead_letters("");
+    let create = "create last --group dead --deliveries-max 100 --backoff-seconds 0 --ack-wait-seconds 600";
+    dev.subscription_ok(create);
+    let fail = |attempts| {
+        dev.work("mailer", "deadLetter");
+        (0..attempts).for_each(|_| drop(dev.work("last", "abandon")));
+    };
+    dev.publish(&[mail(r#""data":"first""#)]);
+    fail(0);
+    assert_eq!(dev.subscription_ok("replay last").trim(), "replayed dead letters: 1");
+
+    fail(99);
+    let (code, _, stderr) = dev.subscription("replay last");
+    assert!(code == 1 && stderr.contains("--dead-letter-group of its own"), "{stderr}");
+    dev.subscription_ok("create spare --group spare");
+    dev.subscription_ok(&format!("{create} --dead-letter-group spare"));
+    assert_eq!(dev.subscription_ok("replay last").trim(), "replayed dead letters: 1");
+    assert!(dev.work("mailer", "complete").contains("first"));
+}
+
+#[test]
 fn a_replay_drops_no_message_that_is_not_a_dead_letter() {
     let dev = Dev::with_dead_letters("");
     for (name, pattern, group) in [("wide", "dead*", "deadline"), ("exact", "dead", "dead")] {

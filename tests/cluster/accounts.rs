@@ -114,12 +114,20 @@ async fn a_small_stream_refuses_a_message_that_it_could_not_deliver_to_a_worker(
     let cluster = Cluster::on(Nats::start_with(1, &limits).unwrap(), PATIENT);
     let a = cluster.node("a").await;
     send_json(&a, "PUT", "subscriptions/jobs", json!({ "groups": ["room"] })).await;
-    for (bytes, status) in [(800_000, 503), (250_000, 202)] {
+    for (bytes, status) in [(800_000, 413), (200_000, 202)] {
         let response = send_json(&a, "POST", "groups/room/:send", json!("x".repeat(bytes))).await;
         assert_eq!(response.status, status, "{bytes}");
     }
     let pulled = a.rest_request("POST", "subscriptions/jobs/:pull").send().await.json();
-    assert_eq!(pulled["value"][0]["data"].as_str().map(str::len), Some(250_000));
+    assert_eq!(pulled["value"][0]["data"].as_str().map(str::len), Some(200_000));
+
+    let mut ann = a.reliable("ann").await;
+    ann.send(publish_no_echo(1, &"x".repeat(800_000))).await;
+    let mut event = ann.next().await;
+    while matches!(&event, Event::Message(message) if message["event"] == "disconnected") {
+        event = ann.next().await;
+    }
+    assert!(matches!(event, Event::Close(1009, _)));
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ pub struct Clients {
     plaintext: Vec<u8>,
 }
 
-/// What a client receives.
+/// Input from the server to a client.
 pub enum Incoming<'a> {
     /// The server accepted the handshake.
     Upgrade,

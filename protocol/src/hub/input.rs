@@ -191,11 +191,11 @@ pub struct ResumeRequest {
     /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
     /// that the error asked for.
     pub has_waited: bool,
-    /// What the client's HTTP request says about the client.
+    /// The options from the client's HTTP request.
     pub options: ResumeOptions,
 }
 
-/// What a resume's HTTP request says about the client. `acknowledges_slowly` is derived from the `User-Agent`
+/// The options in the HTTP request of a resume. `acknowledges_slowly` is derived from the `User-Agent`
 /// header. The other fields come from optional URL parameters, which are Oncewire extensions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResumeOptions {

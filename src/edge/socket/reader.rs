@@ -126,10 +126,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Returns true if a message of `bytes` bytes is too large for the store. A message within the configured
-    /// size limit can be too large only if the store's own limit was lowered after the gateway started.
+    /// Returns true if a message of `bytes` bytes is too large for the store, whose own limit can be below
+    /// the configured one.
     fn exceeds_store_limit(&self, bytes: usize) -> bool {
-        self.info.engine.as_ref().is_some_and(|engine| bytes > engine.message_bytes_max())
+        self.info.engine.as_ref().is_some_and(|engine| bytes > engine.message_bytes_max(&self.info.hub))
     }
 
     /// Returns the reason why reading was interrupted: `Aborted` if the memory budget aborted the partial

@@ -40,7 +40,7 @@ impl Default for HubRetention {
     }
 }
 
-/// What must be kept of a hub that has no sessions.
+/// The state that must be kept for a hub that has no sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keep {
     /// The hub may be removed.

@@ -68,6 +68,11 @@ impl NatsLog {
         Ok(Arc::new(Self { fetcher, batcher, checkpoint_sets, last_end_query: Arc::default() }))
     }
 
+    /// Returns the size in bytes of the largest delivery to a worker that the log always has room for.
+    pub fn delivery_bytes_max(&self) -> usize {
+        self.batcher.delivery_bytes_max()
+    }
+
     /// Stops the log's task without waiting for pending appends.
     pub fn abort(&self) {
         self.fetcher.fail(definite(StoreErrorCause::Closed));

@@ -319,9 +319,11 @@ impl Store for NatsStore {
         self.connection.space.capacity()
     }
 
-    fn message_bytes_max(&self) -> usize {
-        let max_payload = self.connection.client.max_payload();
-        max_payload.saturating_sub(RECORD_OVERHEAD_BYTES).max(max_payload / 4)
+    fn message_bytes_max(&self, hub: &HubName) -> usize {
+        let log = self.logs.lock().as_ref().and_then(|logs| logs.get(hub).cloned());
+        let delivery_bytes_max = log.map_or(usize::MAX, |log| log.delivery_bytes_max());
+        let record_bytes_max = self.connection.client.max_payload().min(delivery_bytes_max);
+        record_bytes_max.saturating_sub(RECORD_OVERHEAD_BYTES).max(record_bytes_max / 4)
     }
 
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {

@@ -20,7 +20,7 @@ pub struct Role {
     pub is_subscriber: bool,
 }
 
-/// What a client tells its application.
+/// An event that a client reports to its application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// It can publish, or it is subscribed.

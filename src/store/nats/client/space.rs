@@ -111,7 +111,7 @@ struct State {
     is_rejecting: bool,
 }
 
-/// What a storage limit applies to: the NATS account, one server, or one stream.
+/// The scope of a storage limit: the NATS account, one server, or one stream.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Account,

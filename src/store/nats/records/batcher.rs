@@ -221,8 +221,7 @@ impl Batcher {
     /// Queues records after those of all earlier calls. The returned receiver gets the outcome.
     pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let encoded = EncodedRecords::new(&records);
-        let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
-        let delivery_bytes_max = self.limit().map_or(usize::MAX, |limit| limit.delivery_bytes_max());
+        let (bytes_max, delivery_bytes_max) = (self.record_bytes_max(), self.delivery_bytes_max());
         for (bytes, record) in encoded.sizes_from(0).zip(&records) {
             let overhead = copy_overhead(&record.body);
             if bytes + overhead > bytes_max {
@@ -304,7 +303,7 @@ impl Batcher {
     /// If such an append is partly stored, returns a fatal error and fails no append. That append can be
     /// neither completed nor refused, and would block the log.
     fn refuse_too_large(&self, error: &StoreError) -> Result<()> {
-        let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
+        let bytes_max = self.record_bytes_max();
         let is_too_large = |append: &Append| {
             append.encoded.sizes_from(append.stored_end.bytes).any(|bytes| bytes > bytes_max)
         };
@@ -321,6 +320,16 @@ impl Batcher {
     /// Returns the log's size limit, if it has one.
     pub fn limit(&self) -> Option<LogLimit> {
         self.bytes_max.map(|bytes_max| LogLimit::new(bytes_max, self.fetcher.state.lock().max_bytes))
+    }
+
+    /// Returns the size in bytes of the largest record that fits in a NATS message.
+    fn record_bytes_max(&self) -> usize {
+        self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES)
+    }
+
+    /// Returns the size in bytes of the largest delivery to a worker that the stream always has room for.
+    pub fn delivery_bytes_max(&self) -> usize {
+        self.limit().map_or(usize::MAX, |limit| limit.delivery_bytes_max())
     }
 
     /// Waits for queued records, refuses the appends that there is no space for, and builds the next record

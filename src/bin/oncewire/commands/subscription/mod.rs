@@ -223,8 +223,9 @@ async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
 /// message's delivery attempts, possibly the last.
 async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
     let (client, name) = (RestClient::new(&args.rest)?, &args.name);
-    let Subscription { settings, waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;
-    let patterns: Vec<_> = settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect();
+    let collector: Subscription = parse(&fetch(&client, name).await?)?;
+    let patterns: Vec<_> =
+        collector.settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect();
     let body = client.call(Method::GET, &["subscriptions"], String::new()).await?.into_body();
     let others = parse::<List<Subscription>>(&body)?.value.into_iter();
     let dead_letter_groups: Vec<_> = others.filter_map(|other| other.settings.dead_letter_group).collect();
@@ -242,7 +243,7 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
         )
         .into());
     }
-    replay::run(&client, args, waiting + outstanding).await
+    replay::run(&client, args, &collector).await
 }
 
 /// Requests a subscription's settings and counters as JSON. Fails if the subscription does not exist.

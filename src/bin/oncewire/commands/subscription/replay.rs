@@ -7,6 +7,7 @@
 //!
 //! An interrupted replay does use up one of the dead letter's attempts, and after its last attempt a message is
 //! dropped. So the command allows one more attempt before it pulls, and takes that back only if it succeeds.
+//! If the limit can't be raised, the command runs only if no message can be at its last attempt.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use super::Subscription;
 use super::rest_client::{RestArgs, RestClient};
 use super::settings::Settings;
 use crate::failure::{Failure, print};
@@ -105,15 +107,30 @@ struct Message<'a> {
 
 /// Replays up to `--count` dead letters, and prints how many were replayed.
 ///
-/// `backlog` is the number of waiting and outstanding messages that the collecting subscription reported at
-/// the start. It is the default for `--count`, so that the command ends even if replayed messages keep coming
-/// back as dead letters.
+/// `collector` describes the collecting subscription at the start. Its backlog is the default for `--count`,
+/// so that the command ends even if replayed messages keep coming back as dead letters.
 ///
 /// # Errors
-/// Fails if a replay fails. Also fails if a pull returns nothing although fewer than `backlog` dead letters
-/// have been replayed. The rest are then presumably leased, or waiting for their next attempt.
-pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result<(), Failure> {
+/// Fails if an interrupted replay could drop a dead letter, or if a replay fails. Also fails if a pull returns
+/// nothing before the whole backlog has been replayed. The rest is then presumably leased, or waiting for its
+/// next attempt.
+pub(super) async fn run(
+    client: &RestClient,
+    args: &ReplayArgs,
+    collector: &Subscription,
+) -> Result<(), Failure> {
+    let backlog = collector.waiting + collector.outstanding;
     let has_extra_attempt = change_attempts(client, args, 1).await?;
+    // In the worst case one message has had all redeliveries, and its first attempt. The pull adds one more.
+    let may_be_last_attempt = !has_extra_attempt && collector.redelivered + 2 >= u64::from(DELIVERIES_MAX);
+    if may_be_last_attempt && collector.settings.dead_letter_group.is_none() {
+        return Err(anyhow!(
+            "a message in {} may be at the last of its {DELIVERIES_MAX} attempts, and would be dropped if the \
+             replay were interrupted. First give that subscription a --dead-letter-group of its own",
+            args.name
+        )
+        .into());
+    }
     let (mut replayed, mut outcome) = (0, Ok(true));
     while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
         outcome = replay_next(client, args).await;
