@@ -156,7 +156,7 @@ struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes until a send with `filter` is answered, and returns the longest wait for an ack.
+    /// Publishes repeatedly while a REST send with `filter` runs, and returns the longest wait for an ack.
     fn longest_wait_ms(&mut self, endpoint: &Endpoint, filter: &str) -> Result<f64> {
         std::thread::scope(|scope| {
             let request = scope.spawn(|| send(endpoint, filter));

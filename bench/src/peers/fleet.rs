@@ -13,7 +13,7 @@ use crate::tls::Connector;
 
 /// A scenario fails if nothing that it waits for arrives for this long. The missing deliveries count as lost.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest wait for sockets. It is short, so that the clients' timers stay spread over the second.
+/// The longest time that a poll blocks. It is short, so that [`Adapter::on_second`] calls don't bunch up.
 const POLL_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The size of a fleet and of its messages.
@@ -24,7 +24,7 @@ pub struct Shape {
     pub payload_bytes: usize,
 }
 
-/// All clients. Their indexes start with the subscribers, group by group, and end with the publishers.
+/// All clients of a scenario, by index: first the subscribers, group by group, then the publishers.
 pub struct Fleet {
     shape: Shape,
     endpoint: Endpoint,
@@ -32,19 +32,19 @@ pub struct Fleet {
     adapters: Vec<Box<dyn Adapter>>,
     /// The key of each client's socket, if it has one.
     keys: Vec<Option<usize>>,
-    /// The client of each socket, by key.
+    /// The index of each socket's client, by the socket's key.
     owners: Vec<usize>,
     ledger: Ledger,
-    /// Clients that have a socket and are not ready.
+    /// The number of clients that have a socket and have not yet reported [`Event::Ready`].
     connecting: usize,
-    /// Publishes that are not complete.
+    /// The number of publishes that await an ack.
     publishing: u64,
     started_at: Instant,
-    /// The number of calls of [`Adapter::on_second`] that were due so far. The clients take turns.
+    /// The number of [`Adapter::on_second`] calls due so far. They are spread evenly over each second.
     turns: usize,
     /// The payload bytes of all WebSocket messages to subscribers.
     pub received_bytes: u64,
-    /// If set, collects the number and the time of arrival of each delivery.
+    /// If set, collects the message number and arrival time of each delivery.
     pub arrivals: Option<Vec<(u64, Instant)>>,
 }
 
@@ -93,10 +93,11 @@ impl Fleet {
         self.ledger.counts()
     }
 
-    /// Gives each of these clients a socket, and does not wait for the last ones to be ready.
+    /// Opens a socket for each of these clients, with a limited number of handshakes in flight. The last
+    /// handshakes may still be in flight when it returns.
     ///
     /// # Errors
-    /// Fails if the server refuses a client or stalls. So do all other methods.
+    /// Fails if the server refuses a client or stalls. The same holds for the methods below.
     pub fn connect(&mut self, clients: std::ops::Range<usize>) -> Result<()> {
         for index in clients {
             self.wait_for("handshakes", |fleet| {
@@ -110,7 +111,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Resets the socket of every subscriber.
+    /// Closes every subscriber's socket with a TCP reset.
     pub fn cut_subscribers(&mut self) -> Result<()> {
         let subscribers = self.subscribers();
         self.keys[..subscribers]
@@ -128,7 +129,7 @@ impl Fleet {
                 let payload = stamp.to_payload(self.shape.payload_bytes);
                 self.adapters[index].publish(stamp.number + 1, &payload, &mut out);
             }
-            // The only events here are the completions of publishes that get no ack.
+            // A protocol without acks reports `Published` at once, so those publishes are not pending.
             self.publishing += u64::from(burst) - out.events.len() as u64;
             self.send(index, &out.frames)?;
         }
@@ -147,10 +148,10 @@ impl Fleet {
         self.wait_for("acks", |fleet| fleet.publishing)
     }
 
-    /// Serves the sockets until `deadline`.
+    /// Handles incoming messages and runs the clients' timers until `deadline`.
     pub fn run_until(&mut self, deadline: Instant) -> Result<()> {
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            // A wait is rounded up to milliseconds, so the last millisecond is spent polling.
+            // Poll timeouts are rounded up to milliseconds, so busy-poll during the last one.
             self.poll(left.saturating_sub(Duration::from_millis(1)).min(POLL_TIMEOUT))?;
         }
         Ok(())
@@ -206,7 +207,7 @@ impl Fleet {
         let due = (self.started_at.elapsed().as_secs_f64() * clients as f64) as usize;
         for turn in self.turns.max(due.saturating_sub(clients))..due {
             let index = turn % clients;
-            // A frame must not precede the end of a handshake.
+            // A client must not send frames before its WebSocket handshake is complete.
             if self.keys[index].is_some_and(|key| self.sockets.is_upgraded(key)) {
                 let mut out = Output::default();
                 self.adapters[index].on_second(&mut out);

@@ -11,11 +11,11 @@ use crate::message::Stamp;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     pub expected: u64,
-    /// Those that have not arrived.
+    /// Expected deliveries that have not arrived.
     pub lost: u64,
-    /// Arrivals after the first.
+    /// Repeated arrivals of a message that the subscriber already has.
     pub duplicated: u64,
-    /// Those that arrived after a later message.
+    /// Deliveries that arrived after a later message.
     pub reordered: u64,
 }
 
@@ -31,7 +31,7 @@ pub struct Ledger {
 
 #[derive(Clone, Default)]
 struct Progress {
-    /// One more than the highest number received.
+    /// One more than the highest message number received.
     next: u64,
     /// The lower numbers that have not been received.
     skipped: BTreeSet<u64>,

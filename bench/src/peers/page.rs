@@ -13,10 +13,10 @@ use crate::plot::{self, Bar, BarChart, number};
 use crate::report::replace_section;
 use crate::stats::Summary;
 
-/// The name in the markers of the generated text, and of the directory below `docs` for the other files.
+/// Names the markers around generated text (`<!-- peers: begin -->`) and the plots' directory in `docs`.
 const NAME: &str = "peers";
 
-/// A column's heading, with the unit, and its figure.
+/// A table column: its heading, including the unit, and the scenario and figure that it shows.
 type Column = (&'static str, Scenario, Figure);
 
 /// The title, the plot's file name and the columns of each table.

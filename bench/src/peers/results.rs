@@ -19,7 +19,7 @@ pub const REFERENCE: Server = Server::OncewireMemory;
 pub enum Figure {
     /// The server's CPU time for each delivery, in microseconds.
     CpuUs,
-    /// The payload bytes of WebSocket messages for each delivery.
+    /// The bytes that subscribers receive per delivery, including envelopes but not WebSocket frame headers.
     DeliveryBytes,
     P50Ms,
     P99Ms,

@@ -12,7 +12,7 @@ use crate::generator::{Meter, Subject, Window};
 use crate::procfs::resident_bytes;
 use crate::stats::Latency;
 
-/// The most clients that a scenario connects.
+/// The most subscribers that a scenario connects. Publishers come on top.
 pub const CLIENTS_MAX: usize = 5_000;
 /// The time between two publishes in the latency scenario.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
@@ -121,7 +121,7 @@ fn subscribe(fleet: &mut Fleet) -> Result<()> {
     fleet.settle()
 }
 
-/// Sends each burst when the previous one has arrived everywhere.
+/// Measures CPU time per delivery. Each burst is sent once the previous one is delivered and acknowledged.
 fn cpu(fleet: &mut Fleet, subject: &Subject, window: Window, burst: u32) -> Result<Vec<(Figure, f64)>> {
     subscribe(fleet)?;
     let (bytes_before, deliveries_before) = (fleet.received_bytes, fleet.counts().expected);
@@ -140,12 +140,12 @@ fn cpu(fleet: &mut Fleet, subject: &Subject, window: Window, burst: u32) -> Resu
     }
 }
 
-/// Publishes on a fixed schedule. Latency counts from the scheduled time, so a stall can't hide its own effect.
+/// Publishes on a fixed schedule. Latency counts from the scheduled time, to avoid coordinated omission.
 fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
     subscribe(fleet)?;
     fleet.arrivals = Some(Vec::new());
     let start = Instant::now();
-    // Message 0 was sent before the start.
+    // `subscribe` has sent message 0, so the schedule starts with message 1.
     let due = |number: u64| start + PUBLISH_INTERVAL * number as u32;
     // The window is doubled, because the 99th percentile needs a few hundred messages.
     let (measured_from, end) = (start + window.warmup, start + window.warmup + 2 * window.measured);
@@ -163,7 +163,7 @@ fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
 fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
     let before = resident_bytes(subject.pid)?;
     subscribe(fleet)?;
-    // Every client's timer fires in this time.
+    // Let every client's one-second timer fire, so that Oncewire's subscribers acknowledge their message.
     fleet.run_until(Instant::now() + Duration::from_millis(1100))?;
     let growth = resident_bytes(subject.pid)?.saturating_sub(before);
     Ok(vec![(Figure::ConnectionKib, growth as f64 / 1024.0 / fleet.subscribers() as f64)])
@@ -173,7 +173,7 @@ fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
 fn resume(fleet: &mut Fleet) -> Result<Vec<(Figure, f64)>> {
     subscribe(fleet)?;
     fleet.cut_subscribers()?;
-    // Socket.IO resumes only a session whose end it has seen.
+    // Socket.IO can resume a session only after it has noticed the disconnect.
     fleet.run_until(Instant::now() + Duration::from_millis(500))?;
     fleet.publish(MISSED_MESSAGES)?;
     fleet.wait_for_acks()?;

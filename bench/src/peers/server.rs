@@ -28,7 +28,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of messages that Centrifugo and JetStream keep for each group.
 const HISTORY_MESSAGES: u32 = 300;
 
-/// A program in one configuration.
+/// A server under comparison: a program in one configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Server {

@@ -1,6 +1,7 @@
 //! Measures sets of gateways on three NATS servers under a fixed load.
 //!
-//! All processes share the machine, so the highest rate would say little. CPU time at a fixed rate does.
+//! All processes share one machine, so peak throughput would mean little. CPU time at a fixed rate is
+//! measured instead.
 
 use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -106,7 +107,7 @@ impl Bench<'_> {
     fn measure_isolation(&self, results: &mut Results) -> Result<()> {
         let (gateways, other_set) = self.deploy(2, 1)?;
         let pids: Vec<_> = gateways.iter().map(RunningServer::pid).collect();
-        // Otherwise the first gateway would find the hub only some time into the measurement.
+        // Open the hub on both gateways now, or the first would discover it partway through the measurement.
         for RunningServer { endpoint, .. } in &gateways {
             let target = endpoint.client_target_in(HUB_IN_SAME_SET, ClientRole::Publish, None)?;
             Clients::new()?.open_all(1, endpoint, &target, RELIABLE_JSON)?;
@@ -168,7 +169,7 @@ impl Bench<'_> {
 struct FixedLoad {
     clients: Clients,
     publisher: SteadyLoad,
-    /// The number of deliveries so far, by subscriber. Subscribers have the first keys.
+    /// The number of deliveries so far, by socket key. Subscribers connect first, so they have the lowest.
     delivered: Vec<u64>,
     /// A subscriber acknowledges after this many deliveries, which is once a second.
     ack_interval: u64,
@@ -193,8 +194,8 @@ impl FixedLoad {
         })
     }
 
-    /// Warms up for half of `unit`, and then measures for twice `unit`. Returns each process's CPU time in per
-    /// cent of a core, and the acknowledged publishes per second of `counted`, by default of this load.
+    /// Warms up for `unit / 2`, then measures for `unit * 2`. Returns each process's CPU use as a percentage
+    /// of one core, and the acks per second of `counted`, or of this load's publisher if that is `None`.
     fn observe(
         &mut self,
         pids: &[u32],

@@ -76,7 +76,7 @@ pub fn run(args: &GrowthArgs) -> Result<()> {
     let sockets = args.subscribers.iter().chain(&args.groups).fold(args.cluster.sockets(), |a, b| a.max(*b));
     process::allow_descriptors(u64::from(sockets) * 9 / 8 + 1024)?;
     let (machine, mut results) = (Machine::describe()?, Results::default());
-    // Clusters come first, because they use all cores, and processes inherit the pinning below.
+    // Clusters need all cores, so measure them before `apply` pins this process: children inherit that.
     results.attempt("clusters", |results| cluster::measure(args, results));
     for _ in 0..args.rounds {
         measure_subscribers(args, &mut results);

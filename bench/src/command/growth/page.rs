@@ -14,14 +14,14 @@ use crate::procfs::Machine;
 use crate::report;
 use crate::stats::Summary;
 
-/// The line of the minimal server.
+/// The name of the plotted line for the baseline, a minimal server that only writes to sockets.
 pub const BASELINE: &str = "baseline";
-/// The line of the mean of a set's gateways.
+/// The name of the plotted line for the mean over a set's gateways.
 pub const EACH_GATEWAY: &str = "each gateway";
 /// A cost is marked if it exceeds that of the first step by more than this factor.
 const GROWTH_MAX: f64 = 1.5;
 
-/// A quantity that is measured at several steps.
+/// A plotted quantity. Its *steps* are the values on the horizontal axis, such as numbers of subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Chart {
@@ -38,7 +38,7 @@ pub enum Chart {
 }
 
 impl Chart {
-    /// Returns the title, and what the steps count.
+    /// Returns the title and the label of the horizontal axis.
     fn labels(self) -> (&'static str, &'static str) {
         const OFFERED: &str = "publishes per second offered to the other hub";
         match self {
@@ -79,7 +79,7 @@ impl Results {
     pub fn attempt(&mut self, name: &str, measure: impl FnOnce(&mut Self) -> Result<()>) {
         let started_at = Instant::now();
         let failure = measure(self).err().map(|error| format!("{name}: {error:#}"));
-        // The measurements are useful without their progress.
+        // A failure to print progress must not stop the run.
         let _ =
             writeln!(io::stderr(), "{} ({:.1?})", failure.as_deref().unwrap_or(name), started_at.elapsed());
         self.failures.extend(failure);
@@ -104,7 +104,7 @@ impl Results {
         })
     }
 
-    /// Returns the medians of a set's gateways by their number.
+    /// Returns the points of the [`EACH_GATEWAY`] line, as (number of gateways, median over the rounds).
     fn per_gateway(&self, chart: Chart) -> Vec<(f64, f64)> {
         let steps = self.values.get(&chart).and_then(|lines| lines.get(EACH_GATEWAY)).into_iter().flatten();
         steps.filter_map(|(count, values)| Some((f64::from(*count), spread(values)?.median))).collect()
@@ -139,7 +139,7 @@ pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> R
         let picture = format!("growth-{}.svg", heading.to_lowercase());
         page += &format!("\n## {heading}\n\n{text}\n\n![Plots of the tables below]({picture})\n");
         page.extend(drawn.iter().map(|(chart, values)| table(values, chart.is_cost())));
-        // The rates of a fixed load only show that it was sustained.
+        // The rates of fixed loads only confirm that the load was sustained, so they are not plotted.
         let plotted = drawn.into_iter().filter(|(chart, _)| chart.is_cost() || *chart == Chart::Throughput);
         let svg = plot::lines(&plotted.map(|(_, values)| values).collect::<Vec<_>>());
         fs::write(docs.join("reference").join(picture), svg).context("cannot write a plot")?;
@@ -234,7 +234,8 @@ fn capacity(results: &Results) -> Option<String> {
     Some(table)
 }
 
-/// Fits `repeated + divided / n` to the points `(n, value)` by least squares. Needs two different `n`.
+/// Fits `repeated + divided / n` to the points `(n, value)` by least squares. Each of `n` gateways pays
+/// `repeated` in full, and they share `divided`. Returns `None` without two different `n`.
 fn fit(points: &[(f64, f64)]) -> Option<(f64, f64)> {
     let mean = |term: &dyn Fn(f64, f64) -> f64| {
         points.iter().map(|(count, value)| term(1.0 / count, *value)).sum::<f64>() / points.len() as f64

@@ -1,6 +1,7 @@
 //! The client side of each server's protocol, without I/O.
 //!
-//! An adapter sends what the server's official client sends, and drops only the duplicates that it drops.
+//! Each adapter imitates the server's official client. Only Oncewire's drops messages: like the official SDK,
+//! it ignores a sequence id that is not above the highest so far. The ledger never sees those duplicates.
 
 pub mod centrifugo;
 pub mod nats;
@@ -13,7 +14,7 @@ use anyhow::{Context as _, Result};
 use crate::frame::{self, Opcode};
 use crate::message::Stamp;
 
-/// The one group that a client subscribes to or publishes to.
+/// A client's group, and whether the client subscribes or publishes to it.
 #[derive(Clone, Debug)]
 pub struct Role {
     pub group: String,
@@ -23,7 +24,7 @@ pub struct Role {
 /// An event that a client reports to its application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It can publish, or it is subscribed.
+    /// A publisher can now publish, or a subscriber is now subscribed.
     Ready,
     /// A publish is complete. In a protocol without acks, it is complete when it is sent.
     Published,

@@ -23,7 +23,8 @@ pub struct Nats {
     uses_jetstream: bool,
     /// Distinguishes the client's inbox from those of other clients.
     id: usize,
-    /// Counts the client's sockets, so that an old consumer does not deliver to a new one.
+    /// The number of sockets opened so far. It is part of the inbox name, so that the consumer of an earlier
+    /// socket can't deliver to the current one.
     sockets: u32,
     /// The stream sequence of the latest message.
     sequence: u64,

@@ -4,13 +4,13 @@ use anyhow::Result;
 
 use super::{Adapter, Event, Output, Role, after};
 
-/// The constant reply to a publish in an envelope. It has the length of the gateway's ack.
+/// The fixed reply to a publish if `has_envelope` is set. It is as long as a gateway ack with a 3-digit id.
 pub const ACK: &str = r#"{"type":"ack","ackId":100,"success":true}"#;
 
 /// A client of uWebSockets.
 pub struct UWebSockets {
     pub role: Role,
-    /// Publish the text that the gateway would deliver, and expect [`ACK`] in reply.
+    /// If true, the publisher wraps each payload in the gateway's delivery envelope, and expects [`ACK`].
     pub has_envelope: bool,
 }
 
