@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::ledger::Counts;
-use super::results::{Figure, REFERENCE, Results};
+use super::results::{Figure, Outcome, REFERENCE, Results};
 use super::scenario::{CLIENTS_MAX, Scenario};
 use super::server::Server;
 use crate::plot::{self, Bar, BarChart, number};
@@ -134,7 +134,11 @@ fn readme(results: &Results) -> String {
             Ok(value) => number(value.median),
             Err(reason) => reason.to_owned(),
         });
-        [&[server.guarantee().to_owned()], &cells[..]].concat()
+        let has_faults = results.outcomes_of(server).any(|Outcome { error, counts, .. }| {
+            error.is_some() || counts.lost + counts.duplicated + counts.reordered > 0
+        });
+        let note = if has_faults { " ([faults in this run](docs/benchmarks.md))" } else { "" };
+        [&[format!("{}{note}", server.guarantee())], &cells[..]].concat()
     });
     format!(
         "{table}\nLower is better, and **bold** marks where Oncewire with the memory store loses. Microseconds are the \
@@ -268,6 +272,7 @@ mod tests {
         write(&results(), scratch.path()).unwrap();
         let written = fs::read_to_string(scratch.path().join("README.md")).unwrap();
         assert!(written.contains("| uWebSockets, bare | at most once, no resume | **2.00** |"), "{written}");
+        assert_eq!(written.matches("faults in this run").count(), 2, "{written}");
         assert!(written.starts_with(original.split_once("<!-- peers: begin -->").unwrap().0));
         assert!(written.ends_with(original.split_once("<!-- peers: end -->").unwrap().1));
     }

@@ -83,7 +83,9 @@ impl Server {
             Self::OncewireMemory => "exactly once, until a restart",
             Self::OncewireDisk => "exactly once, survives a power failure",
             Self::UwebsocketsBare | Self::UwebsocketsSameBytes | Self::NatsCore => "at most once, no resume",
-            Self::Centrifugo | Self::SocketIo => "at most once, resumes from a history in memory",
+            Self::Centrifugo | Self::SocketIo => {
+                "resumes from a history in memory; a retried publish repeats"
+            }
             Self::Jetstream => "at least once, resumes from a stream in memory",
         }
     }

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde_json::json;
 
-use super::{Adapter, Event, Output, Role, after, number_after, string_after};
+use super::{Adapter, Event, Output, Role, USER, after, number_after, string_after};
 use crate::endpoint::Endpoint;
 
 /// A client of Centrifugo.
@@ -24,7 +24,7 @@ impl Centrifugo {
     pub fn new(endpoint: &Endpoint, role: Role) -> Result<Self> {
         Ok(Self {
             role,
-            token: endpoint.token("", Some("u"), Vec::new(), Vec::new())?,
+            token: endpoint.token("", Some(USER), Vec::new(), Vec::new())?,
             epoch: None,
             offset: 0,
         })

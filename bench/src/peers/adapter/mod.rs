@@ -14,6 +14,9 @@ use anyhow::{Context as _, Result};
 use crate::frame::{self, Opcode};
 use crate::message::Stamp;
 
+/// The user of all clients, on the servers that have users.
+const USER: &str = "u";
+
 /// A client's group, and whether the client subscribes or publishes to it.
 #[derive(Clone, Debug)]
 pub struct Role {

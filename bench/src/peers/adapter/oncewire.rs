@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{Adapter, Event, Output, Role, after, number_after, string_after};
+use super::{Adapter, Event, Output, Role, USER, after, number_after, string_after};
 use crate::endpoint::Endpoint;
 use crate::message::{self, HUB, RELIABLE_JSON};
 
@@ -13,7 +13,8 @@ const QUICK_ACK_DISTANCE: u64 = 300;
 pub struct Oncewire {
     group: String,
     target: String,
-    has_session: bool,
+    /// True from the opening of a socket until its first message.
+    is_connecting: bool,
     sequence_id: u64,
     owes_ack: bool,
 }
@@ -25,11 +26,11 @@ impl Oncewire {
     /// Fails if the system clock is before 1970.
     pub fn new(endpoint: &Endpoint, role: Role) -> Result<Self> {
         let target = if role.is_subscriber {
-            endpoint.target_with(&[], &[&role.group])?
+            endpoint.target_as(Some(USER), &[], &[&role.group])?
         } else {
-            endpoint.target_with(&["webpubsub.sendToGroup"], &[])?
+            endpoint.target_as(Some(USER), &["webpubsub.sendToGroup"], &[])?
         };
-        Ok(Self { group: role.group, target, has_session: false, sequence_id: 0, owes_ack: false })
+        Ok(Self { group: role.group, target, is_connecting: false, sequence_id: 0, owes_ack: false })
     }
 
     fn acknowledge(&mut self, out: &mut Output) {
@@ -48,14 +49,16 @@ impl Adapter for Oncewire {
         RELIABLE_JSON
     }
 
-    fn on_open(&mut self, out: &mut Output) {
-        // A resumed session gets no `connected` message.
-        if self.has_session {
-            out.events.push(Event::Ready);
-        }
+    fn on_open(&mut self, _out: &mut Output) {
+        self.is_connecting = true;
     }
 
     fn on_message(&mut self, message: &str, out: &mut Output) -> Result<()> {
+        // A resumed session gets no `connected` message. Its first missed message is the equivalent of the
+        // reply that the clients of the other servers wait for.
+        if std::mem::take(&mut self.is_connecting) {
+            out.events.push(Event::Ready);
+        }
         match string_after(message, r#""type":""#)? {
             "message" => {
                 let distance = number_after(message, r#""sequenceId":"#)?.saturating_sub(self.sequence_id);
@@ -77,8 +80,6 @@ impl Adapter for Oncewire {
                 let token = string_after(message, r#""reconnectionToken":""#)?;
                 self.target =
                     format!("/client/hubs/{HUB}?awps_connection_id={id}&awps_reconnection_token={token}");
-                self.has_session = true;
-                out.events.push(Event::Ready);
             }
         }
         Ok(())

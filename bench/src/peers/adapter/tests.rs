@@ -42,7 +42,7 @@ fn refuses(adapter: &mut impl Adapter, message: &str) -> bool {
 }
 
 fn gateway_delivery(sequence_id: u64, number: u64) -> String {
-    let head = format!(r#""sequenceId":{sequence_id},"type":"message","from":"group""#);
+    let head = format!(r#""sequenceId":{sequence_id},"type":"message","from":"group","fromUserId":"u""#);
     format!(r#"{{{head},"group":"g0","dataType":"text","data":"{number:016x}"}}"#)
 }
 
@@ -61,9 +61,9 @@ fn oncewire_resumes_and_drops_only_repeated_sequence_ids() {
     let connected = r#"{"type":"system","event":"connected","connectionId":"c","reconnectionToken":"r"}"#;
     assert_eq!(effects(|out| client.on_open(out)).0, []);
     assert_eq!(receive(client, connected).0, [Event::Ready]);
-    assert_eq!(effects(|out| client.on_open(out)).0, [Event::Ready]);
+    assert_eq!(effects(|out| client.on_open(out)).0, []);
     assert_eq!(client.target(), "/client/hubs/bench?awps_connection_id=c&awps_reconnection_token=r");
-    assert_eq!(receive(client, &gateway_delivery(1, 0)).0, [delivery(0)]);
+    assert_eq!(receive(client, &gateway_delivery(1, 0)).0, [Event::Ready, delivery(0)]);
     assert_eq!(receive(client, &gateway_delivery(1, 0)).0, []);
     assert_eq!(receive(client, &gateway_delivery(2, 0)).0, [delivery(0)], "the ledger must see a duplicate");
     assert!(refuses(client, r#"{"type":"ack","ackId":1,"success":false}"#));

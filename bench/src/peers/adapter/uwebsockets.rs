@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{Adapter, Event, Output, Role, after};
+use super::{Adapter, Event, Output, Role, USER, after};
 
 /// The fixed reply to a publish if `has_envelope` is set. It is as long as a gateway ack with a 3-digit id.
 pub const ACK: &str = r#"{"type":"ack","ackId":100,"success":true}"#;
@@ -31,7 +31,8 @@ impl Adapter for UWebSockets {
 
     fn publish(&mut self, number: u64, payload: &str, out: &mut Output) {
         if self.has_envelope {
-            let head = format!(r#""sequenceId":{number},"type":"message","from":"group""#);
+            let head =
+                format!(r#""sequenceId":{number},"type":"message","from":"group","fromUserId":"{USER}""#);
             let group = &self.role.group;
             out.send(&format!(r#"{{{head},"group":"{group}","dataType":"text","data":"{payload}"}}"#));
         } else {
