@@ -72,7 +72,7 @@ pub fn bars(charts: &[BarChart]) -> String {
                     svg += &line((left, y - 4.0), (x(value.median), y - 4.0), &paint);
                     svg +=
                         &line((x(value.minimum), y - 4.0), (x(value.maximum), y - 4.0), r#"class="range""#);
-                    svg += &text(x(value.maximum) + 6.0, y, "", &number(value.median));
+                    svg += &text(x(top) + 6.0, y, "", &number(value.median));
                 }
                 Err(reason) => svg += &text(left, y, r#"font-style="italic" opacity=".7""#, reason),
             }

@@ -10,6 +10,8 @@ nats:
   urls: ["nats://nats-1:4222", "nats://nats-2:4222", "nats://nats-3:4222"]
   monitorUrls: ["http://nats-1:8222", "http://nats-2:8222", "http://nats-3:8222"]
 
+# Add trusted_proxies and client_address_from to `config`, as deploy/helm/values.yaml shows, to pass on the clients' addresses.
+
 gatewaySets:
   ow: ["*"]
   games: ["game*"]

@@ -13,7 +13,7 @@ import { promisify } from "node:util";
 import { page } from "../sdk/js/support/pages.js";
 import { binary, repositoryFile } from "../sdk/js/support/processes.js";
 
-const [README, INSTALL, GUIDE] = ["README.md", "docs/start/install.md", "docs/start/testing.md"].map(page);
+const [INSTALL, GUIDE] = ["docs/start/install.md", "docs/start/testing.md"].map(page);
 const VERSION_LINE = /^oncewire \d+\.\d+\.\d+/m;
 const here = (name) => path.join(import.meta.dirname, name);
 
@@ -51,7 +51,7 @@ function folder(name) {
 
 describe("the packages", { concurrency: true }, () => {
   before(async () => {
-    const command = README.block("sh", "scripts/package").split("\n")[0].replace(/#.*/, "");
+    const command = INSTALL.block("sh", "scripts/package").trim();
     const [built, packages] = [process.env.ONCEWIRE_PACKAGES_DIR, `${home}/oncewire/target/packages`];
     if (built) await cp(built, packages, { recursive: true });
     else await shell(`${command} --binary "${binary("oncewire")}" --out "${packages}"`, { cwd: repositoryFile(".") });
@@ -114,8 +114,6 @@ describe("the packages", { concurrency: true }, () => {
   });
 });
 
-test("every code block of the guide is tested, and the README has the same commands", () => {
+test("every code block of the guide is tested", () => {
   assert.deepEqual(GUIDE.leftOut(), []);
-  const installed = INSTALL.blocks.map(({ text }) => text).join("");
-  for (const line of README.block("sh", "scripts/package").trim().split("\n")) assert.ok(installed.includes(line.replace(/ *#.*/, "")), line);
 });

@@ -115,7 +115,8 @@ pub fn markdown(results: &Results) -> String {
     });
     text += "\nLower is better everywhere. A cell has the median and the range of the rounds. Its second line is the \
              ratio to Oncewire with the memory store in the same round. **Oncewire loses** marks a median ratio \
-             below 1. If the range of a ratio includes 1, the rounds disagree on the winner.\n";
+             below 1. If the range of a ratio includes 1, the rounds disagree on the winner. \
+             A median ratio can differ from the ratio of two medians. A thin line in a plot shows the range.\n";
     for (title, file, columns) in SECTIONS {
         let headings: Vec<_> = columns.iter().map(|column| column.0).collect();
         text += &format!("\n### {title}\n\n![Bar charts of the table below]({NAME}/{file}.svg)\n\n");
@@ -128,9 +129,14 @@ pub fn markdown(results: &Results) -> String {
 
 fn readme(results: &Results) -> String {
     let headings = [&["Delivery, as configured"], &README_COLUMNS.map(|column| column.0)[..]].concat();
+    let beats_a_store = |column: Column, server: Server, own: Summary| {
+        let stores =
+            [Server::OncewireMemory, Server::OncewireDisk].map(|store| value(results, column, store));
+        !server.is_oncewire() && stores.iter().flatten().any(|store| own.median < store.median)
+    };
     let table = table(results, &headings, |server| {
         let cells = README_COLUMNS.map(|column| match value(results, column, server) {
-            Ok(value) if beats_oncewire(results, column, server) => format!("**{}**", number(value.median)),
+            Ok(own) if beats_a_store(column, server, own) => format!("**{}**", number(own.median)),
             Ok(value) => number(value.median),
             Err(reason) => reason.to_owned(),
         });
@@ -141,9 +147,9 @@ fn readme(results: &Results) -> String {
         [&[format!("{}{note}", server.guarantee())], &cells[..]].concat()
     });
     format!(
-        "{table}\nLower is better, and **bold** marks where Oncewire with the memory store loses. Microseconds are the \
-         server's CPU time per delivery.\n{}\n`oncewire-bench peers` repeats it: see the \
-         [versions, ranges, plots and method](docs/benchmarks.md).",
+        "{table}\nLower is better, and **bold** marks a server that beats one or both of our stores. Microseconds are \
+         CPU time per delivery.\nFan-out is to 1,000 subscribers, and latency to 200. *Same bytes* pads each message to \
+         the size of ours.\n{} `oncewire-bench peers` repeats it: see the [ranges, plots and method](docs/benchmarks.md).",
         provenance(results)
     )
 }

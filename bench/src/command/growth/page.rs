@@ -127,7 +127,8 @@ pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> R
     let mut page = format!(
         "# Growth\n\n`oncewire-bench growth` wrote this page, for version {}. Machine: {origin}.\n\n\
          A figure is the median of the rounds, followed by their range. Messages have 128 bytes, and clients use the reliable JSON\n\
-         subprotocol. *Growth* is the highest cost of a row divided by its first, and is **marked** above {GROWTH_MAX}.\n",
+         subprotocol. *Growth* is the highest cost of a row divided by its first, so it is 1.00 if the cost falls.\n\
+         It is **marked** above {GROWTH_MAX}.\n",
         env!("CARGO_PKG_VERSION")
     );
     for failure in &results.failures {
