@@ -140,6 +140,11 @@ impl ClusterArgs {
             Overrides { store: Some(Store::Nats), cluster: self.nats.overrides(), ..Overrides::default() };
         Config::load_for_cluster(self.config.as_deref(), overrides)
     }
+
+    /// Returns true if `--nats-prefix` or its environment variable is set.
+    pub fn has_prefix(&self) -> bool {
+        self.nats.nats_prefix.is_some()
+    }
 }
 
 /// The flags for the NATS connection and streams.

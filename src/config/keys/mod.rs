@@ -524,8 +524,6 @@ config_tables! {
         /// The sets of gateways that divide the hubs of one NATS cluster among them, one `[[gateway_sets]]`
         /// section each. Give the gateways of all sets the same list. A request for another set's hub gets
         /// 421, with that set's name in the header `x-oncewire-set`.
-        ///
-        /// Danger: a gateway whose list lacks a set may create a second copy of that set's hubs.
         #[schemars(length(max = 64))]
         gateway_sets: Vec<GatewaySet> = Vec::new();
 

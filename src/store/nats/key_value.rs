@@ -19,7 +19,7 @@ use super::client::stream::Stream;
 use super::errors::damaged;
 use super::layout::StreamKind;
 use super::records::fetcher::Fetcher;
-use super::settings::{hub_of_token, hub_token};
+use super::settings::{hub_of_token, hub_token, key_stream_of};
 use crate::store::error::Result;
 
 /// The interval at which a log's high-water mark is updated while the log grows.
@@ -32,11 +32,24 @@ const SECRET_LEADERS_MAX: usize = 3;
 #[derive(Clone)]
 pub struct KeyValueStore {
     stream: Stream,
+    /// The `nats_prefix` of the gateways that the stream belongs to.
+    prefix: String,
 }
 
 impl KeyValueStore {
     pub fn new(connection: &Arc<Connection>) -> Self {
-        Self { stream: StreamKind::Keys.stream(connection) }
+        Self::of_set(connection, &connection.settings.prefix)
+    }
+
+    /// Returns the key-value stream of the gateways whose `nats_prefix` is `prefix`.
+    pub fn of_set(connection: &Arc<Connection>, prefix: &str) -> Self {
+        let stream = Stream { connection: Arc::clone(connection), name: key_stream_of(prefix) };
+        Self { stream, prefix: prefix.to_owned() }
+    }
+
+    /// Returns true if the stream has been created. Does not retry.
+    pub async fn exists(&self) -> Result<bool> {
+        Ok(self.stream.info_from_any_replica().await?.is_some())
     }
 
     /// Reads the reconnection secret, or creates it if there is none. Does not retry after an error, and
@@ -149,7 +162,7 @@ impl KeyValueStore {
     }
 
     fn subject(&self, key: &str) -> String {
-        self.stream.connection.settings.subject(&format!("keys.{key}"))
+        format!("{}.keys.{key}", self.prefix)
     }
 }
 

@@ -12,7 +12,7 @@ use super::client::connection::Connection;
 use super::client::space::StreamBudget;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::misconfigured;
-use super::settings::{NatsSettings, hub_token};
+use super::settings::{NatsSettings, hub_token, key_stream_of};
 use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
@@ -111,7 +111,7 @@ impl StreamKind {
             Self::Hub(hub) => settings.hub_stream(hub),
             Self::Heartbeats => settings.stream("CLUSTER"),
             Self::Checkpoints => settings.checkpoint_stream(),
-            Self::Keys => settings.stream("KEYS"),
+            Self::Keys => key_stream_of(&settings.prefix),
         }
     }
 
@@ -186,6 +186,11 @@ impl StreamKind {
                 let mut config = self.config(&connection.settings, LogEpoch(rand::random()));
                 if generation > 0 {
                     config.metadata.insert("generation".to_owned(), generation.to_string());
+                }
+                let sets =
+                    Vec::from_iter(connection.settings.gateway_sets.iter().map(|set| &*set.nats_prefix));
+                if !sets.is_empty() {
+                    config.metadata.insert("sets".to_owned(), sets.join(","));
                 }
                 self.create(&stream, config).await?
             }
@@ -301,6 +306,11 @@ pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> Strin
 /// that the stream may have been rolled back.
 pub fn generation_of(info: &StreamInfo) -> u64 {
     info.config.metadata.get("generation").and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// Returns the prefixes in the `gateway_sets` of the gateway that created the stream.
+pub fn sets_of(info: &StreamInfo) -> impl Iterator<Item = &str> {
+    info.config.metadata.get("sets").into_iter().flat_map(|sets| sets.split(','))
 }
 
 /// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.

@@ -353,7 +353,8 @@ impl LossTracker {
     }
 }
 
-fn lost_key(hub: &HubName) -> String {
+/// Returns the key of the entry that marks a hub as lost.
+pub fn lost_key(hub: &HubName) -> String {
     format!("lost.{}", hub_token(hub))
 }
 

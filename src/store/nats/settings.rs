@@ -99,6 +99,11 @@ pub fn hub_stream_of(prefix: &str, hub: &HubName) -> String {
     format!("{}_H_{}", prefix.to_ascii_uppercase(), hub_token(hub))
 }
 
+/// Returns the name of the key-value stream for the gateways whose `nats_prefix` is `prefix`.
+pub fn key_stream_of(prefix: &str) -> String {
+    format!("{}_KEYS", prefix.to_ascii_uppercase())
+}
+
 /// Decodes a hub's name. This is the inverse of [`hub_token`].
 pub fn hub_of_token(token: &str) -> Option<HubName> {
     let decode_char = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);

@@ -4,6 +4,7 @@
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import http from "node:http";
+import net from "node:net";
 import { test } from "node:test";
 
 import { Client, clientUrl, NO_RETRIES } from "../../sdk/js/support/client.js";
@@ -21,12 +22,22 @@ const SETS = await sample("sets.toml");
 async function startNats(t, settings = "") {
   const { nats, toml } = await singleNats(t);
   await nats.start().daemon.says(/Server is ready/);
-  return async (set, hostname, sets = SETS) => {
+  const start = async (set, hostname, sets = SETS) => {
     const gateway = await GatewayContainer.configured(t, `${toml}${settings}drain_seconds = 0\nnats_prefix = "${set}"\n${sets}`, { hostname });
     await gateway.start().ready();
     return gateway;
   };
+  return Object.assign(start, { nats });
 }
+
+async function deleteStream(nats, name) {
+  const socket = net.connect(4222, nats.address);
+  socket.write(`CONNECT {"verbose":false}\r\nSUB reply 1\r\nPUB $JS.API.STREAM.DELETE.${name} reply 0\r\n\r\n`);
+  for await (const chunk of socket) if (chunk.includes('"success":true')) return;
+  assert.fail(`${name} was not deleted`);
+}
+
+const removeHub = (gateway, hub, ...flags) => gateway.exec([gateway.command[0], "log", "remove", "--hub", hub, "--config", "/oncewire.toml", ...flags]);
 
 const connect = (t, via, hub, options) =>
   Client.connect({ after: (cleanup) => defer(t, cleanup) }, via, { token: { hub, groups: ["room"] }, ...NO_RETRIES, ...options });
@@ -124,7 +135,8 @@ test("a hub stays in the set that stores it, until it is removed there", async (
   assert.deepEqual([await storedHubs(ow), await storedHubs(games)], [["game_old"], []]);
 
   await ow.daemon.stop();
-  const removal = await ow.exec([ow.command[0], "log", "remove", "--hub", "game_old", "--config", "/oncewire.toml"]);
+  assert.match((await removeHub(ow, "game_old")).stderr, /name the one to change with --nats-prefix/);
+  const removal = await removeHub(ow, "game_old", "--nats-prefix", "ow");
   assert.equal(removal.code, 0, removal.stderr);
   await ow.start().ready();
   await assertMisdirected(ow, "game_old", "games");
@@ -145,13 +157,33 @@ test("sets whose lists disagree never both serve a hub", async (t) => {
   }
 });
 
-test("a second copy that a gateway without the list has made is refused and reported", async (t) => {
+test("a hub that has lost its stream stays in its set, until it is removed there", async (t) => {
   const start = await startNats(t);
-  const [unaware, games] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1")]);
-  for (const { endpoint } of [games, unaware]) assert.equal((await upgrade(await clientUrl(endpoint, { hub: "game" })))[0], 101);
-  await games.daemon.stop();
-  await games.start().daemon.says(/games and ow both store the hub game/);
-  await games.daemon.says(/^ready: /);
+  const unaware = await start("ow", "ow-1", "");
+  await connect(t, unaware, "game_old").then((client) => client.stop());
+  await unaware.daemon.stop();
+  await deleteStream(start.nats, "OW_H_game_old");
+  const games = await start("games", "games-1");
+  await assertMisdirected(games, "game_old", "ow");
+  assert.equal((await removeHub(games, "game_old", "--nats-prefix", "ow")).code, 0);
+  await connect(t, games, "game_old");
+});
+
+test("a gateway without the list refuses the hubs of a set that lists it", async (t) => {
+  const start = await startNats(t);
+  const [unaware, games, independent] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1"), start("test", "test-1", "")]);
+  await connect(t, games, "game");
+  await assertMisdirected(unaware, "game", "games");
+  await connect(t, independent, "game");
+});
+
+test("two copies from before the clusters became sets are refused and reported", async (t) => {
+  const start = await startNats(t);
+  const [ow, unaware] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1", "")]);
+  for (const { endpoint } of [unaware, ow]) assert.equal((await upgrade(await clientUrl(endpoint, { hub: "game" })))[0], 101);
+  await unaware.daemon.stop();
+  const games = await start("games", "games-1");
+  await games.daemon.says(/games and ow both store the hub game/);
   assert.equal((await upgrade(await clientUrl(games.endpoint, { hub: "game" })))[0], 503);
 });
 

@@ -175,6 +175,13 @@ enum Operation {
     Remove,
 }
 
+impl Operation {
+    /// Returns true if the operation deletes data or ends sessions.
+    fn is_destructive(self) -> bool {
+        matches!(self, Self::NewEpoch { .. } | Self::Remove)
+    }
+}
+
 /// Runs `oncewire audit`.
 pub fn audit(HubsArgs { location, hub_filter }: &HubsArgs) -> Result<(), Failure> {
     telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
@@ -203,6 +210,16 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
     };
     match location.resolve()? {
         Location::Disk(directory) => disk::run(&directory, hub_filter, operation),
+        // Sets often share a configuration file, so its prefix may not be the one that the user means.
+        Location::Nats(config)
+            if operation.is_destructive()
+                && !config.gateway_sets.is_empty()
+                && !location.cluster.has_prefix() =>
+        {
+            Err(usage_failure(
+                "there are several sets of gateways: name the one to change with --nats-prefix",
+            ))
+        }
         Location::Nats(config) => block_on(nats::run(&config, hub_filter, operation)),
     }
 }

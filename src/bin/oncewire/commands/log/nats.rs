@@ -40,8 +40,8 @@ pub(super) async fn run(
         let Some(hub) = hub_filter else { return print("there are no hubs") };
         return Err(anyhow!("there is no hub {hub} in NATS").into());
     }
-    let is_destructive = matches!(operation, Operation::NewEpoch { .. } | Operation::Remove);
-    if is_destructive && store.has_gateways().await && !have_all_lost_history(&store, &hubs).await {
+    if operation.is_destructive() && store.has_gateways().await && !have_all_lost_history(&store, &hubs).await
+    {
         let message = "a gateway is connected to this cluster: stop all gateways first, or name a hub that \
                        has lost history with --hub";
         return Err(anyhow!(message).into());
