@@ -76,6 +76,12 @@ fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retent
     }
 }
 
+#[test]
+fn only_the_holder_need_know_an_ack_that_was_checkpointed_and_never_logged() {
+    let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 2_775, Trace::default()).failure;
+    assert_eq!(failure.map(|failure| failure.to_string()), None);
+}
+
 fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
     let seeds: Vec<u64> = RANGES.iter().flat_map(|&(first, count)| first..first + count).collect();
     while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
