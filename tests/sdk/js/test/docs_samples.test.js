@@ -47,13 +47,16 @@ async function withPrograms(t) {
   return reader;
 }
 
-/** A client that has published a first message, and whose gateway is gone. */
+/** A client whose first message is acknowledged, and whose gateway is gone. */
 async function withClientAlone(t, command) {
   const reader = await withPrograms(t);
   const gateway = await dev(reader);
   const client = reader.run(command);
   client.child.stdin.write("first\n");
   await client.printed(/^(\d+ )?lobby first$/);
+  // The message can arrive while its publish is still being retried. The client rejects the next line only after that.
+  client.child.stdin.write(`${"x".repeat(2 ** 20)}\n`);
+  await until("the rejection", () => said(client).length > 0);
   gateway.stop();
   await within("its end", gateway.ended);
   return { reader, client };
@@ -111,10 +114,10 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     const { reader, client } = await withClientAlone(t, command());
     await rm(path.join(reader.folder, "data"), { recursive: true });
     await dev(reader);
-    await until("the new session", () => said(client).length > 0);
+    await until("the new session", () => said(client).length > 1);
     client.child.stdin.write("second\n");
     await client.printed(/^(\d+ )?lobby second$/);
-    assert.deepEqual(said(client), ["a new session: what was published while there was none is missing"]);
+    assert.deepEqual(said(client).slice(1), ["a new session: what was published while there was none is missing"]);
   });
 
   test(`the ${language} client rejects a line that would repeatedly end its session, and sends the longest valid one`, async (t) => {
