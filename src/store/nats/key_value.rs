@@ -47,9 +47,12 @@ impl KeyValueStore {
         Self { stream, prefix: prefix.to_owned() }
     }
 
-    /// Returns true if the stream has been created. Does not retry.
-    pub async fn exists(&self) -> Result<bool> {
-        Ok(self.stream.info_from_any_replica().await?.is_some())
+    /// Returns true if `hub` has a high-water mark or is marked as lost. Returns false if this stream does not
+    /// exist. Does not retry.
+    pub async fn remembers(&self, hub: &HubName) -> Result<bool> {
+        Ok(self.stream.info_from_any_replica().await?.is_some()
+            && (self.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_some()
+                || self.get(&lost_key(hub)).await?.is_some()))
     }
 
     /// Reads the reconnection secret, or creates it if there is none. Does not retry after an error, and
@@ -164,6 +167,11 @@ impl KeyValueStore {
     fn subject(&self, key: &str) -> String {
         format!("{}.keys.{key}", self.prefix)
     }
+}
+
+/// Returns the key of the entry that marks a hub as lost.
+pub fn lost_key(hub: &HubName) -> String {
+    format!("lost.{}", hub_token(hub))
 }
 
 fn high_water_key(kind: &StreamKind) -> String {

@@ -249,6 +249,10 @@ impl StreamKind {
         if info.config.discard == DiscardPolicy::New || matches!(self, Self::Heartbeats) {
             config.max_bytes = info.config.max_bytes;
         }
+        // The key-value stream has a further subject for each other gateway set (see `placement.rs`).
+        if matches!(self, Self::Keys) && info.config.subjects.contains(&config.subjects[0]) {
+            config.subjects.clone_from(&info.config.subjects);
+        }
         for (key, expected) in fixed_settings(&config).as_object().into_iter().flatten() {
             let (name, actual) = (&config.name, &actual_settings[key]);
             // A null `expected` accepts any value. It occurs only for the setting `republish`, on streams

@@ -29,11 +29,11 @@ use tokio::time::{sleep, timeout};
 use super::client::connection::Connection;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::{damaged, history_lost, strip_loss_advice};
-use super::key_value::KeyValueStore;
+use super::key_value::{KeyValueStore, lost_key};
 use super::layout::{StreamKind, epoch_of, generation_of};
+use super::placement;
 use super::records::fetcher::Fetcher;
 use super::records::source::LogSource;
-use super::settings::hub_token;
 use crate::store::error::Result;
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -222,9 +222,9 @@ impl LossTracker {
     }
 
     /// Stops the fetchers that a recorded loss affects, and stores the losses that only this gateway knows.
-    /// Recreates the key-value stream if it is gone.
+    /// Recreates the key-value stream, and its list of gateway sets, if they are gone.
     async fn sync(&self) -> Result<()> {
-        StreamKind::Keys.ensure(&self.connection).await?;
+        placement::register(&self.connection).await?;
         let generation = self.generation().await?;
         for (hub, fetcher, hub_generation) in self.live_fetchers() {
             if hub_generation < generation {
@@ -351,11 +351,6 @@ impl LossTracker {
     fn too_short_error(&self, key: &str) -> StoreError {
         damaged(&StreamKind::Keys.stream(&self.connection).name, format!("the entry {key} is too short"))
     }
-}
-
-/// Returns the key of the entry that marks a hub as lost.
-pub fn lost_key(hub: &HubName) -> String {
-    format!("lost.{}", hub_token(hub))
 }
 
 fn retired_key(LogEpoch(epoch): LogEpoch) -> String {

@@ -135,7 +135,7 @@ impl NatsStore {
     async fn join(connection: Arc<Connection>, boot: BootId) -> Result<Self> {
         connection.with_retries(|| validation::check_servers(&connection)).await?;
         tokio::try_join!(
-            connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
+            connection.with_retries(|| placement::register(&connection)),
             connection.with_retries(|| StreamKind::Checkpoints.ensure(&connection)),
         )?;
         validation::check_max_payload(&connection)?;

@@ -177,6 +177,44 @@ test("a gateway without the list refuses the hubs of a set that lists it", async
   await connect(t, independent, "game");
 });
 
+for (const order of [["ow", "games"], ["games", "ow"]]) {
+  test(`a gateway without the list does not recreate a lost hub of a set that lists it (${order[0]} starts first)`, async (t) => {
+    const start = await startNats(t);
+    const gateways = {};
+    for (const set of order) gateways[set] = await start(set, `${set}-1`, set === "ow" ? "" : SETS);
+    await connect(t, gateways.games, "game").then((client) => client.stop());
+    await gateways.games.daemon.stop();
+    await deleteStream(start.nats, "GAMES_H_game");
+    await assertMisdirected(gateways.ow, "game", "games");
+    await connect(t, await start("test", "test-1", ""), "game");
+  });
+}
+
+test("a hub that is older than its set's list is protected from a gateway without the list", async (t) => {
+  const start = await startNats(t);
+  const [ow, games] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1", "")]);
+  await connect(t, games, "game");
+  await start("games", "games-2").then((gateway) => gateway.daemon.stop());
+  await assertMisdirected(ow, "game", "games");
+  await connect(t, games, "game");
+});
+
+test("a gateway without the list knows the sets that another gateway of its set has listed", async (t) => {
+  const start = await startNats(t);
+  const [unaware, games] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1", ""), start("ow", "ow-2")]);
+  await connect(t, games, "game");
+  await assertMisdirected(unaware, "game", "games");
+});
+
+test("a gateway without the list refuses the hubs of a set whose key-value stream is deleted", async (t) => {
+  const start = await startNats(t);
+  const [unaware, games] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1")]);
+  await connect(t, games, "game").then((client) => client.stop());
+  await games.daemon.stop();
+  await deleteStream(start.nats, "GAMES_KEYS");
+  await assertMisdirected(unaware, "game", "games");
+});
+
 test("two copies from before the clusters became sets are refused and reported", async (t) => {
   const start = await startNats(t);
   const [ow, unaware] = await Promise.all([start("ow", "ow-1", ""), start("games", "games-1", "")]);

@@ -217,6 +217,20 @@ impl Stream {
         self.info().await?.ok_or_else(|| transient(format!("stream {} is still being created", self.name)))
     }
 
+    /// Replaces the stream's subjects, if the stream exists. Does not retry.
+    pub async fn set_subjects(&self, subjects: &[String]) -> Result<()> {
+        // Untyped, so that the update keeps settings that `Config` does not know.
+        let request = async {
+            let api = |operation| format!("STREAM.{operation}.{}", self.name);
+            let mut info: Value = self.connection.api_request(api("INFO"), &json!({})).await?;
+            if let Some(stored_subjects) = info.pointer_mut("/config/subjects") {
+                *stored_subjects = subjects.into();
+            }
+            self.connection.api_request::<IgnoredAny>(api("UPDATE"), &info["config"]).await
+        };
+        self.call(ErrorCode::STREAM_NOT_FOUND, request).await.map(drop)
+    }
+
     /// Deletes the stream if it exists. Retries during an election.
     pub async fn delete(&self) -> Result<()> {
         let request = || self.connection.jetstream.delete_stream(&self.name).err_into();
