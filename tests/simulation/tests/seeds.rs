@@ -77,7 +77,7 @@ fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retent
 }
 
 #[test]
-fn only_the_holder_need_know_an_ack_that_was_checkpointed_and_never_logged() {
+fn an_ack_that_was_checkpointed_and_never_logged_reaches_all_gateways() {
     let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 2_775, Trace::default()).failure;
     assert_eq!(failure.map(|failure| failure.to_string()), None);
 }

@@ -34,7 +34,7 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
 ///   already.
 /// * If the holder is another gateway, the resume check is cancelled.
 /// * If the holder has changed, the outbox limits are doubled (R14), the retention timer is cancelled, and
-///   the session is queued for `process_ownership_changes`.
+///   the session is queued for `process_ownership_changes`. The new holder logs the ack floor again.
 /// * If the holder has changed to another gateway, the session's socket on this gateway is dropped, unless
 ///   that socket's own `Attached` record is still in flight.
 pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Option<BootId>) {
@@ -60,6 +60,11 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     // Double the outbox limits (R14): after the move, the outbox may still hold messages that the client
     // acknowledged after the log's last ack floor.
     outbox.on_restored();
+    // This gateway may have started from a checkpoint with an ack that its author never logged. The other
+    // gateways would then keep acknowledged messages until the client's next ack.
+    if is_held_here && outbox.ack_floor().is_some_and(|floor| floor > 0) {
+        outbox.on_ack_floor_lost();
+    }
     // Keep a socket whose own `Attached` record is still in flight. That record comes later in the log, and
     // moves the session back here.
     let was_unconfirmed =

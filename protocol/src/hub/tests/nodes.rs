@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{
-    CommandOutcome, EventError, HandlerResponse, Input, NewSession, OpenError, Shard, ShardConfig,
+    ACK_FLOOR_DELAY_MS, CommandOutcome, EventError, HandlerResponse, Input, NewSession, OpenError, Shard,
+    ShardConfig,
 };
 use crate::log::{
     Audience, BootId, EndReason, EventId, FailureCertainty, IdempotencyKey, Offset, RequestDigest, Selection,
@@ -41,6 +42,23 @@ fn a_moved_client_receives_immediately_but_its_requests_wait_for_the_release() {
     cluster.commit_all();
     assert_eq!(frames_of(&cluster[B], &moved), ["2 from b", "ack 1"]);
     assert_eq!(frames_of(&cluster[A], &bob), ["1 from a", "ack 1", "2 from b"]);
+}
+
+/// A gateway that starts from a checkpoint can know an ack that no record has.
+#[test]
+fn a_new_holder_logs_an_ack_floor_that_only_it_knows() {
+    let mut cluster = Cluster::new(2);
+    let alice = cluster.open(A, "alice");
+    cluster[A].send(&alice, [publish(1, "g", "one")]);
+    cluster.commit_all();
+    let sessions = &cluster[B].shard.sessions;
+    sessions[sessions.by_connection_id()["alice"]].outbox.lock().acknowledge(1);
+    cluster.move_to(B, &alice);
+    assert_eq!(cluster[A].outbox_of("alice").len(), 1);
+    cluster[B].handle(Input::Wakeup);
+    cluster.wait_ms(ACK_FLOOR_DELAY_MS);
+    cluster.commit_all();
+    assert_eq!(cluster[A].outbox_of("alice").len(), 0);
 }
 
 #[test]

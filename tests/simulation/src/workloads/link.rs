@@ -52,8 +52,6 @@ pub struct Link {
     received: Vec<SequenceId>,
     /// The last sequence id that was acknowledged on this socket.
     acknowledged: Option<SequenceId>,
-    /// The gateways that were sent an ack of the last received message, each with its `Node::process` then.
-    ack_receivers: Vec<(usize, u64)>,
     last_ack_id: AckId,
     /// The submitted requests without a final ack, each with true if it is in flight on this socket.
     pending: BTreeMap<AckId, (Upstream, bool)>,
@@ -80,7 +78,6 @@ impl Link {
             connected_us: 0,
             received: Vec::new(),
             acknowledged: None,
-            ack_receivers: Vec::new(),
             last_ack_id: 0,
             pending: BTreeMap::new(),
             interrupted: BTreeSet::new(),
@@ -138,8 +135,6 @@ impl Link {
             && self.acknowledged.replace(sequence_id) != Some(sequence_id)
         {
             self.send(world, &Upstream::SequenceAck { sequence_id });
-            let node = self.conn.and_then(|conn| Some(world.conns.get(&conn)?.at.node));
-            self.ack_receivers.extend(node.map(|node| (node, world.nodes[node].process)));
         }
         self.flush(world);
     }
@@ -274,10 +269,7 @@ impl Link {
         if let Some(lost) = skipped.iter().find(|delivery| delivery.expires_at.is_none()) {
             return Err(format!("{lost:?} is missing before message {id}"));
         }
-        if is_new {
-            self.received.push(id);
-            self.ack_receivers.clear();
-        }
+        self.received.extend(is_new.then_some(id));
         Ok(is_new)
     }
 
@@ -299,12 +291,7 @@ impl Link {
         let Some(id) = self.session_id().filter(|_| self.outstanding(world).is_empty()) else {
             return Ok(());
         };
-        // A gateway can put an ack into a checkpoint, and crash before it logs the ack floor. A holder that
-        // starts from that checkpoint has nothing left to log, so the others keep the messages until the next ack.
-        let may_be_unlogged =
-            self.ack_receivers.iter().any(|&(node, process)| world.nodes[node].process != process);
         let shards = world.nodes.iter().flat_map(|node| &node.hubs[self.hub].shards);
-        let shards = shards.filter(|shard| !may_be_unlogged || shard.shard().is_holder_of(id));
         match shards.filter_map(|shard| shard.shard().audit_session(id)).find(|counts| counts.waiting > 0) {
             Some(counts) => Err(format!("messages are still waiting: {counts:?}")),
             None => Ok(()),
