@@ -3,6 +3,8 @@
 //! A picture has its own background and follows the reader's colour scheme, so it is legible on any page.
 //! Value axes start at zero.
 
+use std::collections::BTreeMap;
+
 const WIDTH: f64 = 720.0;
 const ROW_HEIGHT: f64 = 20.0;
 /// The colours of lines, which contrast with both backgrounds. Bars use the first.
@@ -86,6 +88,8 @@ pub fn bars(charts: &[BarChart]) -> String {
 pub fn lines(charts: &[LineChart]) -> String {
     let (left, right, height) = (70.0, WIDTH - 210.0, 180.0);
     let (mut svg, mut bottom) = (String::new(), -48.0);
+    // A name has the same colour in all charts.
+    let mut colours = BTreeMap::new();
     for chart in charts {
         bottom += height + 92.0;
         svg += &text(12.0, bottom - height - 20.0, r#"class="title""#, &chart.title);
@@ -102,7 +106,9 @@ pub fn lines(charts: &[LineChart]) -> String {
             svg += &text(x(step), bottom + 18.0, r#"text-anchor="middle""#, label);
         }
         svg += &text((left + right) / 2.0, bottom + 38.0, r#"text-anchor="middle""#, &chart.axis);
-        for (index, ((name, values), colour)) in chart.lines.iter().zip(COLOURS.iter().cycle()).enumerate() {
+        for (index, (name, values)) in chart.lines.iter().enumerate() {
+            let next_colour = COLOURS[colours.len() % COLOURS.len()];
+            let colour = *colours.entry(name).or_insert(next_colour);
             let paint =
                 |width: u32| format!(r#"stroke="{colour}" stroke-width="{width}" stroke-linecap="round""#);
             let legend = bottom - height + ROW_HEIGHT * index as f64;
