@@ -47,6 +47,8 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     Fanout(command::fanout::FanoutArgs),
+    #[cfg(target_os = "linux")]
+    Sends(command::sends::SendsArgs),
     Publish(command::publish::PublishArgs),
     #[command(alias = "accepts")]
     Accept(command::accept::AcceptArgs),
@@ -79,6 +81,8 @@ fn main() -> Result<()> {
     );
     match command {
         Command::Fanout(args) => command::fanout::run(&args),
+        #[cfg(target_os = "linux")]
+        Command::Sends(args) => command::sends::run(&args),
         Command::Publish(args) => command::publish::run(&args),
         Command::Accept(args) => command::accept::run(&args),
         Command::IdleMemory(args) => command::idle_memory::run(&args),

@@ -93,7 +93,11 @@ impl Machine {
     }
 }
 
-fn parse_schedstat(account: &str) -> Result<u64> {
+/// Returns the CPU time in a thread's `schedstat` file, in nanoseconds.
+///
+/// # Errors
+/// The text does not start with a number.
+pub fn parse_schedstat(account: &str) -> Result<u64> {
     let on_cpu = account.split_whitespace().next().context("empty schedstat")?;
     Ok(on_cpu.parse()?)
 }

@@ -17,5 +17,7 @@ pub mod peers;
 pub mod publish;
 pub mod rest;
 pub mod restart;
+#[cfg(target_os = "linux")]
+pub mod sends;
 pub mod store;
 pub mod subscriptions;
