@@ -1,4 +1,4 @@
-//! The `sends` command: the most that batching the sends of a fan-out with io_uring could save.
+//! The `sends` command: what batching the sends of a fan-out with io_uring saves.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -24,8 +24,8 @@ const FANOUTS_PER_ROUND: u32 = 50;
 
 /// Measure the CPU time of a send to each of 1,000 sockets: with one system call each, and batched with io_uring.
 ///
-/// No gateway takes part. The sender does nothing else and copies nothing, so `gain` is an upper limit for a
-/// gateway that used io_uring. The sender runs on core 0, and the receiver on core 1.
+/// No gateway takes part. The sender does no other work, so a gateway that batched in this way would gain
+/// less. The sender runs on core 0, and the receiver on core 1.
 #[derive(clap::Args)]
 pub struct SendsArgs {
     /// Bytes in each send. A delivery with a payload of 128 bytes has about 230.
@@ -113,6 +113,7 @@ fn receive(
         let mut missing_bytes = sockets.len() * message_bytes;
         while missing_bytes > 0 {
             poller.wait(None, &mut ready)?;
+            // One read drains a socket, because only one message is in flight.
             for mut socket in ready.iter().map(|ready| &sockets[ready.token]) {
                 match socket.read(&mut buffer) {
                     Ok(0) => return Ok(()),
@@ -126,7 +127,7 @@ fn receive(
     }
 }
 
-/// Sends `message` to each socket with one system call.
+/// Sends `message` to all `sockets` in a single system call.
 fn send_batch(ring: &mut IoUring, sockets: &[TcpStream], message: &'static [u8]) -> Result<()> {
     let flags = (SendFlags::DONTWAIT | SendFlags::NOSIGNAL).bits().cast_signed();
     let mut queue = ring.submission();

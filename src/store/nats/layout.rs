@@ -12,7 +12,7 @@ use super::client::connection::Connection;
 use super::client::space::StreamBudget;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::misconfigured;
-use super::settings::{NatsSettings, hub_token, key_stream_of};
+use super::settings::{NatsSettings, hub_token, key_stream_of, set_subject};
 use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
@@ -187,10 +187,9 @@ impl StreamKind {
                 if generation > 0 {
                     config.metadata.insert("generation".to_owned(), generation.to_string());
                 }
-                let sets =
-                    Vec::from_iter(connection.settings.gateway_sets.iter().map(|set| &*set.nats_prefix));
-                if !sets.is_empty() {
-                    config.metadata.insert("sets".to_owned(), sets.join(","));
+                if let Self::Hub(hub) = self {
+                    let subjects = connection.settings.set_subjects();
+                    config.subjects.extend(subjects.map(|subject| format!("{subject}.{}", hub_token(hub))));
                 }
                 self.create(&stream, config).await?
             }
@@ -242,16 +241,14 @@ impl StreamKind {
 
     /// Like `check`, but ignores the number of replicas.
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
-        let (mut config, actual_settings) =
-            (self.config(settings, epoch_of(info)?), fixed_settings(&info.config));
+        let (mut config, mut actual_config) = (self.config(settings, epoch_of(info)?), info.config.clone());
+        // The subjects that name other gateway sets vary (see `placement.rs`).
+        actual_config.subjects.retain(|subject| !subject.starts_with(&set_subject(&settings.prefix, "")));
+        let actual_settings = fixed_settings(&actual_config);
         // Accept any `max_bytes` if the full stream refuses new messages instead of deleting old ones. The
         // heartbeat stream may do either, because old heartbeats are not needed.
         if info.config.discard == DiscardPolicy::New || matches!(self, Self::Heartbeats) {
             config.max_bytes = info.config.max_bytes;
-        }
-        // The key-value stream has a further subject for each other gateway set (see `placement.rs`).
-        if matches!(self, Self::Keys) && info.config.subjects.contains(&config.subjects[0]) {
-            config.subjects.clone_from(&info.config.subjects);
         }
         for (key, expected) in fixed_settings(&config).as_object().into_iter().flatten() {
             let (name, actual) = (&config.name, &actual_settings[key]);
@@ -310,11 +307,6 @@ pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> Strin
 /// that the stream may have been rolled back.
 pub fn generation_of(info: &StreamInfo) -> u64 {
     info.config.metadata.get("generation").and_then(|text| text.parse().ok()).unwrap_or(0)
-}
-
-/// Returns the prefixes in the `gateway_sets` of the gateway that created the stream.
-pub fn sets_of(info: &StreamInfo) -> impl Iterator<Item = &str> {
-    info.config.metadata.get("sets").into_iter().flat_map(|sets| sets.split(','))
 }
 
 /// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.

@@ -222,9 +222,9 @@ impl LossTracker {
     }
 
     /// Stops the fetchers that a recorded loss affects, and stores the losses that only this gateway knows.
-    /// Recreates the key-value stream, and its list of gateway sets, if they are gone.
+    /// Recreates the key-value stream if it is gone, and registers this gateway's list of sets again.
     async fn sync(&self) -> Result<()> {
-        placement::register(&self.connection).await?;
+        let keys = StreamKind::Keys.ensure(&self.connection).await?;
         let generation = self.generation().await?;
         for (hub, fetcher, hub_generation) in self.live_fetchers() {
             if hub_generation < generation {
@@ -239,7 +239,7 @@ impl LossTracker {
                 fetcher.report_loss(loss);
             }
         }
-        Ok(())
+        placement::register(&self.connection, &keys).await
     }
 
     /// Compares a stream with its high-water mark. Returns one of:

@@ -134,10 +134,12 @@ impl NatsStore {
     /// Does the part of [`NatsStore::connect`] that follows the login to NATS.
     async fn join(connection: Arc<Connection>, boot: BootId) -> Result<Self> {
         connection.with_retries(|| validation::check_servers(&connection)).await?;
-        tokio::try_join!(
-            connection.with_retries(|| placement::register(&connection)),
+        let (keys, _) = tokio::try_join!(
+            connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
             connection.with_retries(|| StreamKind::Checkpoints.ensure(&connection)),
         )?;
+        let registration = connection.with_retries(|| placement::register(&connection, &keys)).await;
+        registration.inspect_err(|_| tracing::error!("NATS did not store the list in gateway_sets"))?;
         validation::check_max_payload(&connection)?;
         payload_limit::spawn(&connection);
         let losses = LossTracker::new(&connection, true);

@@ -4,14 +4,17 @@
 //! Two copies of a hub would each acknowledge messages that the other's sessions never get. So a hub belongs
 //! to the set that has its stream, and the configuration decides only where a new hub is created.
 //!
-//! Independent clusters may share NATS too, and use the same hub names. So another prefix counts as a set only
-//! if a gateway of one of the two has ever had the other in its `gateway_sets`. A gateway's own list may be
-//! out of date, so the lists are also kept in NATS:
+//! Independent clusters may share NATS too, and use the same hub names. So two prefixes are sets of one cluster
+//! only if a gateway of one has ever had the other in its `gateway_sets`, or if other sets link them in that
+//! way. A gateway's own list may be out of date, so the lists are also kept in NATS, as subjects of streams:
 //!
-//! * The key-value stream of the set `a` has the subject `a.sets.b` if a gateway of `a` has listed `b`. Nothing
-//!   is published there. NATS can search subjects without asking the streams, so an independent cluster whose
-//!   streams are unavailable does not hold up this one.
-//! * A hub's stream has the list of the gateway that created it, in case the key-value stream is deleted.
+//! | stream of the set `a` | subject | meaning |
+//! |---|---|---|
+//! | key-value stream | `a.sets.b` | A gateway of `a` has listed `b`. |
+//! | a hub's stream | `a.sets.b.<hub>` | The hub's creator listed `b`. This outlasts a deleted key-value stream. |
+//!
+//! Nothing is published on these subjects. NATS can search subjects while a stream is unavailable, so the outage
+//! of an independent cluster does not block this one.
 //!
 //! Sets whose configurations differ may still create the same hub at the same time. So after creating a hub's
 //! stream, and before using it, a gateway checks again that no other set has a stream for that hub. At least
@@ -23,31 +26,23 @@ use std::sync::Arc;
 use oncewire_protocol::wire::HubName;
 
 use super::client::connection::Connection;
-use super::client::stream::Stream;
+use super::client::stream::{Stream, StreamInfo};
 use super::errors::misconfigured;
 use super::key_value::KeyValueStore;
-use super::layout::{StreamKind, sets_of};
-use super::settings::{hub_stream_of, hub_token, key_stream_of};
+use super::layout::StreamKind;
+use super::settings::{hub_stream_of, hub_token, key_stream_of, set_subject};
 use crate::config::GatewaySet;
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 
-/// Creates the key-value stream if necessary, and adds the other sets in this gateway's list to its subjects.
-/// Does not retry. Call it periodically, because a concurrent call on another gateway may undo it.
-pub async fn register(connection: &Arc<Connection>) -> Result<()> {
-    let settings = &connection.settings;
-    let mut subjects = StreamKind::Keys.ensure(connection).await?.config.subjects;
-    let stored_count = subjects.len();
-    for set in settings.gateway_sets.iter().filter(|set| set.nats_prefix != settings.prefix) {
-        let subject = set_subject(&settings.prefix, &set.nats_prefix);
-        if !subjects.contains(&subject) {
-            subjects.push(subject);
-        }
-    }
-    if subjects.len() == stored_count {
+/// Adds a subject to the key-value stream for each other set in this gateway's list. `keys` is that stream's
+/// state. Does not retry. Call it periodically, because a concurrent call on another gateway may undo it.
+pub async fn register(connection: &Arc<Connection>, keys: &StreamInfo) -> Result<()> {
+    let subjects = Vec::from_iter(connection.settings.set_subjects());
+    if subjects.iter().all(|subject| keys.config.subjects.contains(subject)) {
         return Ok(());
     }
-    StreamKind::Keys.stream(connection).set_subjects(&subjects).await
+    StreamKind::Keys.stream(connection).add_subjects(&subjects).await
 }
 
 /// Checks that this set may create `hub`, for which it has no stream yet. Fails with `OtherSet` if another
@@ -77,22 +72,17 @@ pub async fn check_only_copy(connection: &Arc<Connection>, hub: &HubName) -> Res
 
 /// Returns the prefix of another set that has a stream for `hub`.
 async fn other_set_with_stream(connection: &Arc<Connection>, hub: &HubName) -> Result<Option<String>> {
-    let own_prefix = &connection.settings.prefix;
-    for name in Stream::names(connection, &format!("*.log.{}.*", hub_token(hub))).await? {
-        let prefix = prefix_of(&name);
-        if prefix == *own_prefix || name != hub_stream_of(&prefix, hub) {
-            continue;
-        }
-        if other_sets(connection).await?.contains(&prefix) {
-            return Ok(Some(prefix));
-        }
-        let stream = Stream { connection: Arc::clone(connection), name };
-        let info = connection.with_retries(|| stream.info_from_any_replica()).await?;
-        if info.is_some_and(|info| sets_of(&info).any(|set| set == own_prefix)) {
-            return Ok(Some(prefix));
-        }
+    let (own_prefix, token) = (&connection.settings.prefix, hub_token(hub));
+    let stream_of = |prefix: &str| hub_stream_of(prefix, hub);
+    let mut prefixes = prefixes_with(connection, &format!("*.log.{token}.*"), stream_of).await?;
+    prefixes.remove(own_prefix);
+    if prefixes.is_empty() {
+        return Ok(None);
     }
-    Ok(None)
+    let listing_subjects = format!("{}.{token}", set_subject("*", own_prefix));
+    let mut sets = prefixes_with(connection, &listing_subjects, stream_of).await?;
+    sets.extend(other_sets(connection).await?);
+    Ok(prefixes.into_iter().find(|prefix| sets.contains(prefix)))
 }
 
 /// Returns the prefix of another set that remembers `hub` although it has no stream for it. Creating the hub
@@ -107,31 +97,39 @@ async fn other_set_with_lost_stream(connection: &Arc<Connection>, hub: &HubName)
     Ok(None)
 }
 
-/// Returns the prefixes that a gateway of this set has listed, and those whose gateways have listed this set.
+/// Returns the prefixes of all sets that are linked to this one by lists, directly or through other sets.
 async fn other_sets(connection: &Arc<Connection>) -> Result<BTreeSet<String>> {
-    let (settings, own_prefix) = (&connection.settings, &connection.settings.prefix);
-    let (keys, listing_subjects) = (StreamKind::Keys.stream(connection), set_subject("*", own_prefix));
-    let (info, listing_streams) = tokio::try_join!(
-        connection.with_retries(|| keys.info_from_any_replica()),
-        Stream::names(connection, &listing_subjects),
-    )?;
-    let mut sets: BTreeSet<_> = settings.gateway_sets.iter().map(|set| set.nats_prefix.clone()).collect();
-    let parent = set_subject(own_prefix, "");
-    let subjects = info.iter().flat_map(|info| &info.config.subjects);
-    sets.extend(subjects.filter_map(|subject| Some(subject.strip_prefix(&parent)?.to_owned())));
-    // Another application's stream may match too, through a wildcard.
-    let key_streams = listing_streams.iter().filter(|name| **name == key_stream_of(&prefix_of(name)));
-    sets.extend(key_streams.map(|name| prefix_of(name)));
-    sets.remove(own_prefix);
+    let settings = &connection.settings;
+    let mut pending = Vec::from_iter(settings.gateway_sets.iter().map(|set| set.nats_prefix.clone()));
+    pending.push(settings.prefix.clone());
+    let mut sets = BTreeSet::new();
+    while let Some(prefix) = pending.pop() {
+        if !sets.insert(prefix.clone()) {
+            continue;
+        }
+        // The sets that have listed `prefix`.
+        pending.extend(prefixes_with(connection, &set_subject("*", &prefix), key_stream_of).await?);
+        // The sets that `prefix` has listed.
+        let keys = Stream { connection: Arc::clone(connection), name: key_stream_of(&prefix) };
+        let info = connection.with_retries(|| keys.info_from_any_replica()).await?;
+        let (subjects, parent) =
+            (info.iter().flat_map(|info| &info.config.subjects), set_subject(&prefix, ""));
+        pending.extend(subjects.filter_map(|subject| Some(subject.strip_prefix(&parent)?.to_owned())));
+    }
+    sets.remove(&settings.prefix);
     Ok(sets)
 }
 
-/// Returns the subject that shows that a gateway of the set `prefix` has listed the set `listed`.
-fn set_subject(prefix: &str, listed: &str) -> String {
-    format!("{prefix}.sets.{listed}")
-}
-
-/// Returns the `nats_prefix` in the name of a stream.
-fn prefix_of(stream: &str) -> String {
-    stream.split('_').next().unwrap_or_default().to_ascii_lowercase()
+/// Returns each prefix for which the stream `stream_of(prefix)` has a subject that matches `subjects`.
+async fn prefixes_with(
+    connection: &Connection,
+    subjects: &str,
+    stream_of: impl Fn(&str) -> String,
+) -> Result<BTreeSet<String>> {
+    let prefix_of = |name: String| {
+        let prefix = name.split_once('_')?.0.to_ascii_lowercase();
+        // The streams of other applications may match too.
+        (name == stream_of(&prefix)).then_some(prefix)
+    };
+    Ok(Stream::names(connection, subjects).await?.into_iter().filter_map(prefix_of).collect())
 }

@@ -82,6 +82,12 @@ impl NatsSettings {
         hub_stream_of(&self.prefix, hub)
     }
 
+    /// Returns the [`set_subject`] of each other set in `gateway_sets`.
+    pub(super) fn set_subjects(&self) -> impl Iterator<Item = String> {
+        let other_sets = self.gateway_sets.iter().filter(|set| set.nats_prefix != self.prefix);
+        other_sets.map(|set| set_subject(&self.prefix, &set.nats_prefix))
+    }
+
     /// Returns the hub that a stream belongs to, or `None` if it is not a hub's stream.
     pub(super) fn hub_of(&self, stream: &str) -> Option<HubName> {
         hub_of_token(stream.strip_prefix(&self.stream("H_"))?)
@@ -102,6 +108,11 @@ pub fn hub_stream_of(prefix: &str, hub: &HubName) -> String {
 /// Returns the name of the key-value stream for the gateways whose `nats_prefix` is `prefix`.
 pub fn key_stream_of(prefix: &str) -> String {
     format!("{}_KEYS", prefix.to_ascii_uppercase())
+}
+
+/// Returns the subject that shows that a gateway of the set `prefix` has listed the set `listed`.
+pub fn set_subject(prefix: &str, listed: &str) -> String {
+    format!("{prefix}.sets.{listed}")
 }
 
 /// Decodes a hub's name. This is the inverse of [`hub_token`].

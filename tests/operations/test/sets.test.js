@@ -5,6 +5,7 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import http from "node:http";
 import net from "node:net";
+import { createInterface } from "node:readline";
 import { test } from "node:test";
 
 import { Client, clientUrl, NO_RETRIES } from "../../sdk/js/support/client.js";
@@ -19,8 +20,8 @@ const sample = (name) => readFile(repositoryFile(`deploy/sets/${name}`), "utf8")
 const SETS = await sample("sets.toml");
 
 /** Starts NATS, and returns a function that starts a gateway of a set on it. */
-async function startNats(t, settings = "") {
-  const { nats, toml } = await singleNats(t);
+async function startNats(t, settings = "", natsSettings = "") {
+  const { nats, toml } = await singleNats(t, natsSettings);
   await nats.start().daemon.says(/Server is ready/);
   const start = async (set, hostname, sets = SETS) => {
     const gateway = await GatewayContainer.configured(t, `${toml}${settings}drain_seconds = 0\nnats_prefix = "${set}"\n${sets}`, { hostname });
@@ -30,12 +31,21 @@ async function startNats(t, settings = "") {
   return Object.assign(start, { nats });
 }
 
-async function deleteStream(nats, name) {
+/** Makes a request to the JetStream API about a stream, and returns the response. */
+async function streamRequest(nats, operation, name, body = "") {
   const socket = net.connect(4222, nats.address);
-  socket.write(`CONNECT {"verbose":false}\r\nSUB reply 1\r\nPUB $JS.API.STREAM.DELETE.${name} reply 0\r\n\r\n`);
-  for await (const chunk of socket) if (chunk.includes('"success":true')) return;
-  assert.fail(`${name} was not deleted`);
+  socket.write(`CONNECT {"verbose":false}\r\nSUB reply 1\r\nPUB $JS.API.STREAM.${operation}.${name} reply ${body.length}\r\n${body}\r\n`);
+  for await (const line of createInterface(socket)) {
+    if (!line.startsWith("{")) continue;
+    socket.destroy();
+    const response = JSON.parse(line);
+    assert.ifError(response.error);
+    return response;
+  }
+  assert.fail(`no response about ${name}`);
 }
+
+const deleteStream = (nats, name) => streamRequest(nats, "DELETE", name);
 
 const removeHub = (gateway, hub, ...flags) => gateway.exec([gateway.command[0], "log", "remove", "--hub", hub, "--config", "/oncewire.toml", ...flags]);
 
@@ -213,6 +223,34 @@ test("a gateway without the list refuses the hubs of a set whose key-value strea
   await games.daemon.stop();
   await deleteStream(start.nats, "GAMES_KEYS");
   await assertMisdirected(unaware, "game", "games");
+});
+
+test("a set that replaces another in the list does not copy that one's hubs", async (t) => {
+  const start = await startNats(t);
+  const games = await start("games", "games-1");
+  await connect(t, games, "game");
+  const renamed = SETS.replace('"games"', '"play"');
+  const [play] = await Promise.all([start("play", "play-1", renamed), start("ow", "ow-1", renamed)]);
+  await assertMisdirected(play, "game", "games");
+});
+
+test("a hub opens while an independent cluster's hub of the same name does not respond", async (t) => {
+  const permissions = '{ publish: { deny: ["$JS.API.STREAM.INFO.TEST_H_chat"] } }';
+  const start = await startNats(t, "", `authorization { users: [{ user: a, password: a, permissions: ${permissions} }] }\nno_auth_user: a\n`);
+  await streamRequest(start.nats, "CREATE", "TEST_H_chat", JSON.stringify({ name: "TEST_H_chat", subjects: ["test.log.chat.0"] }));
+  await connect(t, await start("ow", "ow-1", ""), "chat");
+});
+
+test("a cluster that was listed by mistake is independent again once the subject is removed", async (t) => {
+  const start = await startNats(t);
+  await streamRequest(start.nats, "CREATE", "TEST_H_chat", JSON.stringify({ name: "TEST_H_chat", subjects: ["test.log.chat.0"] }));
+  await start("ow", "ow-1", SETS.replace('"games"', '"test"')).then((gateway) => gateway.daemon.stop());
+  const ow = await start("ow", "ow-2", "");
+  await assertMisdirected(ow, "chat", "test");
+  const { config } = await streamRequest(start.nats, "INFO", "OW_KEYS");
+  assert.deepEqual(config.subjects, ["ow.keys.>", "ow.sets.test"]);
+  await streamRequest(start.nats, "UPDATE", "OW_KEYS", JSON.stringify({ ...config, subjects: ["ow.keys.>"] }));
+  await connect(t, ow, "chat");
 });
 
 test("two copies from before the clusters became sets are refused and reported", async (t) => {

@@ -217,14 +217,16 @@ impl Stream {
         self.info().await?.ok_or_else(|| transient(format!("stream {} is still being created", self.name)))
     }
 
-    /// Replaces the stream's subjects, if the stream exists. Does not retry.
-    pub async fn set_subjects(&self, subjects: &[String]) -> Result<()> {
+    /// Adds subjects to the stream, if it exists. Does not retry. NATS has no conditional update, so a
+    /// concurrent call may undo this one.
+    pub async fn add_subjects(&self, subjects: &[String]) -> Result<()> {
         // Untyped, so that the update keeps settings that `Config` does not know.
         let request = async {
             let api = |operation| format!("STREAM.{operation}.{}", self.name);
             let mut info: Value = self.connection.api_request(api("INFO"), &json!({})).await?;
-            if let Some(stored_subjects) = info.pointer_mut("/config/subjects") {
-                *stored_subjects = subjects.into();
+            if let Some(Value::Array(all_subjects)) = info.pointer_mut("/config/subjects") {
+                all_subjects.retain(|subject| !subjects.iter().any(|added| subject == added));
+                all_subjects.extend(subjects.iter().map(|subject| json!(subject)));
             }
             self.connection.api_request::<IgnoredAny>(api("UPDATE"), &info["config"]).await
         };

@@ -84,7 +84,7 @@ test("the README alone leads to a first message in both languages", async (t) =>
   const url = (await reader.run(README.block("sh", "cargo run")).printed(/^client URL: /)).replace("client URL: ", "");
   await reader.paste("hello.mjs", README.block("js"));
   await reader.paste("hello.py", README.block("python"));
-  const commands = README.block("sh", "hello.mjs").replace("<client URL>", url);
+  const commands = (README.block("sh", "hello.mjs") + README.block("sh", "hello.py")).replaceAll("<client URL>", url);
   assert.deepEqual(await reader.runPrinted(commands).done(), ["hello from JavaScript", "hello from Python"]);
 });
 
