@@ -19,7 +19,7 @@ use super::errors::transient;
 use super::layout::{LogLimit, StreamKind};
 use super::log::NatsLog;
 use super::losses::LossTracker;
-use super::validation;
+use super::{placement, validation};
 use crate::store::error::Result;
 use crate::store::{
     Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
@@ -138,6 +138,11 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     });
     let (server, version) = (server.server_name, server.version);
     let mut report = ClusterReport { server, version, streams: Vec::new(), full_reason, problems };
+    if !connection.settings.gateway_sets.is_empty() {
+        let checks = Vec::from_iter(hubs.iter().map(|hub| placement::check_only_copy(&connection, hub)));
+        let outcomes = stream::iter(checks).buffered(REPORT_CONCURRENCY).collect::<Vec<_>>().await;
+        report.problems.extend(outcomes.into_iter().filter_map(Result::err).map(describe));
+    }
     let kinds: Vec<_> = [StreamKind::Heartbeats, StreamKind::Keys, StreamKind::Checkpoints]
         .into_iter()
         .chain(hubs.into_iter().map(StreamKind::Hub))

@@ -62,7 +62,14 @@ pub async fn check_new_hub(connection: &Arc<Connection>, hub: &HubName) -> Resul
 
 /// Checks that no other set has a copy of a hub that this set stores. Fails with `Misconfigured` if one does.
 pub async fn check_only_copy(connection: &Arc<Connection>, hub: &HubName) -> Result<()> {
-    let Some(other) = other_set_with_stream(connection, hub).await? else { return Ok(()) };
+    let mut other = other_set_with_stream(connection, hub).await?;
+    // A stream without a high-water mark was never used. It may be left from a race that another set won, and
+    // must not replace that set's copy if that is lost.
+    let keys = KeyValueStore::new(connection);
+    if other.is_none() && keys.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_none() {
+        other = other_set_with_lost_stream(connection, hub).await?;
+    }
+    let Some(other) = other else { return Ok(()) };
     Err(misconfigured(format!(
         "the gateway sets {} and {other} both store the hub {hub}: remove one copy with `oncewire log remove \
          --hub {hub} --nats-prefix SET`",
@@ -79,9 +86,11 @@ async fn other_set_with_stream(connection: &Arc<Connection>, hub: &HubName) -> R
     if prefixes.is_empty() {
         return Ok(None);
     }
-    let listing_subjects = format!("{}.{token}", set_subject("*", own_prefix));
-    let mut sets = prefixes_with(connection, &listing_subjects, stream_of).await?;
-    sets.extend(other_sets(connection).await?);
+    let mut sets = other_sets(connection).await?;
+    for listed in sets.clone().iter().chain([own_prefix]) {
+        let subjects = format!("{}.{token}", set_subject("*", listed));
+        sets.extend(prefixes_with(connection, &subjects, stream_of).await?);
+    }
     Ok(prefixes.into_iter().find(|prefix| sets.contains(prefix)))
 }
 

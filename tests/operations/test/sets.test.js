@@ -228,9 +228,12 @@ test("a gateway without the list refuses the hubs of a set whose key-value strea
 test("a set that replaces another in the list does not copy that one's hubs", async (t) => {
   const start = await startNats(t);
   const games = await start("games", "games-1");
-  await connect(t, games, "game");
+  await connect(t, games, "game").then((client) => client.stop());
   const renamed = SETS.replace('"games"', '"play"');
   const [play] = await Promise.all([start("play", "play-1", renamed), start("ow", "ow-1", renamed)]);
+  await assertMisdirected(play, "game", "games");
+  await games.daemon.stop();
+  await deleteStream(start.nats, "GAMES_KEYS");
   await assertMisdirected(play, "game", "games");
 });
 
@@ -261,6 +264,22 @@ test("two copies from before the clusters became sets are refused and reported",
   const games = await start("games", "games-1");
   await games.daemon.says(/games and ow both store the hub game/);
   assert.equal((await upgrade(await clientUrl(games.endpoint, { hub: "game" })))[0], 503);
+  const status = await games.exec([games.command[0], "cluster", "status", "--config", "/oncewire.toml"]);
+  assert.match(status.stdout, /games and ow both store the hub game/);
+});
+
+test("a copy that was never used does not replace the lost copy of another set", async (t) => {
+  const start = await startNats(t);
+  const games = await start("games", "games-1");
+  await connect(t, games, "game").then((client) => client.stop());
+  await games.daemon.stop();
+  // What a set leaves behind when it loses the race to create the hub.
+  const { config } = await streamRequest(start.nats, "INFO", "GAMES_H_game");
+  await streamRequest(start.nats, "CREATE", "OW_H_game", JSON.stringify(config).replace("GAMES_", "OW_").replaceAll("games.", "ow."));
+  await deleteStream(start.nats, "GAMES_H_game");
+  const ow = await start("ow", "ow-1");
+  assert.equal((await upgrade(await clientUrl(ow.endpoint, { hub: "game" })))[0], 503);
+  await ow.daemon.says(/ow and games both store the hub game/);
 });
 
 test("the chart's gateways form the sets of the sample values", needs("helm"), async (t) => {
