@@ -143,7 +143,10 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
     events.connection_id().await;
     soon(first.complete()).await.expect("a lease outlives its session");
     hub.publish("in", ["2"]).await;
-    assert_eq!(soon(jobs.next()).await.unwrap().message().text(), Some("2"));
+    let last = soon(jobs.next()).await.unwrap();
+    assert_eq!(last.message().text(), Some("2"));
+    // A dropped job would be abandoned, and could come again before the deletion.
+    soon(last.complete()).await.unwrap();
 
     hub.rest("DELETE", "subscriptions/jobs", "").await;
     client.reconnect();
