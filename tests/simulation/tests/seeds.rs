@@ -1,4 +1,4 @@
-//! The default run: 1,500 worlds must pass, and together reach every coverage path.
+//! The default run: about 1,500 worlds must pass, and together reach every coverage path.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,13 +9,15 @@ use oncewire_simulation::{
 };
 
 /// The first seed and the number of worlds of each kind.
-const RANGES: [(u64, u64); 6] = [
+const RANGES: [(u64, u64); 7] = [
     (0, 800),
     (CLUSTER_SEEDS_FROM, 300),
     (LEVEL_4_SEEDS_FROM, 100),
     (CLUSTER_SEEDS_FROM + LEVEL_4_SEEDS_FROM, 100),
     (LEVEL_5_SEEDS_FROM, 100),
     (CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM, 100),
+    // Reaches `RetryTooLate`, which happens only 19 times in the first 10,000 worlds of this kind.
+    (CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 4_944, 1),
 ];
 
 #[derive(Default)]
