@@ -100,8 +100,12 @@ impl Listeners {
     /// Fails if a listener's local address cannot be read.
     pub fn addresses(&self) -> io::Result<Vec<(Scheme, SocketAddr)>> {
         let listeners = [(Scheme::Https, &self.https), (Scheme::Http, &self.http)];
-        let bound = listeners.into_iter().filter_map(|(scheme, listener)| Some((scheme, listener.as_ref()?)));
-        bound.map(|(scheme, listener)| Ok((scheme, listener.local_addr()?))).collect()
+        let bound = listeners
+            .into_iter()
+            .filter_map(|(scheme, listener)| Some((scheme, listener.as_ref()?)));
+        bound
+            .map(|(scheme, listener)| Ok((scheme, listener.local_addr()?)))
+            .collect()
     }
 
     /// Returns the address of the admin listener, if there is one.
@@ -116,7 +120,12 @@ impl Listeners {
     /// may wait a long time for NATS. Runs until dropped, and completes only if a listener can't be used.
     pub fn serve_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
         let (http, admin) = (self.http.as_ref(), self.admin.as_ref());
-        Box::pin(edge::serve_during_startup(Arc::new(config.clone()), http, admin, admin::starting_router()))
+        Box::pin(edge::serve_during_startup(
+            Arc::new(config.clone()),
+            http,
+            admin,
+            admin::starting_router(),
+        ))
     }
 }
 
@@ -126,11 +135,20 @@ impl Listeners {
 /// Fails if an address cannot be bound.
 pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     let [http, https, admin] = config.listeners().map(|(Listener { flag, .. }, address)| {
-        let listen =
-            |address| edge::listen(address).map_err(|source| GatewayError::Listen { flag, address, source });
+        let listen = |address| {
+            edge::listen(address).map_err(|source| GatewayError::Listen {
+                flag,
+                address,
+                source,
+            })
+        };
         address.map(listen).transpose()
     });
-    Ok(Listeners { http: http?, https: https?, admin: admin? })
+    Ok(Listeners {
+        http: http?,
+        https: https?,
+        admin: admin?,
+    })
 }
 
 /// Opens the *control socket*, a Unix socket through which the command-line tool asks for backups and for
@@ -149,7 +167,9 @@ fn bind_control_socket(
 }
 
 /// Spawns a background task that is aborted when its handle is dropped.
-fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
+fn spawn<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> AbortOnDropHandle<T> {
     AbortOnDropHandle::new(tokio::spawn(task))
 }
 
@@ -196,25 +216,41 @@ impl Gateway {
         Self::with_boot(Arc::new(config), storage, BootId(rand::random()))
     }
 
-    fn with_boot(config: Arc<Config>, storage: Storage, boot: BootId) -> Result<Self, GatewayError> {
-        let primary = config.access_key.as_ref().ok_or(GatewayError::NoAccessKey)?;
+    fn with_boot(
+        config: Arc<Config>,
+        storage: Storage,
+        boot: BootId,
+    ) -> Result<Self, GatewayError> {
+        let primary = config
+            .access_key
+            .as_ref()
+            .ok_or(GatewayError::NoAccessKey)?;
         let secondary = config.secondary_access_key.as_ref();
         let access_keys = AccessKeys::new(primary.expose(), secondary.map(Secret::expose))?;
         let tls = match (&config.tls_cert, &config.tls_key) {
             (Some(certificate), Some(key)) => Some(Tls::from_files(certificate, key)?),
-            _ if config.tls_self_signed => {
-                Some(Tls::self_signed(storage.directory.as_deref(), &config.public_urls)?)
-            }
+            _ if config.tls_self_signed => Some(Tls::self_signed(
+                storage.directory.as_deref(),
+                &config.public_urls,
+            )?),
             _ => None,
         };
-        let with_client_auth =
-            |tls: Tls| tls.with_client_auth(config.tls_client_certificates, config.tls_client_ca.as_deref());
+        let with_client_auth = |tls: Tls| {
+            tls.with_client_auth(
+                config.tls_client_certificates,
+                config.tls_client_ca.as_deref(),
+            )
+        };
         let tls = tls.map(with_client_auth).transpose()?;
-        let identity = Authenticator::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
+        let identity =
+            Authenticator::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
         let counters = Arc::<Counters>::default();
         let events = Webhooks::new(&config, access_keys.clone(), Arc::clone(&counters))?;
-        let options =
-            EngineOptions { event_handlers: Arc::new(events.clone()), counters, ..Default::default() };
+        let options = EngineOptions {
+            event_handlers: Arc::new(events.clone()),
+            counters,
+            ..Default::default()
+        };
         let store = Arc::clone(&storage.store);
         let engine = Engine::with_options(Arc::clone(&config), store, boot, options);
         Ok(Self {
@@ -235,14 +271,20 @@ impl Gateway {
 
     /// Tells the built-in demo page whether a supervisor process restarts this one when it is killed.
     pub fn with_supervisor(self, is_supervised: bool) -> Self {
-        Self { is_supervised, ..self }
+        Self {
+            is_supervised,
+            ..self
+        }
     }
 
     /// Registers this gateway's sockets with `faults`, so that a test can break them by calling the injector.
     /// This does not expose the injector over HTTP. If the demo is enabled, the demo's own injector is used
     /// and `faults` is ignored.
     pub fn with_faults(self, faults: Arc<FaultInjector>) -> Self {
-        Self { faults: Some(faults), ..self }
+        Self {
+            faults: Some(faults),
+            ..self
+        }
     }
 
     /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
@@ -255,8 +297,12 @@ impl Gateway {
         }
         let config = self.engine.current_config().clone();
         let (keys, events) = (self.access_keys.clone(), self.events.clone());
-        let reloader = ConfigReloader::new(file.map(Path::to_owned), overrides, config, keys, events);
-        Self { reloader: Some(reloader), ..self }
+        let reloader =
+            ConfigReloader::new(file.map(Path::to_owned), overrides, config, keys, events);
+        Self {
+            reloader: Some(reloader),
+            ..self
+        }
     }
 
     /// Returns the engine, which runs the hubs and their sessions.
@@ -287,8 +333,19 @@ impl Gateway {
         Box::pin(self.run(listeners, shutdown))
     }
 
-    async fn run(self, listeners: Listeners, shutdown: BoxFuture<'static, ()>) -> Result<(), GatewayError> {
-        let Self { config, identity, storage, readiness, engine, .. } = self;
+    async fn run(
+        self,
+        listeners: Listeners,
+        shutdown: BoxFuture<'static, ()>,
+    ) -> Result<(), GatewayError> {
+        let Self {
+            config,
+            identity,
+            storage,
+            readiness,
+            engine,
+            ..
+        } = self;
         let admission = Admission::new(&config, Arc::clone(engine.counters()));
         let health = Health {
             readiness: readiness.clone(),
@@ -304,22 +361,33 @@ impl Gateway {
             let router = probes.clone().merge(metrics.clone()).merge(api);
             let (config, admission) = (Arc::clone(&config), Arc::clone(&admission));
             let counters = Arc::clone(engine.counters());
-            spawn(join(edge::serve_admin(config, admission, listener, router, counters), sampler))
+            spawn(join(
+                edge::serve_admin(config, admission, listener, router, counters),
+                sampler,
+            ))
         });
         let _key_fetch_task = spawn(identity.clone().fetch_keys(Arc::clone(engine.counters())));
         let stored_hubs = engine.start_stored_hubs().await?;
         let reconnection_tokens = ReconnectionTokens::new(storage.reconnection_secret);
         let fingerprint = reconnection_tokens.fingerprint();
-        let _cluster_task = spawn(engine.clone().run_cluster_task(fingerprint, move || health.status()));
+        let _cluster_task = spawn(
+            engine
+                .clone()
+                .run_cluster_task(fingerprint, move || health.status()),
+        );
         let _hubs_task = spawn(engine.clone().run_hub_sweeper());
         let _rules_task = spawn(engine.clone().run_rules_task());
         let _audit_task = spawn(engine.clone().run_delivery_audit());
         let _warnings_task = spawn(engine.clone().run_subscription_warnings());
         let _storage_task = spawn(engine.clone().monitor_storage());
-        let control =
-            storage.disk_store.as_ref().and_then(|store| bind_control_socket(&config, store, &engine));
+        let control = storage
+            .disk_store
+            .as_ref()
+            .and_then(|store| bind_control_socket(&config, store, &engine));
         let control_task = control.map(|control| spawn(control.serve()));
-        let _reload_task = self.reloader.map(|reloader| spawn(Watcher::new(reloader, None).run()));
+        let _reload_task = self
+            .reloader
+            .map(|reloader| spawn(Watcher::new(reloader, None).run()));
 
         let api = rest::router(RestApi {
             config: Arc::clone(&config),
@@ -327,7 +395,11 @@ impl Gateway {
             continuation_tokens: ContinuationTokens::new(storage.reconnection_secret),
             engine: engine.clone(),
         });
-        let api = if config.metrics && admin_task.is_none() { api.merge(metrics) } else { api };
+        let api = if config.metrics && admin_task.is_none() {
+            api.merge(metrics)
+        } else {
+            api
+        };
         let faults = config.demo.then(|| FaultInjector::new(&demo::HUBS));
         let demo = faults.as_ref().map(|faults| {
             demo::router(Demo {
@@ -338,11 +410,25 @@ impl Gateway {
                 faults: Arc::clone(faults),
             })
         });
-        let routes = HttpRoutes { probes, api, demo: demo.unwrap_or_default() };
+        let routes = HttpRoutes {
+            probes,
+            api,
+            demo: demo.unwrap_or_default(),
+        };
         let faults = faults.or(self.faults);
-        let edge = Edge { config, identity, reconnection_tokens, engine: engine.clone(), faults };
+        let edge = Edge {
+            config,
+            identity,
+            reconnection_tokens,
+            engine: engine.clone(),
+            faults,
+        };
         let https = listeners.https.zip(self.tls);
-        let listeners = edge::Listeners { http: listeners.http, https, admission };
+        let listeners = edge::Listeners {
+            http: listeners.http,
+            https,
+            admission,
+        };
 
         let mark_ready = async {
             engine.wait_until_joined().await;

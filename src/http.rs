@@ -35,7 +35,8 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The hosts that are never reached through a proxy, in the syntax of `NO_PROXY`. A name includes its
 /// subdomains.
-const LOOPBACK_HOSTS: &str = "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::, ::1, ::ffff:127.0.0.0/104";
+const LOOPBACK_HOSTS: &str =
+    "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::, ::1, ::ffff:127.0.0.0/104";
 
 /// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]
@@ -44,10 +45,14 @@ pub enum ClientError {
     #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
     BadCaFile(PathBuf),
     /// The system has no trusted CA certificates.
-    #[error("the system has no trusted CA certificates: install them (ca-certificates), or set tls_ca")]
+    #[error(
+        "the system has no trusted CA certificates: install them (ca-certificates), or set tls_ca"
+    )]
     NoSystemRoots,
     /// The named environment variable is not a valid proxy URL.
-    #[error("{0} must be a URL such as http://proxy:3128, with any user and password percent-encoded")]
+    #[error(
+        "{0} must be a URL such as http://proxy:3128, with any user and password percent-encoded"
+    )]
     BadProxy(&'static str),
     /// rustls or reqwest rejected its configuration.
     #[error("can't set up the HTTP client: {0}")]
@@ -133,29 +138,50 @@ impl HttpClient {
     /// Also fails if one of the proxy URLs is invalid.
     pub fn with_env_proxies(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
         let read_either_case = |name: &str| {
-            let mut values = [name, &name.to_lowercase()].map(std::env::var).into_iter().flatten();
+            let mut values = [name, &name.to_lowercase()]
+                .map(std::env::var)
+                .into_iter()
+                .flatten();
             values.find(|value| !value.is_empty())
         };
         let no_proxy = read_either_case("NO_PROXY").unwrap_or_default();
-        let hosts: Vec<_> = no_proxy.split([',', ' ']).map(no_proxy_host).chain([LOOPBACK_HOSTS]).collect();
+        let hosts: Vec<_> = no_proxy
+            .split([',', ' '])
+            .map(no_proxy_host)
+            .chain([LOOPBACK_HOSTS])
+            .collect();
         let mut builder = Client::builder().no_proxy();
         static LOGGED: [Once; 2] = [Once::new(), Once::new()];
-        let variables = [("HTTP_PROXY", Proxy::http as fn(Url) -> _), ("HTTPS_PROXY", Proxy::https)];
+        let variables = [
+            ("HTTP_PROXY", Proxy::http as fn(Url) -> _),
+            ("HTTPS_PROXY", Proxy::https),
+        ];
         for ((name, new_proxy), logged) in variables.into_iter().zip(&LOGGED) {
-            let Some(url) = read_either_case(name) else { continue };
+            let Some(url) = read_either_case(name) else {
+                continue;
+            };
             let url = parse_proxy_url(&url).ok_or(ClientError::BadProxy(name))?;
             let address = &url[Position::BeforeHost..Position::AfterPort];
             // A failure to reach the proxy looks like a failure of the server behind it.
-            logged.call_once(|| tracing::info!(proxy = address, "outgoing requests use the proxy in {name}"));
+            logged.call_once(|| {
+                tracing::info!(proxy = address, "outgoing requests use the proxy in {name}")
+            });
             let proxy = new_proxy(url).map_err(|_| ClientError::BadProxy(name))?;
             builder = builder.proxy(proxy.no_proxy(NoProxy::from_string(&hosts.join(","))));
         }
         Self::build(builder, is_https, tls_ca)
     }
 
-    fn build(builder: ClientBuilder, is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
-        let mut tls =
-            if is_https { tls_config(tls_ca)? } else { tls_config_with_roots(RootCertStore::empty())? };
+    fn build(
+        builder: ClientBuilder,
+        is_https: bool,
+        tls_ca: Option<&Path>,
+    ) -> Result<Self, ClientError> {
+        let mut tls = if is_https {
+            tls_config(tls_ca)?
+        } else {
+            tls_config_with_roots(RootCertStore::empty())?
+        };
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(UNRESPONSIVE_TIMEOUT);
@@ -174,12 +200,16 @@ impl HttpClient {
             .http2_keep_alive_interval(UNRESPONSIVE_TIMEOUT / 2)
             .http2_keep_alive_timeout(UNRESPONSIVE_TIMEOUT / 2)
             .build();
-        client.map(Self).map_err(|error| ClientError::Setup(error.to_string()))
+        client
+            .map(Self)
+            .map_err(|error| ClientError::Setup(error.to_string()))
     }
 
     /// Like [`fetch`](Self::fetch), for a `GET` without headers.
     pub async fn get(&self, url: &Url, limits: Limits) -> Result<Response<Bytes>, FetchError> {
-        let request = Request::get(url.as_str()).body(Bytes::new()).map_err(|_| FetchError::BadUrl)?;
+        let request = Request::get(url.as_str())
+            .body(Bytes::new())
+            .map_err(|_| FetchError::BadUrl)?;
         self.fetch(request, limits).await
     }
 
@@ -192,16 +222,23 @@ impl HttpClient {
         request: Request<Bytes>,
         limits: Limits,
     ) -> Result<Response<Bytes>, FetchError> {
-        let Limits { timeout, body_bytes_max } = limits;
+        let Limits {
+            timeout,
+            body_bytes_max,
+        } = limits;
         let exchange = async {
             let (head, body) = self.send(request).await?.into_parts();
             match Limited::new(body, body_bytes_max).collect().await {
                 Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLarge(body_bytes_max)),
+                Err(error) if error.is::<LengthLimitError>() => {
+                    Err(FetchError::TooLarge(body_bytes_max))
+                }
                 Err(error) => Err(NetworkError::new(&*error).into()),
             }
         };
-        tokio::time::timeout(timeout, exchange).await.map_err(|_| FetchError::TimedOut(timeout))?
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .map_err(|_| FetchError::TimedOut(timeout))?
     }
 
     /// Sends a request once and waits for the response head. The caller must enforce a timeout and a body
@@ -213,9 +250,14 @@ impl HttpClient {
         let response = self.0.execute(request.try_into()?).await?;
         // Enforce `HEADERS_BYTES_MAX` here, because reqwest has no setting for it in HTTP/1. reqwest itself
         // only stops reading a response head at about 400 KiB.
-        let header_sizes = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+        let header_sizes = response
+            .headers()
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
         if header_sizes.sum::<usize>() > HEADERS_BYTES_MAX as usize {
-            return Err(NetworkError("the response's headers are too large".to_owned()));
+            return Err(NetworkError(
+                "the response's headers are too large".to_owned(),
+            ));
         }
         Ok(response.into())
     }
@@ -258,24 +300,36 @@ fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
         Some(path) => {
             let bad_ca_file = || ClientError::BadCaFile(path.to_owned());
             for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad_ca_file())? {
-                store.add(certificate.map_err(|_| bad_ca_file())?).map_err(|_| bad_ca_file())?;
+                store
+                    .add(certificate.map_err(|_| bad_ca_file())?)
+                    .map_err(|_| bad_ca_file())?;
             }
-            if store.is_empty() { Err(bad_ca_file()) } else { Ok(store) }
+            if store.is_empty() {
+                Err(bad_ca_file())
+            } else {
+                Ok(store)
+            }
         }
         None => {
             // System trust stores can contain malformed certificates. Skip those.
             store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            if store.is_empty() { Err(ClientError::NoSystemRoots) } else { Ok(store) }
+            if store.is_empty() {
+                Err(ClientError::NoSystemRoots)
+            } else {
+                Ok(store)
+            }
         }
     }
 }
 
 fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientError> {
-    Ok(ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| ClientError::Setup(error.to_string()))?
-        .with_root_certificates(roots)
-        .with_no_client_auth())
+    Ok(
+        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| ClientError::Setup(error.to_string()))?
+            .with_root_certificates(roots)
+            .with_no_client_auth(),
+    )
 }
 
 /// Parses the URL of an HTTP proxy, whose scheme may be omitted. Returns `None` for a SOCKS proxy, and for a URL
@@ -298,7 +352,11 @@ fn no_proxy_host(entry: &str) -> &str {
         Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,
         _ => entry,
     };
-    if host == "*" { "*, 0.0.0.0/0, ::/0" } else { host.trim_matches(['*', '[', ']']) }
+    if host == "*" {
+        "*, 0.0.0.0/0, ::/0"
+    } else {
+        host.trim_matches(['*', '[', ']'])
+    }
 }
 
 #[cfg(test)]
@@ -308,7 +366,10 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: Limits = Limits { timeout: Duration::from_secs(120), body_bytes_max: 4 };
+    const LIMITS: Limits = Limits {
+        timeout: Duration::from_secs(120),
+        body_bytes_max: 4,
+    };
 
     /// Sends a `GET` to a server that writes `response` and leaves the connection open.
     async fn get(response: &'static str, limits: Limits) -> Result<Response<Bytes>, FetchError> {
@@ -320,15 +381,28 @@ mod tests {
             stream.write_all(response.as_bytes()).await?;
             stream.read_to_end(&mut Vec::new()).await
         });
-        HttpClient::new(false, None).unwrap().get(&url, limits).await
+        HttpClient::new(false, None)
+            .unwrap()
+            .get(&url, limits)
+            .await
     }
 
     #[tokio::test]
     async fn a_body_is_read_up_to_its_limit_and_a_redirect_is_not_followed() {
-        let redirect =
-            get("HTTP/1.1 302 Found\r\nlocation: /a\r\ncontent-length: 4\r\n\r\n1234", LIMITS).await.unwrap();
-        assert_eq!((redirect.status().as_u16(), &redirect.body()[..]), (302, &b"1234"[..]));
-        assert!(matches!(get("HTTP/1.1 200 OK\r\n\r\n12345", LIMITS).await, Err(FetchError::TooLarge(4))));
+        let redirect = get(
+            "HTTP/1.1 302 Found\r\nlocation: /a\r\ncontent-length: 4\r\n\r\n1234",
+            LIMITS,
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            (redirect.status().as_u16(), &redirect.body()[..]),
+            (302, &b"1234"[..])
+        );
+        assert!(matches!(
+            get("HTTP/1.1 200 OK\r\n\r\n12345", LIMITS).await,
+            Err(FetchError::TooLarge(4))
+        ));
     }
 
     #[tokio::test]
@@ -342,25 +416,44 @@ mod tests {
             (HEADERS_MAX + 1, 1, false),
         ] {
             let headers = format!("x: {}\r\n", "v".repeat(value_bytes)).repeat(count);
-            let response = get(format!("HTTP/1.1 204 No Content\r\n{headers}\r\n").leak(), LIMITS).await;
-            assert_eq!(response.is_ok(), is_accepted, "{count} headers of {value_bytes} bytes");
+            let response = get(
+                format!("HTTP/1.1 204 No Content\r\n{headers}\r\n").leak(),
+                LIMITS,
+            )
+            .await;
+            assert_eq!(
+                response.is_ok(),
+                is_accepted,
+                "{count} headers of {value_bytes} bytes"
+            );
         }
     }
 
     #[tokio::test]
     async fn errors_do_not_contain_the_url() {
         let client = HttpClient::new(false, None).unwrap();
-        for url in
-            ["http://127.0.0.1:1/s3cret?s3cret", "https://127.0.0.1:1/s3cret", "ftp://127.0.0.1/s3cret"]
-        {
+        for url in [
+            "http://127.0.0.1:1/s3cret?s3cret",
+            "https://127.0.0.1:1/s3cret",
+            "ftp://127.0.0.1/s3cret",
+        ] {
             let error = client.get(&url.parse().unwrap(), LIMITS).await.unwrap_err();
-            assert!(!format!("{error} {error:?}").contains("s3cret"), "{error:?}");
+            assert!(
+                !format!("{error} {error:?}").contains("s3cret"),
+                "{error:?}"
+            );
         }
     }
 
     #[tokio::test]
     async fn the_timeout_covers_the_body() {
-        let limits = Limits { timeout: Duration::from_millis(100), ..LIMITS };
-        assert!(matches!(get("HTTP/1.1 200 OK\r\n\r\n1", limits).await, Err(FetchError::TimedOut(_))));
+        let limits = Limits {
+            timeout: Duration::from_millis(100),
+            ..LIMITS
+        };
+        assert!(matches!(
+            get("HTTP/1.1 200 OK\r\n\r\n1", limits).await,
+            Err(FetchError::TimedOut(_))
+        ));
     }
 }

@@ -21,18 +21,29 @@ pub struct Parameter<'a> {
 
 /// Returns the parameters of `query` in order, skipping empty ones.
 pub fn parameters(query: &str) -> impl Iterator<Item = Parameter<'_>> {
-    query.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
-        // An access token is long and needs no decoding. These searches are much faster than the decoder.
-        if !pair.contains('%') && !pair.contains('+') {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            return Some(Parameter { name: name.into(), value: value.into(), is_utf8: true });
-        }
-        // Check the name and value together. The `=` between them is ASCII, so the pair is valid UTF-8 only
-        // if both are.
-        let is_utf8 = percent_decode_str(pair).decode_utf8().is_ok();
-        let (name, value) = form_urlencoded::parse(pair.as_bytes()).next()?;
-        Some(Parameter { name, value, is_utf8 })
-    })
+    query
+        .split('&')
+        .filter(|pair| !pair.is_empty())
+        .filter_map(|pair| {
+            // An access token is long and needs no decoding. These searches are much faster than the decoder.
+            if !pair.contains('%') && !pair.contains('+') {
+                let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+                return Some(Parameter {
+                    name: name.into(),
+                    value: value.into(),
+                    is_utf8: true,
+                });
+            }
+            // Check the name and value together. The `=` between them is ASCII, so the pair is valid UTF-8 only
+            // if both are.
+            let is_utf8 = percent_decode_str(pair).decode_utf8().is_ok();
+            let (name, value) = form_urlencoded::parse(pair.as_bytes()).next()?;
+            Some(Parameter {
+                name,
+                value,
+                is_utf8,
+            })
+        })
 }
 
 #[cfg(test)]
@@ -42,12 +53,21 @@ mod tests {
     fn parse(query: &str) -> Vec<(String, String, bool)> {
         let parsed = parameters(query);
         parsed
-            .map(|parameter| (parameter.name.into_owned(), parameter.value.into_owned(), parameter.is_utf8))
+            .map(|parameter| {
+                (
+                    parameter.name.into_owned(),
+                    parameter.value.into_owned(),
+                    parameter.is_utf8,
+                )
+            })
             .collect()
     }
 
     fn valid_utf8(pairs: &[(&str, &str)]) -> Vec<(String, String, bool)> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned(), true)).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned(), true))
+            .collect()
     }
 
     #[test]
@@ -73,7 +93,13 @@ mod tests {
     fn invalid_utf_8_is_flagged_in_names_and_values() {
         for bad in ["a=%FF", "%FF=a", "a=%C3", "%C3=%A9", "a=%ED%A0%80", "%C3"] {
             let parsed = parse(&format!("b=1&{bad}&c=2"));
-            assert_eq!(parsed.iter().map(|(.., is_utf8)| *is_utf8).collect::<Vec<_>>(), [true, false, true]);
+            assert_eq!(
+                parsed
+                    .iter()
+                    .map(|(.., is_utf8)| *is_utf8)
+                    .collect::<Vec<_>>(),
+                [true, false, true]
+            );
         }
     }
 }

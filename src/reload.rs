@@ -122,7 +122,11 @@ impl<R: Reloadable> Watcher<R> {
     /// whatever it reads.
     pub fn new(target: R, contents: Option<R::Contents>) -> Self {
         let current = contents.map(|contents| Fingerprint::from_read::<R>(&Ok(contents)));
-        Self { target, current, invalid: None }
+        Self {
+            target,
+            current,
+            invalid: None,
+        }
     }
 
     /// Returns the watched value.
@@ -140,8 +144,15 @@ impl<R: Reloadable> Watcher<R> {
                 Ok(()) = poll_requests.changed() => true,
             };
             let poll_task = tokio::task::spawn_blocking(move || {
-                let was_refused = self.invalid.as_ref().is_some_and(|(_, polls)| *polls >= CONFIRMING_POLLS);
-                let outcome = if is_requested { self.poll_on_request() } else { self.poll() };
+                let was_refused = self
+                    .invalid
+                    .as_ref()
+                    .is_some_and(|(_, polls)| *polls >= CONFIRMING_POLLS);
+                let outcome = if is_requested {
+                    self.poll_on_request()
+                } else {
+                    self.poll()
+                };
                 // Log inside the blocking task, so that a change just before shutdown is logged too.
                 match outcome {
                     Outcome::Unchanged if was_refused && self.invalid.is_none() => {
@@ -166,7 +177,11 @@ impl<R: Reloadable> Watcher<R> {
     fn poll_on_request(&mut self) -> Outcome<R::Error> {
         self.invalid = None;
         let outcome = self.poll();
-        if self.invalid.is_some() { self.poll() } else { outcome }
+        if self.invalid.is_some() {
+            self.poll()
+        } else {
+            outcome
+        }
     }
 
     /// Reads the files once, and applies their contents if they have changed.
@@ -185,15 +200,25 @@ impl<R: Reloadable> Watcher<R> {
             Ok(has_changed) => {
                 self.current = Some(fingerprint);
                 self.invalid = None;
-                if has_changed { Outcome::Applied } else { Outcome::Unchanged }
+                if has_changed {
+                    Outcome::Applied
+                } else {
+                    Outcome::Unchanged
+                }
             }
             Err(error) => {
                 let poll_count = match self.invalid.take() {
-                    Some((previous, poll_count)) if previous == fingerprint => poll_count.saturating_add(1),
+                    Some((previous, poll_count)) if previous == fingerprint => {
+                        poll_count.saturating_add(1)
+                    }
                     _ => 1,
                 };
                 self.invalid = Some((fingerprint, poll_count));
-                if poll_count == CONFIRMING_POLLS { Outcome::Refused(error) } else { Outcome::Unchanged }
+                if poll_count == CONFIRMING_POLLS {
+                    Outcome::Refused(error)
+                } else {
+                    Outcome::Unchanged
+                }
             }
         }
     }
@@ -243,11 +268,24 @@ mod tests {
     async fn poll_now_polls_before_the_interval_elapses() {
         let (applied_tx, mut applied_rx) = mpsc::unbounded_channel();
         let started_at = Instant::now();
-        let watcher =
-            tokio::spawn(Watcher::new(ChangingFile { poll_count: 0, applied_tx, started_at }, None).run());
+        let watcher = tokio::spawn(
+            Watcher::new(
+                ChangingFile {
+                    poll_count: 0,
+                    applied_tx,
+                    started_at,
+                },
+                None,
+            )
+            .run(),
+        );
         assert_eq!(applied_rx.recv().await, Some(POLL_INTERVAL));
         assert!(poll_now() > 0);
-        assert_eq!(applied_rx.recv().await, Some(POLL_INTERVAL), "no time has passed");
+        assert_eq!(
+            applied_rx.recv().await,
+            Some(POLL_INTERVAL),
+            "no time has passed"
+        );
         assert_eq!(applied_rx.recv().await, Some(2 * POLL_INTERVAL));
         watcher.abort();
     }

@@ -1,7 +1,10 @@
 //! Structural rules that the compiler does not enforce: the direction of imports, the length of files, and the
 //! boundaries inside the protocol crate.
 
-#![allow(clippy::unwrap_used, reason = "a file that can't be read fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a file that can't be read fails the test"
+)]
 
 #[path = "architecture/cycles.rs"]
 mod cycles;
@@ -14,13 +17,47 @@ const FILE_LINES_MAX: usize = 1000;
 
 /// For each top-level module of the gateway, the other modules that it may import.
 const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
-    ("admin", &["auth", "config", "engine", "query", "reload", "store", "telemetry"]),
+    (
+        "admin",
+        &[
+            "auth",
+            "config",
+            "engine",
+            "query",
+            "reload",
+            "store",
+            "telemetry",
+        ],
+    ),
     ("auth", &["telemetry"]),
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
-    ("edge", &["admin", "auth", "config", "engine", "identity", "query", "reload", "telemetry"]),
+    (
+        "edge",
+        &[
+            "admin",
+            "auth",
+            "config",
+            "engine",
+            "identity",
+            "query",
+            "reload",
+            "telemetry",
+        ],
+    ),
     ("engine", &["config", "store", "telemetry", "traces"]),
-    ("events", &["auth", "config", "engine", "http", "reload", "telemetry", "traces"]),
+    (
+        "events",
+        &[
+            "auth",
+            "config",
+            "engine",
+            "http",
+            "reload",
+            "telemetry",
+            "traces",
+        ],
+    ),
     (
         "gateway",
         &[
@@ -42,7 +79,19 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("identity", &["auth", "config", "http", "telemetry"]),
     ("query", &[]),
     ("reload", &[]),
-    ("rest", &["admin", "auth", "config", "engine", "identity", "query", "telemetry", "traces"]),
+    (
+        "rest",
+        &[
+            "admin",
+            "auth",
+            "config",
+            "engine",
+            "identity",
+            "query",
+            "telemetry",
+            "traces",
+        ],
+    ),
     ("store", &["config", "http", "telemetry"]),
     ("telemetry", &[]),
     ("traces", &["config", "http", "telemetry"]),
@@ -101,11 +150,18 @@ fn collect(dir: &Path, files: &mut Vec<(String, String)>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            if !["target", "node_modules", ".venv"].iter().any(|skip| path.ends_with(skip)) {
+            if !["target", "node_modules", ".venv"]
+                .iter()
+                .any(|skip| path.ends_with(skip))
+            {
                 collect(&path, files);
             }
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let name = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
+            let name = path
+                .strip_prefix(root())
+                .unwrap()
+                .to_string_lossy()
+                .into_owned();
             files.push((name, fs::read_to_string(&path).unwrap()));
         }
     }
@@ -113,18 +169,31 @@ fn collect(dir: &Path, files: &mut Vec<(String, String)>) {
 
 /// Returns a file's numbered lines of production code, without tests and comments.
 fn production_lines<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
-    let is_test_file = ["tests.rs", "conformance.rs", "testing.rs"].iter().any(|end| file.ends_with(end))
+    let is_test_file = ["tests.rs", "conformance.rs", "testing.rs"]
+        .iter()
+        .any(|end| file.ends_with(end))
         || file.contains("/tests/");
     let tests_start = text.find("#[cfg(test)]\nmod tests {");
-    let end = if is_test_file { 0 } else { tests_start.unwrap_or(text.len()) };
-    let lines = text[..end].lines().enumerate().map(|(number, line)| (number + 1, line));
+    let end = if is_test_file {
+        0
+    } else {
+        tests_start.unwrap_or(text.len())
+    };
+    let lines = text[..end]
+        .lines()
+        .enumerate()
+        .map(|(number, line)| (number + 1, line));
     lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
 /// Returns the top-level module of a file: `src/edge/socket/mod.rs` is in `edge`.
 fn top_module(file: &str, source_root: &str) -> String {
     let rest = file.strip_prefix(source_root).unwrap();
-    rest.split('/').next().unwrap().trim_end_matches(".rs").to_owned()
+    rest.split('/')
+        .next()
+        .unwrap()
+        .trim_end_matches(".rs")
+        .to_owned()
 }
 
 /// Returns the top-level modules that a file names after `crate::`, each with its line number.
@@ -136,8 +205,10 @@ fn imported_modules(file: &str, text: &str) -> Vec<(usize, String)> {
                 !part.starts_with('{'),
                 "{file}:{number}: write a separate `crate::` path for each top-level module"
             );
-            let top_module: String =
-                part.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
+            let top_module: String = part
+                .chars()
+                .take_while(|c| c.is_ascii_alphanumeric() || *c == '_')
+                .collect();
             modules.push((number, top_module));
         }
     }
@@ -153,7 +224,9 @@ fn check_imports(source_root: &str, allowed: &[(&str, &[&str])]) {
             continue;
         }
         let Some((_, allowed_imports)) = allowed.iter().find(|(name, _)| *name == own) else {
-            violations.push(format!("{file}: module `{own}` is missing from the table of imports"));
+            violations.push(format!(
+                "{file}: module `{own}` is missing from the table of imports"
+            ));
             continue;
         };
         for (line, imported) in imported_modules(&file, &text) {
@@ -176,7 +249,11 @@ fn imports_run_one_way() {
 fn files_have_no_import_cycles() {
     for source_root in ["src/", "protocol/src/", "clients/rust/src/"] {
         let cycles = cycles::modules_with_cycles(source_root);
-        assert!(cycles.is_empty(), "{}", cycles.into_values().collect::<String>());
+        assert!(
+            cycles.is_empty(),
+            "{}",
+            cycles.into_values().collect::<String>()
+        );
     }
 }
 
@@ -184,16 +261,23 @@ fn files_have_no_import_cycles() {
 fn only_the_listed_files_implement_shard() {
     let mut files = rust_files("protocol/src");
     files.retain(|(file, text)| {
-        production_lines(file, text).any(|(_, line)| line.starts_with("impl") && names_word(line, "Shard"))
+        production_lines(file, text)
+            .any(|(_, line)| line.starts_with("impl") && names_word(line, "Shard"))
     });
     let files: Vec<&str> = files.iter().map(|(file, _)| file.as_str()).collect();
-    assert_eq!(files, SHARD_IMPL_FILES, "add a feature in protocol/src/hub/features instead");
+    assert_eq!(
+        files, SHARD_IMPL_FILES,
+        "add a feature in protocol/src/hub/features instead"
+    );
 }
 
 #[test]
 fn the_apply_side_and_the_features_see_only_their_context() {
     for (dir, banned) in [
-        ("protocol/src/hub/apply", &["Shard", "ShardConfig", "LiveContext"][..]),
+        (
+            "protocol/src/hub/apply",
+            &["Shard", "ShardConfig", "LiveContext"][..],
+        ),
         ("protocol/src/hub/features", &["Shard"]),
     ] {
         for (file, text) in rust_files(dir) {
@@ -208,23 +292,40 @@ fn the_apply_side_and_the_features_see_only_their_context() {
 
 /// Returns true if `word` is a whole identifier in `line`.
 fn names_word(line: &str, word: &str) -> bool {
-    line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|identifier| identifier == word)
+    line.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .any(|identifier| identifier == word)
 }
 
 #[test]
 fn the_protocol_crate_uses_no_io_clock_or_randomness() {
-    let manifest: toml::Table =
-        fs::read_to_string(root().join("protocol/Cargo.toml")).unwrap().parse().unwrap();
-    let dependencies: Vec<&str> =
-        manifest["dependencies"].as_table().unwrap().keys().map(String::as_str).collect();
+    let manifest: toml::Table = fs::read_to_string(root().join("protocol/Cargo.toml"))
+        .unwrap()
+        .parse()
+        .unwrap();
+    let dependencies: Vec<&str> = manifest["dependencies"]
+        .as_table()
+        .unwrap()
+        .keys()
+        .map(String::as_str)
+        .collect();
     assert_eq!(dependencies, PROTOCOL_DEPENDENCIES);
-    let banned =
-        ["std::net", "std::fs", "std::thread", "std::time::Instant", "SystemTime", "HashMap", "HashSet"];
+    let banned = [
+        "std::net",
+        "std::fs",
+        "std::thread",
+        "std::time::Instant",
+        "SystemTime",
+        "HashMap",
+        "HashSet",
+    ];
     for (file, text) in rust_files("protocol/src") {
         for (number, line) in production_lines(&file, &text) {
             for word in banned {
                 let reason = "the core is deterministic and does no I/O";
-                assert!(!line.contains(word), "{file}:{number} uses {word}: {reason}");
+                assert!(
+                    !line.contains(word),
+                    "{file}:{number} uses {word}: {reason}"
+                );
             }
         }
     }
@@ -232,11 +333,18 @@ fn the_protocol_crate_uses_no_io_clock_or_randomness() {
 
 #[test]
 fn the_checker_depends_on_no_oncewire_crate() {
-    let manifest: toml::Table =
-        fs::read_to_string(root().join("tests/checker/Cargo.toml")).unwrap().parse().unwrap();
+    let manifest: toml::Table = fs::read_to_string(root().join("tests/checker/Cargo.toml"))
+        .unwrap()
+        .parse()
+        .unwrap();
     for section in ["dependencies", "dev-dependencies"] {
-        let Some(dependencies) = manifest.get(section).and_then(toml::Value::as_table) else { continue };
-        let own: Vec<_> = dependencies.keys().filter(|name| name.starts_with("oncewire")).collect();
+        let Some(dependencies) = manifest.get(section).and_then(toml::Value::as_table) else {
+            continue;
+        };
+        let own: Vec<_> = dependencies
+            .keys()
+            .filter(|name| name.starts_with("oncewire"))
+            .collect();
         assert!(own.is_empty(), "{section}: {own:?}");
     }
 }
@@ -244,7 +352,10 @@ fn the_checker_depends_on_no_oncewire_crate() {
 #[test]
 fn files_stay_short() {
     for dir in ["src", "protocol", "clients/rust", "tests"] {
-        for (file, text) in rust_files(dir).into_iter().filter(|(file, _)| !file.ends_with("/generated.rs")) {
+        for (file, text) in rust_files(dir)
+            .into_iter()
+            .filter(|(file, _)| !file.ends_with("/generated.rs"))
+        {
             let lines = text.lines().count();
             assert!(lines <= FILE_LINES_MAX, "{file} has {lines} lines");
         }
@@ -253,7 +364,10 @@ fn files_stay_short() {
 
 #[test]
 fn the_source_has_no_todo_markers() {
-    for (file, text) in ["src", "protocol/src", "clients/rust/src"].into_iter().flat_map(rust_files) {
+    for (file, text) in ["src", "protocol/src", "clients/rust/src"]
+        .into_iter()
+        .flat_map(rust_files)
+    {
         for (line, number) in text.lines().zip(1..) {
             for marker in ["TODO", "FIXME", "XXX"] {
                 assert!(!line.contains(marker), "{file}:{number} contains {marker}");

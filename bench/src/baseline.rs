@@ -120,22 +120,30 @@ impl Baseline {
             socket.set_nodelay(true)?;
             let entry = self.connections.vacant_entry();
             self.poller.add(&socket, entry.key())?;
-            entry.insert(Connection { socket, remainder: Vec::new(), stage: Stage::Upgrading });
+            entry.insert(Connection {
+                socket,
+                remainder: Vec::new(),
+                stage: Stage::Upgrading,
+            });
         }
     }
 
     fn read(&mut self, ready: Ready) -> Result<()> {
         let key = ready.token;
         let connection = &mut self.connections[key];
-        let bytes =
-            match self.buffer.receive(&self.poller, ready, &connection.socket, &mut connection.remainder)? {
-                Received::Bytes(bytes) => bytes,
-                Received::Nothing => return Ok(()),
-                Received::Closed => {
-                    self.connections.remove(key);
-                    return Ok(());
-                }
-            };
+        let bytes = match self.buffer.receive(
+            &self.poller,
+            ready,
+            &connection.socket,
+            &mut connection.remainder,
+        )? {
+            Received::Bytes(bytes) => bytes,
+            Received::Nothing => return Ok(()),
+            Received::Closed => {
+                self.connections.remove(key);
+                return Ok(());
+            }
+        };
         if matches!(connection.stage, Stage::Upgrading) {
             return connection.upgrade(bytes);
         }
@@ -148,7 +156,9 @@ impl Baseline {
                 }
                 Opcode::Text | Opcode::Pong => {}
                 Opcode::Close => closing = true,
-                Opcode::Binary | Opcode::Ping => bail!("the load generator sends no {opcode:?} frames"),
+                Opcode::Binary | Opcode::Ping => {
+                    bail!("the load generator sends no {opcode:?} frames")
+                }
             }
             Ok(())
         })?;
@@ -164,7 +174,9 @@ impl Baseline {
 
     fn fan_out(&mut self) -> Result<()> {
         for (_, connection) in &mut self.connections {
-            let Stage::Subscriber { sequence_id } = &mut connection.stage else { continue };
+            let Stage::Subscriber { sequence_id } = &mut connection.stage else {
+                continue;
+            };
             self.out.clear();
             for body in &self.batch.bodies[..self.batch.len] {
                 *sequence_id += 1;
@@ -187,9 +199,14 @@ impl Connection {
             "the load generator waits for the answer before it sends more"
         );
         let subscribes = token::names_a_group(&upgrade.target);
-        self.stage = if subscribes { Stage::Subscriber { sequence_id: 0 } } else { Stage::Publisher };
+        self.stage = if subscribes {
+            Stage::Subscriber { sequence_id: 0 }
+        } else {
+            Stage::Publisher
+        };
         let mut answer = handshake::response(&upgrade).into_bytes();
-        let connected = br#"{"type":"system","event":"connected","userId":null,"connectionId":"baseline"}"#;
+        let connected =
+            br#"{"type":"system","event":"connected","userId":null,"connectionId":"baseline"}"#;
         frame::push_server_text_header(connected.len(), &mut answer);
         answer.extend_from_slice(connected);
         write_once(&self.socket, &answer)
@@ -205,7 +222,10 @@ impl Batch {
     /// Adds a publish in the format of [`crate::message::write_publish`], where `data` is the last field.
     fn push(&mut self, publish: &[u8]) -> Result<()> {
         let ack_id = after(publish, br#""ackId":"#)?;
-        let ack_id = &ack_id[..ack_id.iter().take_while(|byte| byte.is_ascii_digit()).count()];
+        let ack_id = &ack_id[..ack_id
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count()];
         let data_to_end = after(publish, br#""data":"#)?;
 
         if self.len == self.bodies.len() {
@@ -221,7 +241,8 @@ impl Batch {
 
         let ack = [br#"{"type":"ack","ackId":"#, ack_id, br#","success":true}"#];
         frame::push_server_text_header(ack.iter().map(|part| part.len()).sum(), &mut self.acks);
-        ack.iter().for_each(|part| self.acks.extend_from_slice(part));
+        ack.iter()
+            .for_each(|part| self.acks.extend_from_slice(part));
         Ok(())
     }
 }
@@ -253,7 +274,8 @@ fn write_once(mut socket: &TcpStream, bytes: &[u8]) -> Result<()> {
 }
 
 fn after<'a>(text: &'a [u8], marker: &[u8]) -> Result<&'a [u8]> {
-    let start = memmem::find(text, marker).context("a publish that is not from the load generator")?;
+    let start =
+        memmem::find(text, marker).context("a publish that is not from the load generator")?;
     Ok(&text[start + marker.len()..])
 }
 
@@ -264,7 +286,10 @@ mod tests {
 
     #[test]
     fn a_delivery_carries_the_publish_and_an_ack_its_id() {
-        let stamp = Stamp { publisher: 1, number: 9 };
+        let stamp = Stamp {
+            publisher: 1,
+            number: 9,
+        };
         let mut publish = Vec::new();
         message::write_publish(41, stamp, 128, &mut publish);
         let mut batch = Batch::default();
@@ -282,6 +307,16 @@ mod tests {
         })
         .unwrap();
         let ack = || Downstream::Ack { ack_id: 41 };
-        assert_eq!(messages, [Downstream::Delivery { sequence_id: 5, stamp }, ack(), ack()]);
+        assert_eq!(
+            messages,
+            [
+                Downstream::Delivery {
+                    sequence_id: 5,
+                    stamp
+                },
+                ack(),
+                ack()
+            ]
+        );
     }
 }

@@ -23,7 +23,11 @@ pub struct GatewayArgs {
     #[arg(long, default_value = "target/release/oncewire", value_name = "BINARY")]
     pub gateway: PathBuf,
     /// Extra argument for the gateway's `serve`; can be repeated.
-    #[arg(long = "gateway-arg", value_name = "ARGUMENT", allow_hyphen_values = true)]
+    #[arg(
+        long = "gateway-arg",
+        value_name = "ARGUMENT",
+        allow_hyphen_values = true
+    )]
     pub gateway_arguments: Vec<String>,
 }
 
@@ -74,7 +78,10 @@ impl GatewayArgs {
     /// Returns the gateway to start. `arguments` precede those given with `--gateway-arg`.
     pub fn server(&self, arguments: &[String]) -> Server {
         let arguments = [arguments, &self.gateway_arguments].concat();
-        Server::Gateway { binary: self.gateway.clone(), arguments }
+        Server::Gateway {
+            binary: self.gateway.clone(),
+            arguments,
+        }
     }
 
     /// Writes `settings` to `file`, and starts the gateway with that configuration. It logs only errors.
@@ -89,10 +96,19 @@ impl GatewayArgs {
         schedule: &RoundsArgs,
     ) -> Result<(process::RunningServer, Subject)> {
         std::fs::write(file, settings)?;
-        let arguments =
-            [arguments, &[format!("--config={}", file.display()), "--log=error".to_owned()]].concat();
+        let arguments = [
+            arguments,
+            &[
+                format!("--config={}", file.display()),
+                "--log=error".to_owned(),
+            ],
+        ]
+        .concat();
         let running = self.server(&arguments).start(Some(schedule.server_core))?;
-        let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
+        let subject = Subject {
+            endpoint: running.endpoint.clone(),
+            pid: running.pid(),
+        };
         Ok((running, subject))
     }
 }
@@ -106,11 +122,19 @@ impl RoundsArgs {
         rustix::process::setpriority_process(None, self.nice)
             .with_context(|| format!("cannot set niceness {}", self.nice))?;
         process::pin(self.generator_core)?;
-        Ok(Window { warmup: self.warmup, measured: self.measured })
+        Ok(Window {
+            warmup: self.warmup,
+            measured: self.measured,
+        })
     }
 
     /// Builds the header of a report on these rounds.
-    pub fn header(&self, benchmark: &'static str, operation: &'static str, machine: Machine) -> ReportHeader {
+    pub fn header(
+        &self,
+        benchmark: &'static str,
+        operation: &'static str,
+        machine: Machine,
+    ) -> ReportHeader {
         ReportHeader {
             benchmark,
             operation,
@@ -167,24 +191,38 @@ impl Comparison<'_> {
         mut measure: impl FnMut(&Subject, Window, u32) -> Result<Measurement>,
     ) -> Result<()> {
         let machine = Machine::describe()?;
-        let CompareArgs { server: compared, schedule } = args;
+        let CompareArgs {
+            server: compared,
+            schedule,
+        } = args;
         let window = schedule.set_up_generator()?;
         let (name, values) = self.setting;
-        let mut cells: Vec<(u32, Vec<Round>)> = values.iter().map(|value| (*value, Vec::new())).collect();
+        let mut cells: Vec<(u32, Vec<Round>)> =
+            values.iter().map(|value| (*value, Vec::new())).collect();
         for index in 0..schedule.rounds {
             for (value, rounds) in &mut cells {
                 let mut one = |server: Server| -> Result<Measurement> {
                     let running = server.start(Some(schedule.server_core))?;
-                    let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
-                    measure(&subject, window, *value).with_context(|| format!("{server:?}, {name} {value}"))
+                    let subject = Subject {
+                        endpoint: running.endpoint.clone(),
+                        pid: running.pid(),
+                    };
+                    measure(&subject, window, *value)
+                        .with_context(|| format!("{server:?}, {name} {value}"))
                 };
                 // Alternate the order, so that a drift in the machine's speed favours neither side.
                 let round = if index % 2 == 0 {
                     let baseline = one(Server::Baseline)?;
-                    Round { baseline, subject: one(compared.server())? }
+                    Round {
+                        baseline,
+                        subject: one(compared.server())?,
+                    }
                 } else {
                     let subject = one(compared.server())?;
-                    Round { subject, baseline: one(Server::Baseline)? }
+                    Round {
+                        subject,
+                        baseline: one(Server::Baseline)?,
+                    }
                 };
                 writeln!(
                     io::stderr(),
@@ -196,10 +234,16 @@ impl Comparison<'_> {
                 rounds.push(round);
             }
         }
-        let cells = cells.into_iter().map(|(value, rounds)| Cell::from_rounds(name, value, rounds));
+        let cells = cells
+            .into_iter()
+            .map(|(value, rounds)| Cell::from_rounds(name, value, rounds));
         let report = Report {
             header: schedule.header(self.benchmark, self.operation, machine),
-            subject: if compared.baseline_against_itself { "baseline" } else { "gateway" },
+            subject: if compared.baseline_against_itself {
+                "baseline"
+            } else {
+                "gateway"
+            },
             load: &self.load,
             cells: cells.collect::<Result<_>>()?,
         };
@@ -275,21 +319,39 @@ impl Cell {
 }
 
 impl Side {
-    fn from_measurements<I: Iterator<Item = Measurement>>(measurements: impl Fn() -> I) -> Result<Self> {
+    fn from_measurements<I: Iterator<Item = Measurement>>(
+        measurements: impl Fn() -> I,
+    ) -> Result<Self> {
         Ok(Self {
-            cpu_ns_per_operation: Summary::of(measurements().map(|one| one.cpu_ns_per_operation()))?,
+            cpu_ns_per_operation: Summary::of(
+                measurements().map(|one| one.cpu_ns_per_operation()),
+            )?,
             operations_per_cpu_second: Summary::of(
                 measurements().map(|one| one.operations_per_cpu_second()),
             )?,
-            operations_per_second: Summary::of(measurements().map(|one| one.operations_per_second()))?,
-            core_share: Summary::of(measurements().map(|one| one.cpu_ns as f64 / one.wall_ns as f64))?,
+            operations_per_second: Summary::of(
+                measurements().map(|one| one.operations_per_second()),
+            )?,
+            core_share: Summary::of(
+                measurements().map(|one| one.cpu_ns as f64 / one.wall_ns as f64),
+            )?,
         })
     }
 }
 
 impl Report<'_> {
     fn write_table(&self, out: &mut impl io::Write) -> Result<()> {
-        let Self { header: ReportHeader { benchmark, operation, machine, .. }, subject, .. } = self;
+        let Self {
+            header:
+                ReportHeader {
+                    benchmark,
+                    operation,
+                    machine,
+                    ..
+                },
+            subject,
+            ..
+        } = self;
         let about = format!(
             "{benchmark}: {subject} against baseline, server CPU ns per {operation}; ratio of rates; {}",
             self.load
@@ -297,10 +359,22 @@ impl Report<'_> {
         report::write_titles(out, &about, machine)?;
         for cell in &self.cells {
             let name = format!("{} {}", cell.setting, cell.value);
-            report::write_row(out, &name, "baseline", &cell.baseline.cpu_ns_per_operation, 0)?;
+            report::write_row(
+                out,
+                &name,
+                "baseline",
+                &cell.baseline.cpu_ns_per_operation,
+                0,
+            )?;
             report::write_row(out, "", subject, &cell.subject.cpu_ns_per_operation, 0)?;
             report::write_row(out, "", "ratio", &cell.ratio, 3)?;
-            report::write_row(out, "per second", "baseline", &cell.baseline.operations_per_second, 0)?;
+            report::write_row(
+                out,
+                "per second",
+                "baseline",
+                &cell.baseline.operations_per_second,
+                0,
+            )?;
             report::write_row(out, "", subject, &cell.subject.operations_per_second, 0)?;
             report::write_row(out, "", "ratio", &cell.ratio_per_second, 3)?;
         }
@@ -321,8 +395,15 @@ mod tests {
     use super::*;
 
     fn round(baseline_ns: u64, subject_ns: u64) -> Round {
-        let one = |cpu_ns| Measurement { operations: 1_000, cpu_ns, wall_ns: 4_000_000 };
-        Round { baseline: one(baseline_ns), subject: one(subject_ns) }
+        let one = |cpu_ns| Measurement {
+            operations: 1_000,
+            cpu_ns,
+            wall_ns: 4_000_000,
+        };
+        Round {
+            baseline: one(baseline_ns),
+            subject: one(subject_ns),
+        }
     }
 
     #[test]
@@ -335,7 +416,10 @@ mod tests {
         // The second round is slower for both sides. The ratio of the medians would be 1.
         let rounds = vec![round(100, 200), round(1_000, 2_000), round(300, 200)];
         let cell = Cell::from_rounds("burst", 1, rounds).unwrap();
-        assert_eq!((cell.ratio.minimum, cell.ratio.median, cell.ratio.maximum), (0.5, 0.5, 1.5));
+        assert_eq!(
+            (cell.ratio.minimum, cell.ratio.median, cell.ratio.maximum),
+            (0.5, 0.5, 1.5)
+        );
         assert_eq!(cell.baseline.cpu_ns_per_operation.median, 0.3);
         assert_eq!(cell.baseline.core_share.maximum, 0.000_25);
     }

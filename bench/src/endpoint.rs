@@ -41,7 +41,12 @@ impl Endpoint {
     ///
     /// # Errors
     /// Fails if the system clock is before 1970.
-    pub fn client_target_in(&self, hub: &str, purpose: ClientRole, user: Option<&str>) -> Result<String> {
+    pub fn client_target_in(
+        &self,
+        hub: &str,
+        purpose: ClientRole,
+        user: Option<&str>,
+    ) -> Result<String> {
         let path = format!("/client/hubs/{hub}");
         let (roles, groups) = match purpose {
             ClientRole::Subscribe => (Vec::new(), vec![GROUP.to_owned()]),
@@ -105,14 +110,20 @@ impl FromStr for Endpoint {
     type Err = anyhow::Error;
 
     fn from_str(line: &str) -> Result<Self> {
-        let after = |marker| line.split_once(marker).and_then(|(_, rest)| rest.split(';').next());
-        let address = after("Endpoint=http://").context("no Endpoint=http:// in the connection string")?;
+        let after = |marker| {
+            line.split_once(marker)
+                .and_then(|(_, rest)| rest.split(';').next())
+        };
+        let address =
+            after("Endpoint=http://").context("no Endpoint=http:// in the connection string")?;
         Ok(Self {
             address: address
                 .trim_end_matches('/')
                 .parse()
                 .with_context(|| format!("no IP address: {address}"))?,
-            access_key: after("AccessKey=").context("no AccessKey in the connection string")?.to_owned(),
+            access_key: after("AccessKey=")
+                .context("no AccessKey in the connection string")?
+                .to_owned(),
         })
     }
 }
@@ -123,7 +134,8 @@ mod tests {
 
     #[test]
     fn reads_a_ready_line() {
-        let line = "connection string: Endpoint=http://127.0.0.1:8080;AccessKey=a+b/c==;Version=1.0;";
+        let line =
+            "connection string: Endpoint=http://127.0.0.1:8080;AccessKey=a+b/c==;Version=1.0;";
         let endpoint: Endpoint = line.parse().unwrap();
         assert_eq!(endpoint.address.port(), 8080);
         assert_eq!(endpoint.access_key, "a+b/c==");
@@ -133,7 +145,11 @@ mod tests {
     #[test]
     fn only_subscribers_name_a_group() {
         let endpoint: Endpoint = "Endpoint=http://127.0.0.1:1;AccessKey=k;".parse().unwrap();
-        assert!(token::names_a_group(&endpoint.client_target(ClientRole::Subscribe).unwrap()));
-        assert!(!token::names_a_group(&endpoint.client_target(ClientRole::Publish).unwrap()));
+        assert!(token::names_a_group(
+            &endpoint.client_target(ClientRole::Subscribe).unwrap()
+        ));
+        assert!(!token::names_a_group(
+            &endpoint.client_target(ClientRole::Publish).unwrap()
+        ));
     }
 }

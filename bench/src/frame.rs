@@ -25,7 +25,9 @@ impl Opcode {
             0x8 => Self::Close,
             0x9 => Self::Ping,
             0xA => Self::Pong,
-            _ => bail!("frame with opcode {bits:#x}: continuations and reserved opcodes are not expected"),
+            _ => bail!(
+                "frame with opcode {bits:#x}: continuations and reserved opcodes are not expected"
+            ),
         })
     }
 
@@ -108,7 +110,9 @@ fn push_header(opcode: Opcode, payload_bytes: usize, mask_bit: u8, out: &mut Vec
 }
 
 fn apply_mask(payload: &mut [u8], mask: [u8; 4]) {
-    let wide = u64::from_ne_bytes([mask[0], mask[1], mask[2], mask[3], mask[0], mask[1], mask[2], mask[3]]);
+    let wide = u64::from_ne_bytes([
+        mask[0], mask[1], mask[2], mask[3], mask[0], mask[1], mask[2], mask[3],
+    ]);
     let mut chunks = payload.chunks_exact_mut(8);
     for chunk in &mut chunks {
         let mut word = [0; 8];
@@ -130,12 +134,20 @@ struct Header {
 impl Header {
     /// Returns `None` if more bytes are needed.
     fn parse(bytes: &[u8], sender: Sender) -> Result<Option<Self>> {
-        let [first, second, rest @ ..] = bytes else { return Ok(None) };
+        let [first, second, rest @ ..] = bytes else {
+            return Ok(None);
+        };
         ensure!(first & 0x80 != 0, "fragmented frames are not expected");
-        ensure!(first & 0x70 == 0, "a reserved bit is set, though no extension was agreed");
+        ensure!(
+            first & 0x70 == 0,
+            "a reserved bit is set, though no extension was agreed"
+        );
         let opcode = Opcode::from_bits(first & 0x0F)?;
         let masked = second & 0x80 != 0;
-        ensure!(masked == (sender == Sender::Client), "{sender:?} frame, masked: {masked}");
+        ensure!(
+            masked == (sender == Sender::Client),
+            "{sender:?} frame, masked: {masked}"
+        );
 
         let (payload_bytes, rest) = match second & 0x7F {
             126 => match rest {
@@ -158,7 +170,12 @@ impl Header {
             payload_bytes <= FRAME_BYTES_MAX - header_bytes,
             "frame of {payload_bytes} bytes: at most {FRAME_BYTES_MAX} are expected"
         );
-        Ok(Some(Self { opcode, mask, bytes: header_bytes, payload_bytes }))
+        Ok(Some(Self {
+            opcode,
+            mask,
+            bytes: header_bytes,
+            payload_bytes,
+        }))
     }
 }
 
@@ -187,9 +204,17 @@ mod tests {
     #[test]
     fn reads_the_samples_of_rfc_6455() {
         let unmasked = vec![0x81, 0x05, 0x48, 0x65, 0x6c, 0x6c, 0x6f];
-        assert_eq!(decode_all(unmasked, Sender::Server).unwrap().0, [(Opcode::Text, b"Hello".to_vec())]);
-        let masked = vec![0x81, 0x85, 0x37, 0xfa, 0x21, 0x3d, 0x7f, 0x9f, 0x4d, 0x51, 0x58];
-        assert_eq!(decode_all(masked, Sender::Client).unwrap().0, [(Opcode::Text, b"Hello".to_vec())]);
+        assert_eq!(
+            decode_all(unmasked, Sender::Server).unwrap().0,
+            [(Opcode::Text, b"Hello".to_vec())]
+        );
+        let masked = vec![
+            0x81, 0x85, 0x37, 0xfa, 0x21, 0x3d, 0x7f, 0x9f, 0x4d, 0x51, 0x58,
+        ];
+        assert_eq!(
+            decode_all(masked, Sender::Client).unwrap().0,
+            [(Opcode::Text, b"Hello".to_vec())]
+        );
     }
 
     #[test]
@@ -198,9 +223,14 @@ mod tests {
             let payload: Vec<u8> = (0..length).map(|i| (i % 251) as u8).collect();
             let mut masked = Vec::new();
             push_client_frame(Opcode::Binary, &payload, &mut masked);
-            assert_eq!(decode_all(masked, Sender::Client).unwrap().0, [(Opcode::Binary, payload.clone())]);
             assert_eq!(
-                decode_all(server_frame(&payload), Sender::Server).unwrap().0,
+                decode_all(masked, Sender::Client).unwrap().0,
+                [(Opcode::Binary, payload.clone())]
+            );
+            assert_eq!(
+                decode_all(server_frame(&payload), Sender::Server)
+                    .unwrap()
+                    .0,
                 [(Opcode::Text, payload)]
             );
         }
@@ -212,13 +242,21 @@ mod tests {
             let whole = server_frame(&vec![b'x'; length]);
             let mut masked = Vec::new();
             push_client_frame(Opcode::Text, &vec![b'x'; length], &mut masked);
-            for cut in (0..20).chain([whole.len() - 1]).filter(|cut| *cut < whole.len()) {
+            for cut in (0..20)
+                .chain([whole.len() - 1])
+                .filter(|cut| *cut < whole.len())
+            {
                 let mut bytes = server_frame(b"first");
                 let complete = bytes.len();
                 bytes.extend_from_slice(&whole[..cut]);
                 let (frames, consumed) = decode_all(bytes, Sender::Server).unwrap();
                 assert_eq!((frames.len(), consumed), (1, complete));
-                assert_eq!(decode_all(masked[..cut].to_vec(), Sender::Client).unwrap().1, 0);
+                assert_eq!(
+                    decode_all(masked[..cut].to_vec(), Sender::Client)
+                        .unwrap()
+                        .1,
+                    0
+                );
             }
         }
     }
@@ -232,7 +270,10 @@ mod tests {
         for bytes in [fragment, compressed, continuation, masked_by_server] {
             assert!(decode_all(bytes, Sender::Server).is_err());
         }
-        assert!(decode_all(vec![0x81, 0x00], Sender::Client).is_err(), "unmasked by a client");
+        assert!(
+            decode_all(vec![0x81, 0x00], Sender::Client).is_err(),
+            "unmasked by a client"
+        );
     }
 
     #[test]
@@ -240,9 +281,16 @@ mod tests {
         let header_bytes = 10;
         let longest = server_frame(&vec![0; FRAME_BYTES_MAX - header_bytes]);
         assert_eq!(longest.len(), FRAME_BYTES_MAX);
-        assert_eq!(decode_all(longest, Sender::Server).unwrap().1, FRAME_BYTES_MAX);
+        assert_eq!(
+            decode_all(longest, Sender::Server).unwrap().1,
+            FRAME_BYTES_MAX
+        );
         assert!(
-            decode_all(server_frame(&vec![0; FRAME_BYTES_MAX - header_bytes + 1]), Sender::Server).is_err()
+            decode_all(
+                server_frame(&vec![0; FRAME_BYTES_MAX - header_bytes + 1]),
+                Sender::Server
+            )
+            .is_err()
         );
     }
 }

@@ -42,7 +42,11 @@ pub fn request(host: &str, target: &str, subprotocol: &str) -> String {
 /// Returns the response head that accepts `upgrade`, with the first subprotocol offered.
 pub fn response(upgrade: &Upgrade) -> String {
     let accept = accept_key(&upgrade.key);
-    let subprotocol = match upgrade.subprotocol.as_deref().and_then(|offer| offer.split(',').next()) {
+    let subprotocol = match upgrade
+        .subprotocol
+        .as_deref()
+        .and_then(|offer| offer.split(',').next())
+    {
         Some(name) => format!("Sec-WebSocket-Protocol: {}\r\n", name.trim()),
         None => String::new(),
     };
@@ -59,11 +63,20 @@ pub fn response(upgrade: &Upgrade) -> String {
 pub fn parse_request(bytes: &[u8]) -> Result<Option<Upgrade>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
-    let Some(head_bytes) = head_length(request.parse(bytes)?, bytes.len())? else { return Ok(None) };
-    let key = header(request.headers, "Sec-WebSocket-Key")?.context("not a WebSocket request")?.to_owned();
+    let Some(head_bytes) = head_length(request.parse(bytes)?, bytes.len())? else {
+        return Ok(None);
+    };
+    let key = header(request.headers, "Sec-WebSocket-Key")?
+        .context("not a WebSocket request")?
+        .to_owned();
     let subprotocol = header(request.headers, "Sec-WebSocket-Protocol")?.map(str::to_owned);
     let target = request.path.unwrap_or_default().to_owned();
-    Ok(Some(Upgrade { target, key, subprotocol, head_bytes }))
+    Ok(Some(Upgrade {
+        target,
+        key,
+        subprotocol,
+        head_bytes,
+    }))
 }
 
 /// Parses the response to [`request`] from the start of `bytes`. Returns the length of its head, or `None` if
@@ -74,13 +87,18 @@ pub fn parse_request(bytes: &[u8]) -> Result<Option<Upgrade>> {
 pub fn parse_response(bytes: &[u8], subprotocol: &str) -> Result<Option<usize>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
-    let Some(head_bytes) = head_length(response.parse(bytes)?, bytes.len())? else { return Ok(None) };
+    let Some(head_bytes) = head_length(response.parse(bytes)?, bytes.len())? else {
+        return Ok(None);
+    };
     match response.code {
         Some(101) => {}
         code => bail!("the handshake was answered by status {code:?}"),
     }
     let accept = header(response.headers, "Sec-WebSocket-Accept")?;
-    ensure!(accept == Some(&accept_key(CLIENT_KEY)), "the answer holds a wrong Sec-WebSocket-Accept");
+    ensure!(
+        accept == Some(&accept_key(CLIENT_KEY)),
+        "the answer holds a wrong Sec-WebSocket-Accept"
+    );
     let selected = header(response.headers, "Sec-WebSocket-Protocol")?;
     ensure!(
         selected.unwrap_or_default() == subprotocol,
@@ -94,13 +112,20 @@ fn head_length(status: httparse::Status<usize>, available_bytes: usize) -> Resul
         httparse::Status::Complete(length) => Some(length),
         httparse::Status::Partial => None,
     };
-    ensure!(length.unwrap_or(available_bytes) <= HEAD_BYTES_MAX, "a head longer than {HEAD_BYTES_MAX} bytes");
+    ensure!(
+        length.unwrap_or(available_bytes) <= HEAD_BYTES_MAX,
+        "a head longer than {HEAD_BYTES_MAX} bytes"
+    );
     Ok(length)
 }
 
 fn header<'a>(headers: &[httparse::Header<'a>], name: &str) -> Result<Option<&'a str>> {
-    let found = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-    Ok(found.map(|header| std::str::from_utf8(header.value)).transpose()?)
+    let found = headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case(name));
+    Ok(found
+        .map(|header| std::str::from_utf8(header.value))
+        .transpose()?)
 }
 
 fn accept_key(key: &str) -> String {
@@ -116,12 +141,19 @@ mod tests {
 
     #[test]
     fn derives_the_accept_key_of_rfc_6455() {
-        assert_eq!(accept_key("dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        assert_eq!(
+            accept_key("dGhlIHNhbXBsZSBub25jZQ=="),
+            "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+        );
     }
 
     #[test]
     fn both_ends_agree() {
-        let sent = request("127.0.0.1:80", "/client/hubs/bench?access_token=t", "json.webpubsub.azure.v1");
+        let sent = request(
+            "127.0.0.1:80",
+            "/client/hubs/bench?access_token=t",
+            "json.webpubsub.azure.v1",
+        );
         let upgrade = parse_request(sent.as_bytes()).unwrap().unwrap();
         assert_eq!(upgrade.target, "/client/hubs/bench?access_token=t");
         assert_eq!(upgrade.head_bytes, sent.len());
@@ -137,15 +169,27 @@ mod tests {
     #[test]
     fn a_refused_upgrade_is_an_error() {
         let refusal = b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n";
-        assert!(parse_response(refusal, "json.webpubsub.azure.v1").unwrap_err().to_string().contains("401"));
+        assert!(
+            parse_response(refusal, "json.webpubsub.azure.v1")
+                .unwrap_err()
+                .to_string()
+                .contains("401")
+        );
     }
 
     #[test]
     fn accepts_the_longest_head_and_refuses_one_byte_more() {
         let fixed = request("", "/", "p").len() - 1;
         let fitting = "/".repeat(HEAD_BYTES_MAX - fixed);
-        assert!(parse_request(request("", &fitting, "p").as_bytes()).unwrap().is_some());
+        assert!(
+            parse_request(request("", &fitting, "p").as_bytes())
+                .unwrap()
+                .is_some()
+        );
         assert!(parse_request(request("", &(fitting + "/"), "p").as_bytes()).is_err());
-        assert!(parse_request(&vec![b'G'; HEAD_BYTES_MAX + 1]).is_err(), "endless and incomplete");
+        assert!(
+            parse_request(&vec![b'G'; HEAD_BYTES_MAX + 1]).is_err(),
+            "endless and incomplete"
+        );
     }
 }

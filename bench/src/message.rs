@@ -57,12 +57,30 @@ pub enum Downstream {
 
 /// Writes a publish of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held.
 pub fn write_publish(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    write_request(("sendToGroup", "group", GROUP), ack_id, stamp, payload_bytes, out);
+    write_request(
+        ("sendToGroup", "group", GROUP),
+        ack_id,
+        stamp,
+        payload_bytes,
+        out,
+    );
 }
 
 /// Like [`write_publish`], to another group. Its name is not escaped.
-pub fn write_publish_to(group: &str, ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    write_request(("sendToGroup", "group", group), ack_id, stamp, payload_bytes, out);
+pub fn write_publish_to(
+    group: &str,
+    ack_id: u64,
+    stamp: Stamp,
+    payload_bytes: usize,
+    out: &mut Vec<u8>,
+) {
+    write_request(
+        ("sendToGroup", "group", group),
+        ack_id,
+        stamp,
+        payload_bytes,
+        out,
+    );
 }
 
 /// Writes a user event of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held.
@@ -74,22 +92,29 @@ pub fn write_event(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Ve
 pub fn write_publish_with_id(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
     write_publish(ack_id, stamp, payload_bytes, out);
     let Stamp { publisher, number } = stamp;
-    extend_object(&format!(r#""metadata":{{"{MESSAGE_ID_KEY}":"{publisher}-{number}"}}"#), out);
+    extend_object(
+        &format!(r#""metadata":{{"{MESSAGE_ID_KEY}":"{publisher}-{number}"}}"#),
+        out,
+    );
 }
 
 /// Like [`write_event`], but writes an invocation whose id is `id`.
 pub fn write_invocation(id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
     let data = stamp.to_payload(payload_bytes);
-    let head = format!(r#""type":"invoke","invocationId":"{id}","target":"event","event":"{EVENT}""#);
+    let head =
+        format!(r#""type":"invoke","invocationId":"{id}","target":"event","event":"{EVENT}""#);
     *out = format!(r#"{{{head},"dataType":"text","data":"{data}"}}"#).into_bytes();
 }
 
 /// Like [`write_publish`], but writes a transaction of [`TRANSACTION_MESSAGES`] such publishes.
 pub fn write_transaction(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
-    let item =
-        format!(r#"{{"group":"{GROUP}","dataType":"text","data":"{}"}}"#, stamp.to_payload(payload_bytes));
+    let item = format!(
+        r#"{{"group":"{GROUP}","dataType":"text","data":"{}"}}"#,
+        stamp.to_payload(payload_bytes)
+    );
     let items = [item.as_str(); TRANSACTION_MESSAGES as usize].join(",");
-    *out = format!(r#"{{"type":"transaction","ackId":{ack_id},"messages":[{items}]}}"#).into_bytes();
+    *out =
+        format!(r#"{{"type":"transaction","ackId":{ack_id},"messages":[{items}]}}"#).into_bytes();
 }
 
 /// Adds a property to the JSON object in `out`.
@@ -107,7 +132,15 @@ fn write_request(
 ) {
     let mut digits = itoa::Buffer::new();
     out.clear();
-    for part in [r#"{"type":""#, kind, r#"",""#, key, r#"":""#, name, r#"","ackId":"#] {
+    for part in [
+        r#"{"type":""#,
+        kind,
+        r#"",""#,
+        key,
+        r#"":""#,
+        name,
+        r#"","ackId":"#,
+    ] {
         out.extend_from_slice(part.as_bytes());
     }
     out.extend_from_slice(digits.format(ack_id).as_bytes());
@@ -147,33 +180,54 @@ impl Downstream {
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let sequence_id = std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()?;
         let data = memmem::find(rest, br#""data":""#)? + br#""data":""#.len();
-        Some(Self::Delivery { sequence_id, stamp: Stamp::parse(&rest[data..])? })
+        Some(Self::Delivery {
+            sequence_id,
+            stamp: Stamp::parse(&rest[data..])?,
+        })
     }
 
     fn parse_any(text: &[u8]) -> Result<Self> {
-        let fields: Fields<'_> = serde_json::from_slice(text).context("the server sent no JSON message")?;
+        let fields: Fields<'_> =
+            serde_json::from_slice(text).context("the server sent no JSON message")?;
         match fields.kind {
             "ack" => {
                 let ack_id = fields.ack_id.context("an ack without an ackId")?;
                 let error = fields.error.map_or("no error", RawValue::get);
-                ensure!(fields.success == Some(true), "request {ack_id} was refused: {error}");
+                ensure!(
+                    fields.success == Some(true),
+                    "request {ack_id} was refused: {error}"
+                );
                 Ok(Self::Ack { ack_id })
             }
             "streamAck" => {
-                let expected = fields.expected_sequence_id.context("a streamAck without a number")?;
-                Ok(Self::Ack { ack_id: expected.saturating_sub(1) })
+                let expected = fields
+                    .expected_sequence_id
+                    .context("a streamAck without a number")?;
+                Ok(Self::Ack {
+                    ack_id: expected.saturating_sub(1),
+                })
             }
-            "streamNack" | "streamClosed" => bail!("a stream failed: {}", String::from_utf8_lossy(text)),
-            "message" if fields.data.is_some_and(|data| data.get().starts_with('{')) => Ok(Self::Other),
+            "streamNack" | "streamClosed" => {
+                bail!("a stream failed: {}", String::from_utf8_lossy(text))
+            }
+            "message" if fields.data.is_some_and(|data| data.get().starts_with('{')) => {
+                Ok(Self::Other)
+            }
             "message" => {
-                let sequence_id = fields.sequence_id.context("a delivery without a sequenceId")?;
-                let stamp = fields.stamp().context("a delivery that was not published here")?;
+                let sequence_id = fields
+                    .sequence_id
+                    .context("a delivery without a sequenceId")?;
+                let stamp = fields
+                    .stamp()
+                    .context("a delivery that was not published here")?;
                 Ok(Self::Delivery { sequence_id, stamp })
             }
             "invokeResponse" => {
                 let error = fields.error.map_or("no error", RawValue::get);
                 Ok(Self::Response {
-                    stamp: fields.stamp().with_context(|| format!("an invocation failed: {error}"))?,
+                    stamp: fields
+                        .stamp()
+                        .with_context(|| format!("an invocation failed: {error}"))?,
                 })
             }
             "system" => match fields.event {
@@ -188,7 +242,12 @@ impl Downstream {
 impl Stamp {
     /// Returns a payload of `bytes` bytes that starts with the stamp.
     pub fn to_payload(self, bytes: usize) -> String {
-        format!("{:04x}{:012x}{}", self.publisher, self.number, "x".repeat(bytes.saturating_sub(STAMP_BYTES)))
+        format!(
+            "{:04x}{:012x}{}",
+            self.publisher,
+            self.number,
+            "x".repeat(bytes.saturating_sub(STAMP_BYTES))
+        )
     }
 
     /// Reads the stamp at the start of a payload.
@@ -226,13 +285,22 @@ impl Fields<'_> {
 mod tests {
     use super::*;
 
-    const STAMP: Stamp = Stamp { publisher: 3, number: 0x1f };
+    const STAMP: Stamp = Stamp {
+        publisher: 3,
+        number: 0x1f,
+    };
 
     #[test]
     fn reads_a_delivery_with_its_sequence_id_first_or_last() {
-        let expected = Downstream::Delivery { sequence_id: 302, stamp: STAMP };
+        let expected = Downstream::Delivery {
+            sequence_id: 302,
+            stamp: STAMP,
+        };
         let first = br#"{"sequenceId":302,"type":"message","from":"group","group":"bench","dataType":"text","data":"000300000000001fxx"}"#;
-        assert_eq!(Downstream::parse_leading_sequence_id(first).unwrap(), expected);
+        assert_eq!(
+            Downstream::parse_leading_sequence_id(first).unwrap(),
+            expected
+        );
         assert_eq!(Downstream::parse(first).unwrap(), expected);
         let last = br#"{"type":"message","from":"group","group":"bench","fromUserId":null,"dataType":"text","data":"000300000000001f","sequenceId":302}"#;
         assert_eq!(Downstream::parse(last).unwrap(), expected);
@@ -243,18 +311,35 @@ mod tests {
         let connected = br#"{"type":"system","event":"connected","userId":null,"connectionId":"c","reconnectionToken":"r"}"#;
         assert_eq!(Downstream::parse(connected).unwrap(), Downstream::Connected);
         let ack = br#"{"type":"ack","ackId":18446744073709551615,"success":true}"#;
-        assert_eq!(Downstream::parse(ack).unwrap(), Downstream::Ack { ack_id: u64::MAX });
-        assert_eq!(Downstream::parse(br#"{"type":"pong"}"#).unwrap(), Downstream::Other);
+        assert_eq!(
+            Downstream::parse(ack).unwrap(),
+            Downstream::Ack { ack_id: u64::MAX }
+        );
+        assert_eq!(
+            Downstream::parse(br#"{"type":"pong"}"#).unwrap(),
+            Downstream::Other
+        );
     }
 
     #[test]
     fn refuses_errors_and_unknown_messages() {
         let refused =
             br#"{"type":"ack","ackId":1,"success":false,"error":{"name":"Forbidden","message":"no"}}"#;
-        assert!(Downstream::parse(refused).unwrap_err().to_string().contains("Forbidden"));
+        assert!(
+            Downstream::parse(refused)
+                .unwrap_err()
+                .to_string()
+                .contains("Forbidden")
+        );
         assert!(Downstream::parse(br#"{"sequenceId":1,"type":"message","data":"short"}"#).is_err());
-        assert!(Downstream::parse(br#"{"type":"message","data":"000300000000001f"}"#).is_err(), "no id");
-        assert!(Downstream::parse(br#"{"type":"system","event":"disconnected","message":"m"}"#).is_err());
+        assert!(
+            Downstream::parse(br#"{"type":"message","data":"000300000000001f"}"#).is_err(),
+            "no id"
+        );
+        assert!(
+            Downstream::parse(br#"{"type":"system","event":"disconnected","message":"m"}"#)
+                .is_err()
+        );
         assert!(Downstream::parse(b"").is_err());
     }
 

@@ -24,7 +24,11 @@ pub struct Spread {
 
 impl From<crate::stats::Summary> for Spread {
     fn from(summary: crate::stats::Summary) -> Self {
-        Self { minimum: summary.minimum, median: summary.median, maximum: summary.maximum }
+        Self {
+            minimum: summary.minimum,
+            median: summary.median,
+            maximum: summary.maximum,
+        }
     }
 }
 
@@ -69,11 +73,18 @@ pub fn bars(charts: &[BarChart]) -> String {
             svg += &text(left - 8.0, y, r#"text-anchor="end""#, &bar.label);
             match &bar.value {
                 Ok(value) => {
-                    let colour = if bar.is_highlighted { COLOURS[0] } else { MUTED };
+                    let colour = if bar.is_highlighted {
+                        COLOURS[0]
+                    } else {
+                        MUTED
+                    };
                     let paint = format!(r#"stroke="{colour}" stroke-width="14""#);
                     svg += &line((left, y - 4.0), (x(value.median), y - 4.0), &paint);
-                    svg +=
-                        &line((x(value.minimum), y - 4.0), (x(value.maximum), y - 4.0), r#"class="range""#);
+                    svg += &line(
+                        (x(value.minimum), y - 4.0),
+                        (x(value.maximum), y - 4.0),
+                        r#"class="range""#,
+                    );
                     svg += &text(x(top) + 6.0, y, "", &number(value.median));
                 }
                 Err(reason) => svg += &text(left, y, r#"font-style="italic" opacity=".7""#, reason),
@@ -92,25 +103,42 @@ pub fn lines(charts: &[LineChart]) -> String {
     let mut colours = BTreeMap::new();
     for chart in charts {
         bottom += height + 92.0;
-        svg += &text(12.0, bottom - height - 20.0, r#"class="title""#, &chart.title);
+        svg += &text(
+            12.0,
+            bottom - height - 20.0,
+            r#"class="title""#,
+            &chart.title,
+        );
         let top = largest(chart.lines.iter().flat_map(|(_, values)| values));
         let magnitude = 10_f64.powf((top / 4.0).log10().floor());
         let tick = (top / 4.0 / magnitude).ceil() * magnitude;
-        let x = |step: usize| left + (right - left) * (step as f64 + 0.5) / chart.steps.len() as f64;
+        let x =
+            |step: usize| left + (right - left) * (step as f64 + 0.5) / chart.steps.len() as f64;
         let y = |value: f64| bottom - height * value / (4.0 * tick);
         for value in (0..=4).map(|index| f64::from(index) * tick) {
             svg += &line((left, y(value)), (right, y(value)), r#"class="grid""#);
-            svg += &text(left - 8.0, y(value) + 4.0, r#"text-anchor="end""#, &number(value));
+            svg += &text(
+                left - 8.0,
+                y(value) + 4.0,
+                r#"text-anchor="end""#,
+                &number(value),
+            );
         }
         for (step, label) in chart.steps.iter().enumerate() {
             svg += &text(x(step), bottom + 18.0, r#"text-anchor="middle""#, label);
         }
-        svg += &text((left + right) / 2.0, bottom + 38.0, r#"text-anchor="middle""#, &chart.axis);
+        svg += &text(
+            (left + right) / 2.0,
+            bottom + 38.0,
+            r#"text-anchor="middle""#,
+            &chart.axis,
+        );
         for (index, (name, values)) in chart.lines.iter().enumerate() {
             let next_colour = COLOURS[colours.len() % COLOURS.len()];
             let colour = *colours.entry(name).or_insert(next_colour);
-            let paint =
-                |width: u32| format!(r#"stroke="{colour}" stroke-width="{width}" stroke-linecap="round""#);
+            let paint = |width: u32| {
+                format!(r#"stroke="{colour}" stroke-width="{width}" stroke-linecap="round""#)
+            };
             let legend = bottom - height + ROW_HEIGHT * index as f64;
             svg += &line((right + 16.0, legend), (right + 32.0, legend), &paint(3));
             svg += &text(right + 40.0, legend + 4.0, "", name);
@@ -119,7 +147,11 @@ pub fn lines(charts: &[LineChart]) -> String {
                 let point = (x(step), y(value.median));
                 svg += &line(previous.replace(point).unwrap_or(point), point, &paint(2));
                 svg += &line(point, point, &paint(7));
-                svg += &line((point.0, y(value.minimum)), (point.0, y(value.maximum)), &paint(1));
+                svg += &line(
+                    (point.0, y(value.minimum)),
+                    (point.0, y(value.maximum)),
+                    &paint(1),
+                );
             }
         }
     }
@@ -165,21 +197,52 @@ mod tests {
     use super::*;
 
     fn exactly(value: f64) -> Spread {
-        Spread { minimum: value, median: value, maximum: value }
+        Spread {
+            minimum: value,
+            median: value,
+            maximum: value,
+        }
     }
 
     #[test]
     fn formats_numbers_by_their_size() {
         let formatted = [0.432, 9.999, 42.04, 99.99, 1234.0, 123_456.0, 1_234_567.0].map(number);
-        assert_eq!(formatted, ["0.43", "10.0", "42.0", "100", "1,234", "123,456", "1,234,567"]);
+        assert_eq!(
+            formatted,
+            [
+                "0.43",
+                "10.0",
+                "42.0",
+                "100",
+                "1,234",
+                "123,456",
+                "1,234,567"
+            ]
+        );
     }
 
     #[test]
     fn bars_are_proportional_and_labels_are_escaped() {
-        let bar = |value| Bar { label: "a<b".to_owned(), value, is_highlighted: false };
-        let rows = vec![bar(Ok(exactly(1.0))), bar(Ok(exactly(4.0))), bar(Err("no resume".to_owned()))];
-        let svg = bars(&[BarChart { title: String::new(), bars: rows }]);
-        for part in ["M210.0 44.0L320.0 44.0", "M210.0 64.0L650.0 64.0", "a&lt;b", "no resume"] {
+        let bar = |value| Bar {
+            label: "a<b".to_owned(),
+            value,
+            is_highlighted: false,
+        };
+        let rows = vec![
+            bar(Ok(exactly(1.0))),
+            bar(Ok(exactly(4.0))),
+            bar(Err("no resume".to_owned())),
+        ];
+        let svg = bars(&[BarChart {
+            title: String::new(),
+            bars: rows,
+        }]);
+        for part in [
+            "M210.0 44.0L320.0 44.0",
+            "M210.0 64.0L650.0 64.0",
+            "a&lt;b",
+            "no resume",
+        ] {
             assert!(svg.contains(part), "{part} is not in {svg}");
         }
     }

@@ -37,7 +37,10 @@ impl Poller {
     /// # Errors
     /// Fails if file descriptors run out.
     pub fn new() -> Result<Self> {
-        Ok(Self { poll: Poll::new()?, events: Events::with_capacity(EVENTS_MAX) })
+        Ok(Self {
+            poll: Poll::new()?,
+            events: Events::with_capacity(EVENTS_MAX),
+        })
     }
 
     /// Adds a nonblocking socket; it leaves the set when it is closed.
@@ -46,7 +49,10 @@ impl Poller {
     /// Out of kernel memory.
     pub fn add(&self, socket: &impl AsRawFd, token: usize) -> Result<()> {
         let source = &mut SourceFd(&socket.as_raw_fd());
-        Ok(self.poll.registry().register(source, Token(token), Interest::READABLE)?)
+        Ok(self
+            .poll
+            .registry()
+            .register(source, Token(token), Interest::READABLE)?)
     }
 
     /// Waits until a socket is readable or closed, or until `timeout` if there is one. Replaces the contents
@@ -62,13 +68,20 @@ impl Poller {
             Err(error) => return Err(error.into()),
         }
         let events = self.events.iter();
-        ready.extend(events.map(|event| Ready { token: event.token().0, is_closed: event.is_read_closed() }));
+        ready.extend(events.map(|event| Ready {
+            token: event.token().0,
+            is_closed: event.is_read_closed(),
+        }));
         Ok(())
     }
 
     /// Makes the next wait report `socket` again if it is still readable or closed.
     fn rearm(&self, socket: &TcpStream, token: usize) -> io::Result<()> {
-        self.poll.registry().reregister(&mut SourceFd(&socket.as_raw_fd()), Token(token), Interest::READABLE)
+        self.poll.registry().reregister(
+            &mut SourceFd(&socket.as_raw_fd()),
+            Token(token),
+            Interest::READABLE,
+        )
     }
 }
 
@@ -123,7 +136,10 @@ impl ReadBuffer {
 
 /// Returns true if the error means that the peer closed or reset the connection.
 pub fn is_peer_gone(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+    matches!(
+        error.kind(),
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+    )
 }
 
 #[cfg(test)]
@@ -138,15 +154,27 @@ mod tests {
     fn received_before_close(length: usize) -> usize {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        listener.accept().unwrap().0.write_all(&vec![0; length]).unwrap();
+        listener
+            .accept()
+            .unwrap()
+            .0
+            .write_all(&vec![0; length])
+            .unwrap();
         socket.set_nonblocking(true).unwrap();
         let (mut poller, mut buffer) = (Poller::new().unwrap(), ReadBuffer(Box::new([0; 16])));
         poller.add(&socket, 7).unwrap();
         let (mut ready, mut received) = (Vec::new(), 0);
         loop {
-            poller.wait(Some(Duration::from_secs(60)), &mut ready).unwrap();
-            let &[event] = ready.as_slice() else { panic!("the socket is not reported again") };
-            match buffer.receive(&poller, event, &socket, &mut Vec::new()).unwrap() {
+            poller
+                .wait(Some(Duration::from_secs(60)), &mut ready)
+                .unwrap();
+            let &[event] = ready.as_slice() else {
+                panic!("the socket is not reported again")
+            };
+            match buffer
+                .receive(&poller, event, &socket, &mut Vec::new())
+                .unwrap()
+            {
                 Received::Bytes(bytes) => received += bytes.len(),
                 Received::Nothing => {}
                 Received::Closed => return received,

@@ -24,7 +24,10 @@ pub enum Server {
     /// This program's own `baseline`.
     Baseline,
     /// The gateway's binary, with further arguments for its `serve`.
-    Gateway { binary: PathBuf, arguments: Vec<String> },
+    Gateway {
+        binary: PathBuf,
+        arguments: Vec<String>,
+    },
 }
 
 /// A server that is ready. Dropping it kills the process.
@@ -47,7 +50,11 @@ impl Server {
     ///
     /// # Errors
     /// See [`Server::start`].
-    pub fn start_limited(&self, core: Option<usize>, descriptors_max: Option<u32>) -> Result<RunningServer> {
+    pub fn start_limited(
+        &self,
+        core: Option<usize>,
+        descriptors_max: Option<u32>,
+    ) -> Result<RunningServer> {
         let mut command = match self {
             Self::Baseline => {
                 let mut command = Command::new(std::env::current_exe()?);
@@ -58,10 +65,15 @@ impl Server {
                 let mut command = Command::new(binary);
                 if let Some(max) = descriptors_max {
                     command = Command::new("sh");
-                    command.args(["-c", &format!(r#"ulimit -n {max} && exec "$0" "$@""#)]).arg(binary);
+                    command
+                        .args(["-c", &format!(r#"ulimit -n {max} && exec "$0" "$@""#)])
+                        .arg(binary);
                 }
                 // A `--store` argument overrides this default.
-                command.arg("serve").args(arguments).env("ONCEWIRE_STORE", "memory");
+                command
+                    .arg("serve")
+                    .args(arguments)
+                    .env("ONCEWIRE_STORE", "memory");
                 command.env("ONCEWIRE_PRINT_CONNECTION_STRING", "true");
                 command
             }
@@ -93,7 +105,10 @@ impl RunningServer {
     pub fn stop(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         let status = self.child.wait()?;
-        ensure!(status.success(), "the server did not stop cleanly: {status}");
+        ensure!(
+            status.success(),
+            "the server did not stop cleanly: {status}"
+        );
         Ok(())
     }
 }
@@ -143,7 +158,11 @@ pub fn pin(core: usize) -> Result<()> {
 pub fn pin_to_cores(cores: &[usize]) -> Result<()> {
     let mut set = CpuSet::new();
     for &core in cores {
-        ensure!(core < CpuSet::MAX_CPU, "core {core}: at most {} are supported", CpuSet::MAX_CPU);
+        ensure!(
+            core < CpuSet::MAX_CPU,
+            "core {core}: at most {} are supported",
+            CpuSet::MAX_CPU
+        );
         set.set(core);
     }
     sched_setaffinity(None, &set).with_context(|| format!("cannot use the cores {cores:?}"))
@@ -175,7 +194,9 @@ pub fn allow_descriptors(count: u64) -> Result<()> {
 /// # Errors
 /// Fails if the core can't be used, or if `spawn` fails.
 pub fn spawn_on<T>(core: Option<usize>, spawn: impl FnOnce() -> std::io::Result<T>) -> Result<T> {
-    let Some(core) = core else { return Ok(spawn()?) };
+    let Some(core) = core else {
+        return Ok(spawn()?);
+    };
     #[cfg(target_os = "linux")]
     let own = sched_getaffinity(None)?;
     pin(core)?;
@@ -198,7 +219,9 @@ fn await_ready(stdout: ChildStdout) -> Result<Endpoint> {
     });
     match found.recv_timeout(READY_TIMEOUT) {
         Ok(line) => line.parse(),
-        Err(mpsc::RecvTimeoutError::Disconnected) => bail!("it closed its standard output or ended"),
+        Err(mpsc::RecvTimeoutError::Disconnected) => {
+            bail!("it closed its standard output or ended")
+        }
         Err(mpsc::RecvTimeoutError::Timeout) => {
             bail!("it printed no connection string within {READY_TIMEOUT:?}")
         }

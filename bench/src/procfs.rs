@@ -23,18 +23,27 @@ impl CpuTime {
         for entry in fs::read_dir(&directory).with_context(|| format!("cannot read {directory}"))? {
             let path = entry?.path();
             // A thread that ended since the directory was listed has no file any more.
-            let Ok(account) = fs::read_to_string(path.join("schedstat")) else { continue };
-            let thread = path.file_name().and_then(|name| name.to_str()).context("odd thread name")?;
+            let Ok(account) = fs::read_to_string(path.join("schedstat")) else {
+                continue;
+            };
+            let thread = path
+                .file_name()
+                .and_then(|name| name.to_str())
+                .context("odd thread name")?;
             threads.insert(thread.parse()?, parse_schedstat(&account)?);
         }
-        anyhow::ensure!(!threads.is_empty(), "no thread of process {pid} has a schedstat file");
+        anyhow::ensure!(
+            !threads.is_empty(),
+            "no thread of process {pid} has a schedstat file"
+        );
         Ok(Self(threads))
     }
 
     /// Returns the CPU time used since `earlier`, excluding threads that exited in between.
     pub fn since(&self, earlier: &Self) -> Duration {
-        let used =
-            |(thread, now): (&u32, &u64)| now.saturating_sub(earlier.0.get(thread).copied().unwrap_or(0));
+        let used = |(thread, now): (&u32, &u64)| {
+            now.saturating_sub(earlier.0.get(thread).copied().unwrap_or(0))
+        };
         Duration::from_nanos(self.0.iter().map(used).sum())
     }
 }
@@ -44,7 +53,10 @@ impl CpuTime {
 /// # Errors
 /// The process is gone.
 pub fn resident_bytes(pid: u32) -> Result<u64> {
-    parse_status_bytes(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:")
+    parse_status_bytes(
+        &fs::read_to_string(format!("/proc/{pid}/status"))?,
+        "VmRSS:",
+    )
 }
 
 /// The peak resident memory of a process, in bytes.
@@ -52,7 +64,10 @@ pub fn resident_bytes(pid: u32) -> Result<u64> {
 /// # Errors
 /// The process is gone.
 pub fn resident_bytes_max(pid: u32) -> Result<u64> {
-    parse_status_bytes(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")
+    parse_status_bytes(
+        &fs::read_to_string(format!("/proc/{pid}/status"))?,
+        "VmHWM:",
+    )
 }
 
 /// Returns the number of bytes that this process has written to storage.
@@ -61,8 +76,12 @@ pub fn resident_bytes_max(pid: u32) -> Result<u64> {
 /// Fails if the kernel has no I/O accounting.
 pub fn written_bytes() -> Result<u64> {
     let account = fs::read_to_string("/proc/self/io").context("cannot read /proc/self/io")?;
-    let bytes = account.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    Ok(bytes.context("/proc/self/io does not say write_bytes")?.parse()?)
+    let bytes = account
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "));
+    Ok(bytes
+        .context("/proc/self/io does not say write_bytes")?
+        .parse()?)
 }
 
 /// The machine a figure was taken on.
@@ -87,8 +106,14 @@ impl Machine {
         Ok(Self {
             cpu_model,
             cores,
-            kernel: fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned(),
-            load_average: load.split_whitespace().next().unwrap_or_default().to_owned(),
+            kernel: fs::read_to_string("/proc/sys/kernel/osrelease")?
+                .trim()
+                .to_owned(),
+            load_average: load
+                .split_whitespace()
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
         })
     }
 }
@@ -98,12 +123,18 @@ impl Machine {
 /// # Errors
 /// The text does not start with a number.
 pub fn parse_schedstat(account: &str) -> Result<u64> {
-    let on_cpu = account.split_whitespace().next().context("empty schedstat")?;
+    let on_cpu = account
+        .split_whitespace()
+        .next()
+        .context("empty schedstat")?;
     Ok(on_cpu.parse()?)
 }
 
 fn parse_status_bytes(status: &str, name: &'static str) -> Result<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).context(name)?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .context(name)?;
     let kilobytes: u64 = line.trim().trim_end_matches("kB").trim().parse()?;
     Ok(kilobytes * 1024)
 }
@@ -115,7 +146,12 @@ fn parse_cpuinfo(cpus: &str) -> (String, usize) {
             .filter(move |(key, _)| key.trim() == name)
             .map(|(_, value)| value.trim().to_owned())
     };
-    (values("model name").next().unwrap_or_else(|| "unknown".to_owned()), values("processor").count())
+    (
+        values("model name")
+            .next()
+            .unwrap_or_else(|| "unknown".to_owned()),
+        values("processor").count(),
+    )
 }
 
 #[cfg(test)]
@@ -124,12 +160,16 @@ mod tests {
 
     #[test]
     fn reads_the_kernels_formats() {
-        assert_eq!(parse_schedstat("539908335 6960131 118\n").unwrap(), 539_908_335);
+        assert_eq!(
+            parse_schedstat("539908335 6960131 118\n").unwrap(),
+            539_908_335
+        );
         let status = "VmPeak:\t 50000 kB\nVmHWM:\t 4096 kB\nVmRSS:\t    2048 kB\n";
         assert_eq!(parse_status_bytes(status, "VmRSS:").unwrap(), 2 << 20);
         assert_eq!(parse_status_bytes(status, "VmHWM:").unwrap(), 4 << 20);
         assert!(parse_status_bytes(status, "VmSwap:").is_err());
-        let cpus = "processor\t: 0\nmodel name\t: Fast One\n\nprocessor\t: 1\nmodel name\t: Fast One\n";
+        let cpus =
+            "processor\t: 0\nmodel name\t: Fast One\n\nprocessor\t: 1\nmodel name\t: Fast One\n";
         assert_eq!(parse_cpuinfo(cpus), ("Fast One".to_owned(), 2));
     }
 

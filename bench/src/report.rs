@@ -24,7 +24,13 @@ pub struct Figure {
 pub fn write_figures(about: &str, machine: &Machine, figures: &[Figure]) -> Result<()> {
     let mut out = io::stderr();
     write_titles(&mut out, about, machine)?;
-    figures.iter().try_for_each(|Figure { name, unit, summary }| write_row(&mut out, name, unit, summary, 2))
+    figures.iter().try_for_each(
+        |Figure {
+             name,
+             unit,
+             summary,
+         }| write_row(&mut out, name, unit, summary, 2),
+    )
 }
 
 /// Returns this process's command line.
@@ -47,12 +53,22 @@ pub fn print_json(report: &impl Serialize) -> Result<()> {
 /// # Errors
 /// `out` is closed.
 pub fn write_titles(out: &mut impl Write, about: &str, machine: &Machine) -> Result<()> {
-    let Machine { cpu_model, cores, kernel, load_average } = machine;
+    let Machine {
+        cpu_model,
+        cores,
+        kernel,
+        load_average,
+    } = machine;
     writeln!(out, "\n{about}")?;
-    writeln!(out, "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}")?;
+    writeln!(
+        out,
+        "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}"
+    )?;
     write!(out, "{:<16}{:<9}", "", "")?;
     let titles = ["minimum", "quartile", "median", "quartile", "maximum"];
-    titles.iter().try_for_each(|title| write!(out, "{title:>10}"))?;
+    titles
+        .iter()
+        .try_for_each(|title| write!(out, "{title:>10}"))?;
     Ok(writeln!(out)?)
 }
 
@@ -68,7 +84,13 @@ pub fn write_row(
     decimals: usize,
 ) -> Result<()> {
     write!(out, "{:<25}", format!("{name:<16}{side}"))?;
-    let Summary { minimum, lower_quartile, median, upper_quartile, maximum } = summary;
+    let Summary {
+        minimum,
+        lower_quartile,
+        median,
+        upper_quartile,
+        maximum,
+    } = summary;
     for value in [minimum, lower_quartile, median, upper_quartile, maximum] {
         write!(out, "{value:>10.decimals$}")?;
     }
@@ -80,10 +102,17 @@ pub fn write_row(
 /// # Errors
 /// Fails if the file can't be read or written, or lacks a marker.
 pub fn replace_section(file: &Path, name: &str, text: &str) -> Result<()> {
-    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
-    let page = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let (begin, end) = (
+        format!("<!-- {name}: begin -->"),
+        format!("<!-- {name}: end -->"),
+    );
+    let page =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let missing = |marker: &str| format!("{} has no {marker}", file.display());
     let (before, rest) = page.split_once(&begin).with_context(|| missing(&begin))?;
     let (_, after) = rest.split_once(&end).with_context(|| missing(&end))?;
-    Ok(std::fs::write(file, format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim()))?)
+    Ok(std::fs::write(
+        file,
+        format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim()),
+    )?)
 }

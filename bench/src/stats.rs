@@ -75,30 +75,64 @@ mod tests {
 
     #[test]
     fn percentiles_use_the_nearest_rank() {
-        let times = |count| (1..=count).rev().map(Duration::from_millis).collect::<Vec<_>>();
+        let times = |count| {
+            (1..=count)
+                .rev()
+                .map(Duration::from_millis)
+                .collect::<Vec<_>>()
+        };
         let latency = Latency::of(times(200)).unwrap();
-        assert_eq!(latency, Latency { count: 200, median_ms: 100.0, p99_ms: 198.0, maximum_ms: 200.0 });
+        assert_eq!(
+            latency,
+            Latency {
+                count: 200,
+                median_ms: 100.0,
+                p99_ms: 198.0,
+                maximum_ms: 200.0
+            }
+        );
         let odd = Latency::of(times(101)).unwrap();
-        assert_eq!((odd.median_ms, odd.p99_ms, odd.maximum_ms), (51.0, 100.0, 101.0));
+        assert_eq!(
+            (odd.median_ms, odd.p99_ms, odd.maximum_ms),
+            (51.0, 100.0, 101.0)
+        );
         let single = Latency::of(times(1)).unwrap();
-        assert_eq!((single.median_ms, single.p99_ms, single.maximum_ms), (1.0, 1.0, 1.0));
+        assert_eq!(
+            (single.median_ms, single.p99_ms, single.maximum_ms),
+            (1.0, 1.0, 1.0)
+        );
         assert!(Latency::of(Vec::new()).is_err());
     }
 
     #[test]
     fn quartiles_of_nine_are_values() {
         let summary = Summary::of([9.0, 1.0, 8.0, 2.0, 7.0, 3.0, 6.0, 4.0, 5.0]).unwrap();
-        let expected =
-            Summary { minimum: 1.0, lower_quartile: 3.0, median: 5.0, upper_quartile: 7.0, maximum: 9.0 };
+        let expected = Summary {
+            minimum: 1.0,
+            lower_quartile: 3.0,
+            median: 5.0,
+            upper_quartile: 7.0,
+            maximum: 9.0,
+        };
         assert_eq!(summary, expected);
     }
 
     #[test]
     fn quartiles_between_values_are_interpolated() {
         let summary = Summary::of([10.0, 20.0, 30.0, 40.0]).unwrap();
-        assert_eq!((summary.lower_quartile, summary.median, summary.upper_quartile), (17.5, 25.0, 32.5));
+        assert_eq!(
+            (
+                summary.lower_quartile,
+                summary.median,
+                summary.upper_quartile
+            ),
+            (17.5, 25.0, 32.5)
+        );
         let single = Summary::of([7.0]).unwrap();
-        assert_eq!((single.minimum, single.median, single.maximum), (7.0, 7.0, 7.0));
+        assert_eq!(
+            (single.minimum, single.median, single.maximum),
+            (7.0, 7.0, 7.0)
+        );
         assert!(Summary::of([]).is_err());
     }
 }

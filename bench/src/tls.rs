@@ -37,12 +37,19 @@ impl Identity {
         roots.add(made.cert.der().clone())?;
         // Only one cipher is offered, so that all servers do the same work.
         let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
-        let provider = CryptoProvider { cipher_suites, ..ring::default_provider() };
+        let provider = CryptoProvider {
+            cipher_suites,
+            ..ring::default_provider()
+        };
         let config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { certificate, key, connector: Connector(Arc::new(config)) })
+        Ok(Self {
+            certificate,
+            key,
+            connector: Connector(Arc::new(config)),
+        })
     }
 }
 
@@ -52,7 +59,8 @@ impl Connector {
     /// # Errors
     /// Fails if the system has no random numbers.
     pub fn connect(&self) -> Result<Session> {
-        let mut connection = ClientConnection::new(Arc::clone(&self.0), Ipv4Addr::LOCALHOST.into())?;
+        let mut connection =
+            ClientConnection::new(Arc::clone(&self.0), Ipv4Addr::LOCALHOST.into())?;
         connection.set_buffer_limit(None);
         Ok(Session(connection))
     }
@@ -74,9 +82,15 @@ impl Session {
     /// Fails if the server breaks the protocol, or sends data after it closed the session.
     pub fn decrypt(&mut self, mut received: &[u8], plaintext: &mut Vec<u8>) -> Result<Vec<u8>> {
         while !received.is_empty() {
-            ensure!(self.0.read_tls(&mut received)? > 0, "the server closed the TLS session");
+            ensure!(
+                self.0.read_tls(&mut received)? > 0,
+                "the server closed the TLS session"
+            );
             let start = plaintext.len();
-            plaintext.resize(start + self.0.process_new_packets()?.plaintext_bytes_to_read(), 0);
+            plaintext.resize(
+                start + self.0.process_new_packets()?.plaintext_bytes_to_read(),
+                0,
+            );
             self.0.reader().read_exact(&mut plaintext[start..])?;
         }
         self.take_output()

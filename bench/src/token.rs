@@ -35,7 +35,10 @@ pub struct Claims {
 /// Only if the claims cannot be written as JSON.
 pub fn sign(claims: &Claims, access_key: &str) -> Result<String> {
     let header = URL_SAFE_NO_PAD.encode(br#"{"alg":"HS256","typ":"JWT"}"#);
-    let input = format!("{header}.{}", URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims)?));
+    let input = format!(
+        "{header}.{}",
+        URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims)?)
+    );
     let signature = signature(&input, access_key.as_bytes())?;
     Ok(format!("{input}.{signature}"))
 }
@@ -65,7 +68,10 @@ mod tests {
             .decode("AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ-EstJQLr_T-1qS0gZH75aKtMN3Yj0iPS4hcgUuTwjAzZr1Z9CAow")
             .unwrap();
         let input = "eyJ0eXAiOiJKV1QiLA0KICJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ";
-        assert_eq!(signature(input, &key).unwrap(), "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk");
+        assert_eq!(
+            signature(input, &key).unwrap(),
+            "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"
+        );
     }
 
     #[test]
@@ -77,8 +83,12 @@ mod tests {
             roles: Vec::new(),
             groups: groups.iter().map(|group| (*group).to_owned()).collect(),
         };
-        let target =
-            |groups| format!("/client/hubs/b?access_token={}", sign(&claims(groups), "key").unwrap());
+        let target = |groups| {
+            format!(
+                "/client/hubs/b?access_token={}",
+                sign(&claims(groups), "key").unwrap()
+            )
+        };
         assert!(names_a_group(&target(&["bench"])));
         assert!(!names_a_group(&target(&[])));
         assert!(!names_a_group("/client/hubs/b"));

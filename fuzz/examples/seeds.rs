@@ -2,7 +2,11 @@
 //!
 //! `cargo run -p oncewire-fuzz --example seeds -- DIR` creates one directory for each target in DIR.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a developer tool may panic on errors")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "a developer tool may panic on errors"
+)]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,32 +17,72 @@ fn main() {
     };
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../protocol/tests");
     let golden = |name: &str| fs::read_to_string(tests.join("golden").join(name)).unwrap();
-    write(&dir.join("json_upstream"), received(&golden("json-upstream.txt"), text));
-    write(&dir.join("json_upstream"), refused(&golden("json-upstream-refused.txt")));
-    write(&dir.join("json_downstream"), received(&golden("json-downstream.txt"), text));
-    write(&dir.join("protobuf_upstream"), received(&golden("protobuf-upstream.txt"), bytes));
-    write(&dir.join("protobuf_upstream"), refused(&golden("protobuf-upstream-refused.txt")));
-    write(&dir.join("protobuf_downstream"), received(&golden("protobuf-downstream.txt"), bytes));
-    write(&dir.join("raw"), [&b"\0text"[..], b"\x01\xff", b"\x02\xff"].map(<[u8]>::to_vec));
+    write(
+        &dir.join("json_upstream"),
+        received(&golden("json-upstream.txt"), text),
+    );
+    write(
+        &dir.join("json_upstream"),
+        refused(&golden("json-upstream-refused.txt")),
+    );
+    write(
+        &dir.join("json_downstream"),
+        received(&golden("json-downstream.txt"), text),
+    );
+    write(
+        &dir.join("protobuf_upstream"),
+        received(&golden("protobuf-upstream.txt"), bytes),
+    );
+    write(
+        &dir.join("protobuf_upstream"),
+        refused(&golden("protobuf-upstream-refused.txt")),
+    );
+    write(
+        &dir.join("protobuf_downstream"),
+        received(&golden("protobuf-downstream.txt"), bytes),
+    );
+    write(
+        &dir.join("raw"),
+        [&b"\0text"[..], b"\x01\xff", b"\x02\xff"].map(<[u8]>::to_vec),
+    );
 
     let versions = fs::read_dir(tests.join("fixtures/records")).unwrap();
     let fixtures = versions.flat_map(|version| fs::read_dir(version.unwrap().path()).unwrap());
     let mut paths: Vec<PathBuf> = fixtures.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    let records: Vec<Vec<u8>> = paths.iter().map(|path| bytes(&fs::read_to_string(path).unwrap())).collect();
+    let records: Vec<Vec<u8>> = paths
+        .iter()
+        .map(|path| bytes(&fs::read_to_string(path).unwrap()))
+        .collect();
     let entry = |record: &Vec<u8>| [&(record.len() as u16).to_be_bytes()[..], record].concat();
-    write(&dir.join("log"), [[vec![3], records.iter().flat_map(entry).collect()].concat()]);
-    let of_each_kind =
-        |record: &Vec<u8>| (0..3).map(|kind| [&[kind, 0], &record[..]].concat()).collect::<Vec<_>>();
-    write(&dir.join("checkpoint"), records.iter().flat_map(of_each_kind));
+    write(
+        &dir.join("log"),
+        [[vec![3], records.iter().flat_map(entry).collect()].concat()],
+    );
+    let of_each_kind = |record: &Vec<u8>| {
+        (0..3)
+            .map(|kind| [&[kind, 0], &record[..]].concat())
+            .collect::<Vec<_>>()
+    };
+    write(
+        &dir.join("checkpoint"),
+        records.iter().flat_map(of_each_kind),
+    );
     write(&dir.join("record"), records);
     write(&dir.join("hub"), [Vec::new(), vec![u8::MAX; 6]]);
-    write(&dir.join("filter"), [&b"userId in ('a',null) or not ('g' in groups)"[..]].map(<[u8]>::to_vec));
+    write(
+        &dir.join("filter"),
+        [&b"userId in ('a',null) or not ('g' in groups)"[..]].map(<[u8]>::to_vec),
+    );
 }
 
 /// Parses the lines that start with `> `.
 fn received(vectors: &str, read: fn(&str) -> Vec<u8>) -> Vec<Vec<u8>> {
-    vectors.lines().filter_map(|line| line.strip_prefix("> ")).map(read).collect()
+    vectors
+        .lines()
+        .filter_map(|line| line.strip_prefix("> "))
+        .map(read)
+        .collect()
 }
 
 /// Parses the refused frames, each of which follows a close code and a frame kind.
@@ -57,9 +101,14 @@ fn text(vector: &str) -> Vec<u8> {
 
 /// Decodes hexadecimal digits, ignoring whitespace and `#` comments.
 fn bytes(hexadecimal: &str) -> Vec<u8> {
-    let digits: String =
-        hexadecimal.lines().flat_map(|line| line.split('#').next()).flat_map(str::split_whitespace).collect();
-    (0..digits.len() / 2).map(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap()).collect()
+    let digits: String = hexadecimal
+        .lines()
+        .flat_map(|line| line.split('#').next())
+        .flat_map(str::split_whitespace)
+        .collect();
+    (0..digits.len() / 2)
+        .map(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap())
+        .collect()
 }
 
 fn write(dir: &Path, inputs: impl IntoIterator<Item = Vec<u8>>) {

@@ -5,8 +5,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::log::Fingerprint;
 use oncewire_protocol::wire::{
     Downstream, Encoding, FrameKind, GroupName, Message, Payload, PayloadKind, Sender, SequenceId,
-    ServerMessage, StreamAction, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
-    encode_downstream, encode_message, encode_upstream, raw as raw_frames,
+    ServerMessage, StreamAction, TransactionMessage, Upstream, UserId, decode_downstream,
+    decode_upstream, encode_downstream, encode_message, encode_upstream, raw as raw_frames,
 };
 
 use crate::frames::{Frame, frames};
@@ -39,13 +39,27 @@ pub fn protobuf_downstream(data: &[u8]) {
 
 /// Fuzzes the decoding of a frame from a raw client. The first byte selects the kind of frame.
 pub fn raw(data: &[u8]) {
-    let Some((first, data)) = data.split_first() else { return };
-    let kind = if first % 2 == 0 { FrameKind::Text } else { FrameKind::Binary };
+    let Some((first, data)) = data.split_first() else {
+        return;
+    };
+    let kind = if first % 2 == 0 {
+        FrameKind::Text
+    } else {
+        FrameKind::Binary
+    };
     let data = Bytes::copy_from_slice(data);
     let is_valid = kind == FrameKind::Binary || std::str::from_utf8(&data).is_ok();
-    assert_eq!(decode_upstream(Encoding::Raw, kind, &data).is_ok(), is_valid);
-    let Ok(group) = GroupName::new("group") else { return };
-    let target = raw_frames::RawTarget { group, no_echo: first % 4 > 1 };
+    assert_eq!(
+        decode_upstream(Encoding::Raw, kind, &data).is_ok(),
+        is_valid
+    );
+    let Ok(group) = GroupName::new("group") else {
+        return;
+    };
+    let target = raw_frames::RawTarget {
+        group,
+        no_echo: first % 4 > 1,
+    };
     let published = raw_frames::decode_send_to_group(&target, kind, &data);
     assert_eq!(published.is_ok(), is_valid);
     if let Ok(request) = published {
@@ -57,16 +71,26 @@ pub fn raw(data: &[u8]) {
 fn upstream(encoding: Encoding, data: &[u8]) {
     let frame = Bytes::copy_from_slice(data);
     assert!(decode_upstream(encoding, other_kind(encoding), &frame).is_err());
-    let Ok(request) = decode_upstream(encoding, kind(encoding), &frame) else { return };
+    let Ok(request) = decode_upstream(encoding, kind(encoding), &frame) else {
+        return;
+    };
     let original = normalize_request(request.clone());
     for encoding in ENVELOPE_ENCODINGS {
         let again = encode_upstream(encoding, &request);
         let decoded = decode_upstream(encoding, kind(encoding), &again).map(normalize_request);
         assert_eq!(decoded.as_ref(), Ok(&original));
     }
-    let again = decode_upstream(encoding, kind(encoding), &encode_upstream(encoding, &request));
+    let again = decode_upstream(
+        encoding,
+        kind(encoding),
+        &encode_upstream(encoding, &request),
+    );
     let fingerprint = again.as_ref().map(Fingerprint::of);
-    assert_eq!(fingerprint, Ok(Fingerprint::of(&request)), "a resend is the same request");
+    assert_eq!(
+        fingerprint,
+        Ok(Fingerprint::of(&request)),
+        "a resend is the same request"
+    );
     check_all_encodings(&request);
 }
 
@@ -74,13 +98,19 @@ fn downstream(encoding: Encoding, data: &[u8]) {
     let frame = Bytes::copy_from_slice(data);
     assert!(decode_downstream(encoding, other_kind(encoding), &frame).is_err());
     match decode_downstream(encoding, kind(encoding), &frame) {
-        Ok(ServerMessage::Message { message, sequence_id }) => check_delivery(&message, &[sequence_id]),
+        Ok(ServerMessage::Message {
+            message,
+            sequence_id,
+        }) => check_delivery(&message, &[sequence_id]),
         Ok(ServerMessage::Control(control)) => {
             for encoding in ENVELOPE_ENCODINGS {
                 let mut sent = BytesMut::new();
                 encode_downstream(encoding, &control, &mut sent);
                 let received = normalize_response(decode_frame(encoding, &sent));
-                assert_eq!(received, normalize_response(ServerMessage::Control(control.clone())));
+                assert_eq!(
+                    received,
+                    normalize_response(ServerMessage::Control(control.clone()))
+                );
             }
         }
         Ok(ServerMessage::Unknown) | Err(_) => {}
@@ -90,21 +120,35 @@ fn downstream(encoding: Encoding, data: &[u8]) {
 /// Checks that a publish reaches receivers of all encodings, with and without sequence ids.
 fn check_all_encodings(request: &Upstream) {
     if let Upstream::Transaction { messages, .. } = request {
-        for TransactionMessage { group, payload, metadata, .. } in messages.iter().cloned() {
-            let sender = Sender::Group { group, user_id: None };
+        for TransactionMessage {
+            group,
+            payload,
+            metadata,
+            ..
+        } in messages.iter().cloned()
+        {
+            let sender = Sender::Group {
+                group,
+                user_id: None,
+            };
             check_delivery(&Message::new(sender, payload, metadata), &[Some(1)]);
         }
     }
-    let (Upstream::SendToGroup { payload, metadata, .. } | Upstream::Event { payload, metadata, .. }) =
-        request
+    let (Upstream::SendToGroup {
+        payload, metadata, ..
+    }
+    | Upstream::Event {
+        payload, metadata, ..
+    }) = request
     else {
         return;
     };
     let (payload, metadata) = (payload.clone(), metadata.clone());
     let sender = match request {
-        Upstream::SendToGroup { group, .. } => {
-            Sender::Group { group: group.clone(), user_id: Some(UserId::new("ada")) }
-        }
+        Upstream::SendToGroup { group, .. } => Sender::Group {
+            group: group.clone(),
+            user_id: Some(UserId::new("ada")),
+        },
         _ => Sender::Server,
     };
     check_delivery(&Message::new(sender, payload, metadata), &SEQUENCE_IDS);
@@ -118,22 +162,48 @@ fn check_delivery(message: &Message, sequence_ids: &[Option<SequenceId>]) {
             body.write_message(*sequence_id, &mut sent);
             let expected = normalize_message(encoding, message.clone());
             match decode_frame(encoding, &sent) {
-                ServerMessage::Message { message: arrived, sequence_id: id } => {
-                    assert_eq!((normalize_message(encoding, arrived), id), (expected, *sequence_id));
+                ServerMessage::Message {
+                    message: arrived,
+                    sequence_id: id,
+                } => {
+                    assert_eq!(
+                        (normalize_message(encoding, arrived), id),
+                        (expected, *sequence_id)
+                    );
                 }
-                other => assert_eq!(other, ServerMessage::Unknown, "a message was decoded as another type"),
+                other => assert_eq!(
+                    other,
+                    ServerMessage::Unknown,
+                    "a message was decoded as another type"
+                ),
             }
             for rest in split_lengths(sent.len()) {
-                let end = body.message_remainder(*sequence_id, rest).copy_to_bytes(rest);
-                assert_eq!(end, sent[sent.len() - rest..], "the remainder must continue the partial write");
+                let end = body
+                    .message_remainder(*sequence_id, rest)
+                    .copy_to_bytes(rest);
+                assert_eq!(
+                    end,
+                    sent[sent.len() - rest..],
+                    "the remainder must continue the partial write"
+                );
             }
         }
     }
     let mut sent = BytesMut::new();
     encode_message(Encoding::Raw, message).write_message(Some(7), &mut sent);
     let is_text = matches!(message.payload.kind, PayloadKind::Text | PayloadKind::Json);
-    let kind = if is_text { FrameKind::Text } else { FrameKind::Binary };
-    assert_eq!(frames(&sent), [Frame { kind, payload: message.payload.bytes.clone() }]);
+    let kind = if is_text {
+        FrameKind::Text
+    } else {
+        FrameKind::Binary
+    };
+    assert_eq!(
+        frames(&sent),
+        [Frame {
+            kind,
+            payload: message.payload.bytes.clone()
+        }]
+    );
 }
 
 /// Returns the remainder lengths to test for a partially written frame: all near its ends, and a sample
@@ -160,11 +230,19 @@ fn decode_frame(encoding: Encoding, sent: &[u8]) -> ServerMessage {
 }
 
 fn kind(encoding: Encoding) -> FrameKind {
-    if encoding == Encoding::Json { FrameKind::Text } else { FrameKind::Binary }
+    if encoding == Encoding::Json {
+        FrameKind::Text
+    } else {
+        FrameKind::Binary
+    }
 }
 
 fn other_kind(encoding: Encoding) -> FrameKind {
-    if encoding == Encoding::Json { FrameKind::Binary } else { FrameKind::Text }
+    if encoding == Encoding::Json {
+        FrameKind::Binary
+    } else {
+        FrameKind::Text
+    }
 }
 
 /// Removes the parts of a request that one of the encodings can't represent.
@@ -172,10 +250,18 @@ fn normalize_request(mut request: Upstream) -> Upstream {
     match &mut request {
         Upstream::SendToGroup { payload, .. }
         | Upstream::Event { payload, .. }
-        | Upstream::Stream { action: StreamAction::Part { payload, .. }, .. }
-        | Upstream::Invoke { payload: Some(payload), .. } => normalize_payload(payload),
+        | Upstream::Stream {
+            action: StreamAction::Part { payload, .. },
+            ..
+        }
+        | Upstream::Invoke {
+            payload: Some(payload),
+            ..
+        } => normalize_payload(payload),
         Upstream::Transaction { messages, .. } => {
-            messages.iter_mut().for_each(|message| normalize_payload(&mut message.payload));
+            messages
+                .iter_mut()
+                .for_each(|message| normalize_payload(&mut message.payload));
         }
         _ => {}
     }
@@ -186,7 +272,9 @@ fn normalize_request(mut request: Upstream) -> Upstream {
 fn normalize_response(mut message: ServerMessage) -> ServerMessage {
     if let ServerMessage::Control(Downstream::InvokeResponse(response)) = &mut message {
         response.payload.iter_mut().for_each(normalize_payload);
-        response.payload.take_if(|payload| payload.kind == PayloadKind::Json && payload.bytes == "null");
+        response
+            .payload
+            .take_if(|payload| payload.kind == PayloadKind::Json && payload.bytes == "null");
     }
     message
 }

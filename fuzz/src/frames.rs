@@ -48,7 +48,11 @@ pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
     let mut is_complete = true;
     while !sent.is_empty() {
         let opcodes: &[u8] = if is_complete { &[1, 2] } else { &[0] };
-        assert!(opcodes.contains(&(sent[0] & 0x7f)), "no data frame: {:#x}", sent[0]);
+        assert!(
+            opcodes.contains(&(sent[0] & 0x7f)),
+            "no data frame: {:#x}",
+            sent[0]
+        );
         let (header_bytes, payload_bytes) = frame_lengths(sent);
         assert_eq!(
             header_bytes,
@@ -60,8 +64,15 @@ pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
         match frames.last_mut().filter(|_| !is_complete) {
             Some(begun) => begun.payload = [&begun.payload, payload].concat().into(),
             None => {
-                let kind = if sent[0] & 0x7f == 1 { FrameKind::Text } else { FrameKind::Binary };
-                frames.push(Frame { kind, payload: Bytes::copy_from_slice(payload) });
+                let kind = if sent[0] & 0x7f == 1 {
+                    FrameKind::Text
+                } else {
+                    FrameKind::Binary
+                };
+                frames.push(Frame {
+                    kind,
+                    payload: Bytes::copy_from_slice(payload),
+                });
             }
         }
         is_complete = sent[0] & 0x80 != 0;
@@ -74,22 +85,32 @@ pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
 /// A frame as decoded by a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ClientFrame {
-    Message { id: Option<SequenceId>, text: String },
-    Ack { ack_id: AckId, error: Option<ErrorName> },
+    Message {
+        id: Option<SequenceId>,
+        text: String,
+    },
+    Ack {
+        ack_id: AckId,
+        error: Option<ErrorName>,
+    },
     Other,
 }
 
 /// Decodes the bytes that were sent to a client.
 pub fn decode_frames(encoding: Encoding, sent: &[u8]) -> Vec<ClientFrame> {
-    let heard =
-        frames(sent).into_iter().map(|frame| match decode_downstream(encoding, frame.kind, &frame.payload) {
-            Ok(ServerMessage::Message { message, sequence_id: id }) => ClientFrame::Message {
+    let heard = frames(sent).into_iter().map(|frame| {
+        match decode_downstream(encoding, frame.kind, &frame.payload) {
+            Ok(ServerMessage::Message {
+                message,
+                sequence_id: id,
+            }) => ClientFrame::Message {
                 id,
                 text: String::from_utf8_lossy(&message.payload.bytes).into_owned(),
             },
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => {
-                ClientFrame::Ack { ack_id, error: error.map(|error| error.name) }
-            }
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => ClientFrame::Ack {
+                ack_id,
+                error: error.map(|error| error.name),
+            },
             Ok(ServerMessage::Control(_)) => ClientFrame::Other,
             other => {
                 assert!(
@@ -98,10 +119,13 @@ pub fn decode_frames(encoding: Encoding, sent: &[u8]) -> Vec<ClientFrame> {
                 );
                 ClientFrame::Other
             }
-        });
+        }
+    });
     heard.collect()
 }
 
 fn number(bytes: &[u8]) -> usize {
-    bytes.iter().fold(0, |number, byte| number << 8 | usize::from(*byte))
+    bytes
+        .iter()
+        .fold(0, |number, byte| number << 8 | usize::from(*byte))
 }

@@ -18,15 +18,22 @@ use crate::hub::{BOOT, outcome, settings};
 
 /// Checks that a decoded record round-trips.
 pub fn record(data: &[u8]) {
-    let Ok(record) = Record::decode(data) else { return };
+    let Ok(record) = Record::decode(data) else {
+        return;
+    };
     let stored = record.encode();
     assert_eq!(Record::decode(&stored).as_ref(), Ok(&record));
-    assert_eq!(Record::decode(&stored).map(|again| again.encode()), Ok(stored));
+    assert_eq!(
+        Record::decode(&stored).map(|again| again.encode()),
+        Ok(stored)
+    );
 }
 
 /// Checks that a parsed filter round-trips, and can be evaluated without a panic.
 pub fn filter(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     match Filter::parse(text) {
         Ok(filter) => {
             assert_eq!(Filter::parse(filter.as_str()).as_ref(), Ok(&filter));
@@ -68,7 +75,9 @@ impl Subject for Connection {
 /// Checks that a decoded checkpoint round-trips. The first byte selects its kind, and the second the covered
 /// offset.
 pub fn checkpoint(data: &[u8]) {
-    let [kind, applied, stored @ ..] = data else { return };
+    let [kind, applied, stored @ ..] = data else {
+        return;
+    };
     let stored = Bytes::copy_from_slice(stored);
     let applied = Offset(u64::from(*applied));
     match kind % 3 {
@@ -93,7 +102,9 @@ pub fn checkpoint(data: &[u8]) {
 /// Folds a log of records, each with a two-byte length prefix. The first byte selects where the log is split
 /// into batches. Records that don't decode are skipped, since a gateway would refuse to start with them.
 pub fn log(data: &[u8]) {
-    let Some((cut, mut data)) = data.split_first() else { return };
+    let Some((cut, mut data)) = data.split_first() else {
+        return;
+    };
     let mut log = Vec::new();
     while let [high, low, rest @ ..] = data {
         let length = (usize::from(*high) << 8 | usize::from(*low)).min(rest.len());
@@ -108,9 +119,10 @@ pub fn log(data: &[u8]) {
     let names: Vec<_> = log
         .iter()
         .filter_map(|(_, record)| match &record.body {
-            Body::Opened(opened) => {
-                Some((opened.identity.connection_id.to_string(), opened.identity.subprotocol))
-            }
+            Body::Opened(opened) => Some((
+                opened.identity.connection_id.to_string(),
+                opened.identity.subprotocol,
+            )),
             _ => None,
         })
         .collect();
@@ -122,25 +134,42 @@ pub fn log(data: &[u8]) {
     assert_eq!(at_once.session_count(), in_portions.session_count());
     assert_eq!(at_once.applied_offset(), in_portions.applied_offset());
     assert_eq!(at_once.rules_status(), in_portions.rules_status());
-    assert_eq!(at_once.subscriptions(None, usize::MAX), in_portions.subscriptions(None, usize::MAX));
+    assert_eq!(
+        at_once.subscriptions(None, usize::MAX),
+        in_portions.subscriptions(None, usize::MAX)
+    );
     assert_eq!(at_once.audit_sessions(0), in_portions.audit_sessions(0));
-    assert_eq!(at_once.audit_sessions(0).0.imbalance, 0, "no log may unbalance the audit");
-    assert_eq!(outcome(&mut at_once, &names), outcome(&mut in_portions, &names));
+    assert_eq!(
+        at_once.audit_sessions(0).0.imbalance,
+        0,
+        "no log may unbalance the audit"
+    );
+    assert_eq!(
+        outcome(&mut at_once, &names),
+        outcome(&mut in_portions, &names)
+    );
 }
 
 /// Returns true if a client could have published the record's payload. Decoding a record does not validate it
 /// again.
 fn is_publishable(record: &Record) -> bool {
-    let is_valid_item = |item: &TransactionItem| is_valid(&item.message.payload, &item.message.metadata);
+    let is_valid_item =
+        |item: &TransactionItem| is_valid(&item.message.payload, &item.message.metadata);
     match &record.body {
         Body::Published(published) => is_valid(&published.payload, &published.metadata),
         Body::Sent(sent) => is_valid(&sent.payload, &sent.metadata),
-        Body::Handled { reply: Some(reply), .. } => is_valid(&reply.payload, &reply.metadata),
+        Body::Handled {
+            reply: Some(reply), ..
+        } => is_valid(&reply.payload, &reply.metadata),
         Body::Transaction(transaction) => transaction.items.iter().all(is_valid_item),
-        Body::Assigned(assigned) => assigned.messages.iter().all(|it| is_valid(&it.payload, &it.metadata)),
-        Body::Streamed(streamed) => {
-            streamed.parts().iter().all(|part| is_valid(part, &streamed.stream.options.metadata))
-        }
+        Body::Assigned(assigned) => assigned
+            .messages
+            .iter()
+            .all(|it| is_valid(&it.payload, &it.metadata)),
+        Body::Streamed(streamed) => streamed
+            .parts()
+            .iter()
+            .all(|part| is_valid(part, &streamed.stream.options.metadata)),
         _ => true,
     }
 }

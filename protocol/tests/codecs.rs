@@ -1,16 +1,21 @@
 //! Property tests of the codecs: messages round-trip, field order and unknown fields don't matter, and
 //! arbitrary input is handled safely.
 
-#![allow(clippy::unwrap_used, reason = "test code outside the test functions themselves")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test code outside the test functions themselves"
+)]
 
 use bytes::{Bytes, BytesMut};
-use oncewire_protocol::wire::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, TTL_SECONDS_MAX};
+use oncewire_protocol::wire::limits::{
+    EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, TTL_SECONDS_MAX,
+};
 use oncewire_protocol::wire::{
     AckError, AckId, ConnectionId, Delivery, Downstream, Encoding, ErrorName, EventName, FrameKind,
     GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError, StreamId,
-    StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
-    encode_downstream, encode_message, encode_upstream,
+    PayloadKind, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError,
+    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, decode_downstream,
+    decode_upstream, encode_downstream, encode_message, encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -143,7 +148,10 @@ fn frame_payload(mut sent: &[u8]) -> Bytes {
     loop {
         let (header_bytes, payload_bytes) = match sent[1] {
             126 => (4, usize::from(u16::from_be_bytes([sent[2], sent[3]]))),
-            127 => (10, u64::from_be_bytes(sent[2..10].try_into().unwrap()) as usize),
+            127 => (
+                10,
+                u64::from_be_bytes(sent[2..10].try_into().unwrap()) as usize,
+            ),
             short => (2, usize::from(short)),
         };
         let (frame, rest) = sent.split_at(header_bytes + payload_bytes);
@@ -159,13 +167,19 @@ fn frame_payload(mut sent: &[u8]) -> Bytes {
 fn properties_of(object: &str) -> Vec<(String, String)> {
     let properties: std::collections::BTreeMap<String, Box<serde_json::value::RawValue>> =
         serde_json::from_str(object).unwrap();
-    properties.into_iter().map(|(name, value)| (name, value.get().to_owned())).collect()
+    properties
+        .into_iter()
+        .map(|(name, value)| (name, value.get().to_owned()))
+        .collect()
 }
 
 /// Returns a sort key that orders names differently for each seed.
 fn shuffle_key(name: &str, seed: u64) -> u64 {
-    name.bytes()
-        .fold(seed, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23))
+    name.bytes().fold(seed, |hash, byte| {
+        (hash ^ u64::from(byte))
+            .wrapping_mul(0x0000_0100_0000_01b3)
+            .rotate_left(23)
+    })
 }
 
 #[derive(Debug, Clone)]
@@ -204,8 +218,10 @@ fn damage() -> impl Strategy<Value = Damage> {
     prop_oneof![
         (any::<Index>(), any::<u8>()).prop_map(|(position, byte)| Damage::Replace(position, byte)),
         (any::<Index>(), piece).prop_map(|(position, piece)| Damage::Insert(position, piece)),
-        (any::<Index>(), 1..20_usize).prop_map(|(position, length)| Damage::Remove(position, length)),
-        (any::<Index>(), 1..40_usize).prop_map(|(position, length)| Damage::Repeat(position, length)),
+        (any::<Index>(), 1..20_usize)
+            .prop_map(|(position, length)| Damage::Remove(position, length)),
+        (any::<Index>(), 1..40_usize)
+            .prop_map(|(position, length)| Damage::Repeat(position, length)),
     ]
 }
 
@@ -245,8 +261,11 @@ fn group() -> impl Strategy<Value = GroupName> {
 }
 
 fn event() -> impl Strategy<Value = EventName> {
-    prop_oneof!["[a-zA-Z][a-zA-Z0-9_.-]{0,20}", Just("e".repeat(EVENT_NAME_CHARS_MAX))]
-        .prop_map(|name| EventName::new(&name).unwrap())
+    prop_oneof![
+        "[a-zA-Z][a-zA-Z0-9_.-]{0,20}",
+        Just("e".repeat(EVENT_NAME_CHARS_MAX))
+    ]
+    .prop_map(|name| EventName::new(&name).unwrap())
 }
 
 fn user() -> impl Strategy<Value = Option<UserId>> {
@@ -262,7 +281,11 @@ fn ack_id() -> impl Strategy<Value = Option<AckId>> {
 }
 
 fn metadata() -> impl Strategy<Value = Metadata> {
-    vec(("[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", "[\\x00-\\x7f]{0,20}"), 0..4).prop_map(|entries| {
+    vec(
+        ("[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", "[\\x00-\\x7f]{0,20}"),
+        0..4,
+    )
+    .prop_map(|entries| {
         let mut metadata = MetadataBuilder::default();
         for (key, value) in entries {
             // Duplicate keys are ignored.
@@ -293,7 +316,10 @@ fn json() -> impl Strategy<Value = String> {
         prop_oneof![
             vec(inner.clone(), 0..4).prop_map(|items| format!("[{}]", items.join(" , "))),
             vec(inner, 0..4).prop_map(|items| {
-                let entries: Vec<_> = items.iter().map(|item| format!("\"same key\" :\t{item}")).collect();
+                let entries: Vec<_> = items
+                    .iter()
+                    .map(|item| format!("\"same key\" :\t{item}"))
+                    .collect();
                 format!("{{\n{}}}", entries.join(","))
             }),
         ]
@@ -306,50 +332,85 @@ fn payload() -> impl Strategy<Value = Payload> {
         json().prop_map(|text| (PayloadKind::Json, Bytes::from(text))),
         vec(any::<u8>(), 0..100).prop_map(|bytes| (PayloadKind::Binary, Bytes::from(bytes))),
         (5000..70_000_usize).prop_map(|bytes| (PayloadKind::Text, Bytes::from("x".repeat(bytes)))),
-        Just((PayloadKind::Any, Bytes::from_static(b"\x0a\x01a\x12\x02\x08\x01"))),
+        Just((
+            PayloadKind::Any,
+            Bytes::from_static(b"\x0a\x01a\x12\x02\x08\x01")
+        )),
     ]
     .prop_map(|(kind, bytes)| Payload { kind, bytes })
 }
 
 fn transaction_message() -> impl Strategy<Value = TransactionMessage> {
-    (group(), payload(), metadata(), any::<bool>(), 0..=TTL_SECONDS_MAX as u16).prop_map(
-        |(group, payload, metadata, no_echo, ttl_seconds)| TransactionMessage {
-            group,
-            payload,
-            metadata,
-            no_echo,
-            ttl_seconds,
-        },
+    (
+        group(),
+        payload(),
+        metadata(),
+        any::<bool>(),
+        0..=TTL_SECONDS_MAX as u16,
     )
+        .prop_map(
+            |(group, payload, metadata, no_echo, ttl_seconds)| TransactionMessage {
+                group,
+                payload,
+                metadata,
+                no_echo,
+                ttl_seconds,
+            },
+        )
 }
 
 fn upstream() -> impl Strategy<Value = Upstream> {
     prop_oneof![
-        (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::JoinGroup { group, ack_id, rewind: None }),
+        (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::JoinGroup {
+            group,
+            ack_id,
+            rewind: None
+        }),
         (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::LeaveGroup { group, ack_id }),
-        (group(), payload(), metadata(), ack_id(), any::<bool>(), 0..=TTL_SECONDS_MAX as u16).prop_map(
-            |(group, payload, metadata, ack_id, no_echo, ttl_seconds)| Upstream::SendToGroup {
-                group,
-                payload,
-                metadata,
-                ack_id,
-                no_echo,
-                ttl_seconds
+        (
+            group(),
+            payload(),
+            metadata(),
+            ack_id(),
+            any::<bool>(),
+            0..=TTL_SECONDS_MAX as u16
+        )
+            .prop_map(|(group, payload, metadata, ack_id, no_echo, ttl_seconds)| {
+                Upstream::SendToGroup {
+                    group,
+                    payload,
+                    metadata,
+                    ack_id,
+                    no_echo,
+                    ttl_seconds,
+                }
+            }),
+        (event(), payload(), metadata(), ack_id()).prop_map(
+            |(event, payload, metadata, ack_id)| {
+                Upstream::Event {
+                    event,
+                    payload,
+                    metadata,
+                    ack_id,
+                }
             }
         ),
-        (event(), payload(), metadata(), ack_id()).prop_map(|(event, payload, metadata, ack_id)| {
-            Upstream::Event { event, payload, metadata, ack_id }
-        }),
         any::<u64>().prop_map(|sequence_id| Upstream::SequenceAck { sequence_id }),
         Just(Upstream::Ping),
-        (vec(transaction_message(), 0..4), option::of(any::<u64>()), vec(settle(), 0..3), ack_id()).prop_map(
-            |(messages, sequence_id, settlements, ack_id)| Upstream::Transaction {
-                messages,
-                sequence_id,
-                settlements,
-                ack_id
-            }
-        ),
+        (
+            vec(transaction_message(), 0..4),
+            option::of(any::<u64>()),
+            vec(settle(), 0..3),
+            ack_id()
+        )
+            .prop_map(|(messages, sequence_id, settlements, ack_id)| {
+                Upstream::Transaction {
+                    messages,
+                    sequence_id,
+                    settlements,
+                    ack_id,
+                }
+            }),
         (operation_id(), event(), option::of(payload()), metadata()).prop_map(
             |(invocation_id, event, payload, metadata)| Upstream::Invoke {
                 invocation_id,
@@ -366,22 +427,33 @@ fn upstream() -> impl Strategy<Value = Upstream> {
 }
 
 fn settle() -> impl Strategy<Value = Settle> {
-    (any::<String>(), any::<String>(), select(Outcome::ALL.to_vec()), option::of(any::<u32>())).prop_map(
-        |(subscription, delivery, outcome, delay_seconds)| Settle {
+    (
+        any::<String>(),
+        any::<String>(),
+        select(Outcome::ALL.to_vec()),
+        option::of(any::<u32>()),
+    )
+        .prop_map(|(subscription, delivery, outcome, delay_seconds)| Settle {
             subscription,
             delivery,
             outcome,
             delay_seconds,
-        },
-    )
+        })
 }
 
 fn worker_request() -> impl Strategy<Value = Upstream> {
     prop_oneof![
-        (any::<String>(), any::<u32>(), ack_id())
-            .prop_map(|(subscription, credit, ack_id)| Upstream::Subscribe { subscription, credit, ack_id }),
-        (any::<String>(), ack_id())
-            .prop_map(|(subscription, ack_id)| Upstream::Unsubscribe { subscription, ack_id }),
+        (any::<String>(), any::<u32>(), ack_id()).prop_map(|(subscription, credit, ack_id)| {
+            Upstream::Subscribe {
+                subscription,
+                credit,
+                ack_id,
+            }
+        }),
+        (any::<String>(), ack_id()).prop_map(|(subscription, ack_id)| Upstream::Unsubscribe {
+            subscription,
+            ack_id
+        }),
         (settle(), ack_id()).prop_map(|(settle, ack_id)| Upstream::Settle { settle, ack_id }),
     ]
 }
@@ -391,10 +463,12 @@ fn stream_id() -> impl Strategy<Value = StreamId> {
 }
 
 fn user_error() -> impl Strategy<Value = StreamError> {
-    (any::<String>(), option::of(any::<String>())).prop_map(|(message, user_error_code)| StreamError {
-        name: ErrorName::UserError,
-        message,
-        user_error_code,
+    (any::<String>(), option::of(any::<String>())).prop_map(|(message, user_error_code)| {
+        StreamError {
+            name: ErrorName::UserError,
+            message,
+            user_error_code,
+        }
     })
 }
 
@@ -426,16 +500,30 @@ fn stream_request() -> impl Strategy<Value = Upstream> {
 }
 
 fn detail() -> impl Strategy<Value = MessageDetail> {
-    let part = (stream_id(), any::<u64>(), any::<bool>(), option::of(user_error()))
-        .prop_map(|(stream_id, number, is_end, error)| StreamPart { stream_id, number, is_end, error });
-    let delivery =
-        any::<(String, String, u32, u32)>().prop_map(|(id, subscription, attempt, wait_seconds)| Delivery {
+    let part = (
+        stream_id(),
+        any::<u64>(),
+        any::<bool>(),
+        option::of(user_error()),
+    )
+        .prop_map(|(stream_id, number, is_end, error)| StreamPart {
+            stream_id,
+            number,
+            is_end,
+            error,
+        });
+    let delivery = any::<(String, String, u32, u32)>().prop_map(
+        |(id, subscription, attempt, wait_seconds)| Delivery {
             id,
             subscription,
             attempt,
             wait_seconds,
-        });
-    prop_oneof![part.prop_map(MessageDetail::Stream), delivery.prop_map(MessageDetail::Delivery)]
+        },
+    );
+    prop_oneof![
+        part.prop_map(MessageDetail::Stream),
+        delivery.prop_map(MessageDetail::Delivery)
+    ]
 }
 
 fn ack_error() -> impl Strategy<Value = AckError> {
@@ -473,18 +561,35 @@ fn downstream() -> impl Strategy<Value = Downstream> {
             position: None
         }),
         Just(Downstream::Pong),
-        (operation_id(), option::of(payload()), metadata(), any::<bool>()).prop_map(
-            |(invocation_id, payload, metadata, is_duplicate)| {
-                let response = InvokeResponse { invocation_id, payload, metadata, is_duplicate };
+        (
+            operation_id(),
+            option::of(payload()),
+            metadata(),
+            any::<bool>()
+        )
+            .prop_map(|(invocation_id, payload, metadata, is_duplicate)| {
+                let response = InvokeResponse {
+                    invocation_id,
+                    payload,
+                    metadata,
+                    is_duplicate,
+                };
                 Downstream::InvokeResponse(Box::new(response))
-            }
-        ),
-        (operation_id(), ack_error())
-            .prop_map(|(invocation_id, error)| Downstream::InvokeFailed { invocation_id, error }),
-        (stream_id(), any::<u64>())
-            .prop_map(|(stream_id, next_number)| Downstream::StreamAck { stream_id, next_number }),
+            }),
+        (operation_id(), ack_error()).prop_map(|(invocation_id, error)| Downstream::InvokeFailed {
+            invocation_id,
+            error
+        }),
+        (stream_id(), any::<u64>()).prop_map(|(stream_id, next_number)| Downstream::StreamAck {
+            stream_id,
+            next_number
+        }),
         (stream_id(), any::<u64>(), ack_error()).prop_map(|(stream_id, next_number, error)| {
-            Downstream::StreamNack { stream_id, next_number, error }
+            Downstream::StreamNack {
+                stream_id,
+                next_number,
+                error,
+            }
         }),
         (stream_id(), option::of(ack_error()))
             .prop_map(|(stream_id, error)| Downstream::StreamClosed { stream_id, error }),
@@ -496,7 +601,14 @@ fn message() -> impl Strategy<Value = Message> {
         (group(), user()).prop_map(|(group, user_id)| Sender::Group { group, user_id }),
         Just(Sender::Server),
     ];
-    (sender, payload(), metadata(), option::of(detail().prop_map(Box::new))).prop_map(
-        |(sender, payload, metadata, detail)| Message { detail, ..Message::new(sender, payload, metadata) },
+    (
+        sender,
+        payload(),
+        metadata(),
+        option::of(detail().prop_map(Box::new)),
     )
+        .prop_map(|(sender, payload, metadata, detail)| Message {
+            detail,
+            ..Message::new(sender, payload, metadata)
+        })
 }

@@ -3,7 +3,11 @@
 //! Each file in `golden/` describes its format at the top. Blank lines and lines that start with `#` are
 //! ignored.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "test code outside the test functions themselves")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "test code outside the test functions themselves"
+)]
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,18 +15,23 @@ use std::path::PathBuf;
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{
-    Encoding, FrameKind, GroupName, Message, Sender, SequenceId, ServerMessage, Subprotocol, Upstream,
-    UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream, raw,
+    Encoding, FrameKind, GroupName, Message, Sender, SequenceId, ServerMessage, Subprotocol,
+    Upstream, UserId, decode_downstream, decode_upstream, encode_downstream, encode_message,
+    encode_upstream, raw,
 };
 
 type Check = fn(&str);
 
 const FILES: [(&str, Check); 7] = [
     ("json-upstream.txt", json_upstream),
-    ("json-upstream-refused.txt", |vectors| upstream_refused(Encoding::Json, vectors)),
+    ("json-upstream-refused.txt", |vectors| {
+        upstream_refused(Encoding::Json, vectors)
+    }),
     ("json-downstream.txt", json_downstream),
     ("protobuf-upstream.txt", protobuf_upstream),
-    ("protobuf-upstream-refused.txt", |vectors| upstream_refused(Encoding::Protobuf, vectors)),
+    ("protobuf-upstream-refused.txt", |vectors| {
+        upstream_refused(Encoding::Protobuf, vectors)
+    }),
     ("protobuf-downstream.txt", protobuf_downstream),
     ("delivery.txt", delivery),
 ];
@@ -50,21 +59,48 @@ fn directory() -> PathBuf {
 }
 
 fn json_upstream(vectors: &str) {
-    for Vector { line, received, canonical_json, .. } in parse_vectors(vectors) {
+    for Vector {
+        line,
+        received,
+        canonical_json,
+        ..
+    } in parse_vectors(vectors)
+    {
         let canonical_json = canonical_json.unwrap_or(received);
         let request = upstream(Encoding::Json, &Frame::text(received), &line);
-        assert_eq!(utf8(&encode_upstream(Encoding::Json, &request)), canonical_json, "{line}");
-        assert_eq!(upstream(Encoding::Json, &Frame::text(canonical_json), &line), request, "{line}");
+        assert_eq!(
+            utf8(&encode_upstream(Encoding::Json, &request)),
+            canonical_json,
+            "{line}"
+        );
+        assert_eq!(
+            upstream(Encoding::Json, &Frame::text(canonical_json), &line),
+            request,
+            "{line}"
+        );
     }
 }
 
 fn protobuf_upstream(vectors: &str) {
-    for Vector { line, received, canonical_json, encoded } in parse_vectors(vectors) {
+    for Vector {
+        line,
+        received,
+        canonical_json,
+        encoded,
+    } in parse_vectors(vectors)
+    {
         let request = upstream(Encoding::Protobuf, &Frame::binary(received), &line);
-        assert_eq!(utf8(&encode_upstream(Encoding::Json, &request)), canonical_json.unwrap(), "{line}");
+        assert_eq!(
+            utf8(&encode_upstream(Encoding::Json, &request)),
+            canonical_json.unwrap(),
+            "{line}"
+        );
         let expected = Frame::binary(encoded.unwrap_or(received));
         assert_eq!(
-            Frame::new(FrameKind::Binary, &encode_upstream(Encoding::Protobuf, &request)),
+            Frame::new(
+                FrameKind::Binary,
+                &encode_upstream(Encoding::Protobuf, &request)
+            ),
             expected,
             "{line}"
         );
@@ -78,14 +114,24 @@ fn upstream_refused(encoding: Encoding, vectors: &str) {
         match decode_upstream(encoding, frame.kind, &frame.bytes) {
             Ok(request) => panic!("{line}: taken for {request:?}"),
             Err(error) => {
-                assert_eq!((error.close(encoding).code as u16).to_string(), code, "{line}: {error}")
+                assert_eq!(
+                    (error.close(encoding).code as u16).to_string(),
+                    code,
+                    "{line}: {error}"
+                )
             }
         }
     }
 }
 
 fn json_downstream(vectors: &str) {
-    for Vector { line, received, canonical_json, .. } in parse_vectors(vectors) {
+    for Vector {
+        line,
+        received,
+        canonical_json,
+        ..
+    } in parse_vectors(vectors)
+    {
         let message = downstream(Encoding::Json, &Frame::text(received), &line);
         assert_eq!(
             encode_frame(Encoding::Json, &message),
@@ -96,9 +142,19 @@ fn json_downstream(vectors: &str) {
 }
 
 fn protobuf_downstream(vectors: &str) {
-    for Vector { line, received, canonical_json, encoded } in parse_vectors(vectors) {
+    for Vector {
+        line,
+        received,
+        canonical_json,
+        encoded,
+    } in parse_vectors(vectors)
+    {
         let message = downstream(Encoding::Protobuf, &Frame::binary(received), &line);
-        assert_eq!(encode_frame(Encoding::Json, &message), Frame::text(canonical_json.unwrap()), "{line}");
+        assert_eq!(
+            encode_frame(Encoding::Json, &message),
+            Frame::text(canonical_json.unwrap()),
+            "{line}"
+        );
         assert_eq!(
             encode_frame(Encoding::Protobuf, &message),
             Frame::binary(encoded.unwrap_or(received)),
@@ -117,11 +173,17 @@ fn delivery(vectors: &str) {
             message = Some(published_message(encoding, &Frame::parse(frame)));
             continue;
         }
-        let (name, reliable) = kind.strip_suffix(".reliable").map_or((kind, false), |name| (name, true));
+        let (name, reliable) = kind
+            .strip_suffix(".reliable")
+            .map_or((kind, false), |name| (name, true));
         let body = encode_message(encoding(name), message.as_ref().unwrap());
         let mut sent = BytesMut::new();
         body.write_message(reliable.then_some(SEQUENCE_ID), &mut sent);
-        assert_eq!(Frame::read(&sent), Frame::parse(rest.trim_start()), "{line}");
+        assert_eq!(
+            Frame::read(&sent),
+            Frame::parse(rest.trim_start()),
+            "{line}"
+        );
     }
 }
 
@@ -129,14 +191,25 @@ fn delivery(vectors: &str) {
 fn published_message(encoding_name: &str, frame: &Frame) -> Message {
     let request = match encoding(encoding_name) {
         Encoding::Raw => {
-            let target = RawTarget { group: GroupName::new("raw-group").unwrap(), no_echo: false };
+            let target = RawTarget {
+                group: GroupName::new("raw-group").unwrap(),
+                no_echo: false,
+            };
             raw::decode_send_to_group(&target, frame.kind, &frame.bytes)
         }
         encoding => decode_upstream(encoding, frame.kind, &frame.bytes),
     };
     match request {
-        Ok(Upstream::SendToGroup { group, payload, metadata, .. }) => Message {
-            sender: Sender::Group { group, user_id: Some(UserId::new("ada")) },
+        Ok(Upstream::SendToGroup {
+            group,
+            payload,
+            metadata,
+            ..
+        }) => Message {
+            sender: Sender::Group {
+                group,
+                user_id: Some(UserId::new("ada")),
+            },
             payload,
             metadata,
             revision: None,
@@ -149,22 +222,29 @@ fn published_message(encoding_name: &str, frame: &Frame) -> Message {
 fn encoding(name: &str) -> Encoding {
     match name {
         "raw" => Subprotocol::Raw.encoding(),
-        name => Subprotocol::from_name(&format!("{name}.webpubsub.azure.v1")).unwrap().encoding(),
+        name => Subprotocol::from_name(&format!("{name}.webpubsub.azure.v1"))
+            .unwrap()
+            .encoding(),
     }
 }
 
 fn upstream(encoding: Encoding, frame: &Frame, line: &str) -> Upstream {
-    decode_upstream(encoding, frame.kind, &frame.bytes).unwrap_or_else(|error| panic!("{line}: {error}"))
+    decode_upstream(encoding, frame.kind, &frame.bytes)
+        .unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
 fn downstream(encoding: Encoding, frame: &Frame, line: &str) -> ServerMessage {
-    decode_downstream(encoding, frame.kind, &frame.bytes).unwrap_or_else(|error| panic!("{line}: {error}"))
+    decode_downstream(encoding, frame.kind, &frame.bytes)
+        .unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
 fn encode_frame(encoding: Encoding, message: &ServerMessage) -> Frame {
     let mut sent = BytesMut::new();
     match message {
-        ServerMessage::Message { message, sequence_id } => {
+        ServerMessage::Message {
+            message,
+            sequence_id,
+        } => {
             encode_message(encoding, message).write_message(*sequence_id, &mut sent);
         }
         ServerMessage::Control(control) => encode_downstream(encoding, control, &mut sent),
@@ -183,7 +263,10 @@ struct Frame {
 
 impl Frame {
     fn new(kind: FrameKind, bytes: &[u8]) -> Self {
-        Self { kind, bytes: Bytes::copy_from_slice(bytes) }
+        Self {
+            kind,
+            bytes: Bytes::copy_from_slice(bytes),
+        }
     }
 
     fn text(text: &str) -> Self {
@@ -212,7 +295,10 @@ impl Frame {
             other => panic!("no data frame: {other:#x}"),
         };
         let (length, payload) = match sent[1] {
-            126 => (usize::from(u16::from_be_bytes([sent[2], sent[3]])), &sent[4..]),
+            126 => (
+                usize::from(u16::from_be_bytes([sent[2], sent[3]])),
+                &sent[4..],
+            ),
             127 => panic!("no vector is that long"),
             length => (usize::from(length), &sent[2..]),
         };
@@ -254,10 +340,15 @@ fn parse_vectors(vectors: &str) -> Vec<Vector<'_>> {
     let mut parse_vectors: Vec<Vector<'_>> = Vec::new();
     for (line, vector) in lines(vectors) {
         match vector.split_at(2) {
-            ("> ", received) => {
-                parse_vectors.push(Vector { line, received, canonical_json: None, encoded: None })
+            ("> ", received) => parse_vectors.push(Vector {
+                line,
+                received,
+                canonical_json: None,
+                encoded: None,
+            }),
+            ("= ", canonical_json) => {
+                parse_vectors.last_mut().unwrap().canonical_json = Some(canonical_json)
             }
-            ("= ", canonical_json) => parse_vectors.last_mut().unwrap().canonical_json = Some(canonical_json),
             ("< ", encoded) => parse_vectors.last_mut().unwrap().encoded = Some(encoded),
             _ => panic!("{line}: none of `> …`, `= …` and `< …`"),
         }

@@ -139,7 +139,12 @@ impl ControlSocket {
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         socket.listen(CONNECTIONS_MAX as i32)?;
         socket.set_nonblocking(true)?;
-        Ok(Self { listener: UnixListener::from_std(OwnedFd::from(socket).into())?, path, store, engine })
+        Ok(Self {
+            listener: UnixListener::from_std(OwnedFd::from(socket).into())?,
+            path,
+            store,
+            engine,
+        })
     }
 
     /// Serves connections forever. Dropping the future cancels any backups in progress.
@@ -175,8 +180,10 @@ impl Drop for ControlSocket {
 /// Reads one request, executes it, and writes the response. Backups and changes of rules are recorded in the
 /// audit log. A client that sends no request within `REQUEST_TIMEOUT` is disconnected without a response.
 async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>, engine: Engine) {
-    let caller =
-        stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));
+    let caller = stream.peer_cred().map_or_else(
+        |_| "uid:unknown".to_owned(),
+        |peer| format!("uid:{}", peer.uid()),
+    );
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let response = match timeout(REQUEST_TIMEOUT, read_request(&mut reader)).await {
@@ -193,10 +200,19 @@ async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>, engine:
         Ok(Ok(Request::ApplyRules { hub, dry_run })) => {
             Some(match hub.as_deref().map(HubName::new).transpose() {
                 Ok(hub) => {
-                    let request = RulesRequest { caller, address: None, hub, is_dry_run: dry_run };
-                    ResponseLine::Rules { rules: request.run(&engine).await }
+                    let request = RulesRequest {
+                        caller,
+                        address: None,
+                        hub,
+                        is_dry_run: dry_run,
+                    };
+                    ResponseLine::Rules {
+                        rules: request.run(&engine).await,
+                    }
                 }
-                Err(error) => ResponseLine::Error { error: format!("invalid hub name: {error}") },
+                Err(error) => ResponseLine::Error {
+                    error: format!("invalid hub name: {error}"),
+                },
             })
         }
         Ok(Err(error)) => Some(ResponseLine::Error { error }),
@@ -211,9 +227,14 @@ async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>, engine:
 async fn read_request(reader: &mut BufReader<OwnedReadHalf>) -> Result<Request, String> {
     let mut line = Vec::new();
     let mut reader = reader.take(REQUEST_BYTES_MAX);
-    reader.read_until(b'\n', &mut line).await.map_err(|error| error.to_string())?;
+    reader
+        .read_until(b'\n', &mut line)
+        .await
+        .map_err(|error| error.to_string())?;
     if !line.ends_with(b"\n") {
-        return Err(format!("a request must be one line of at most {REQUEST_BYTES_MAX} bytes"));
+        return Err(format!(
+            "a request must be one line of at most {REQUEST_BYTES_MAX} bytes"
+        ));
     }
     serde_json::from_slice(&line).map_err(|error| format!("invalid request: {error}"))
 }
@@ -238,7 +259,9 @@ async fn run_backup(
 ) -> Option<ResponseLine> {
     let path = PathBuf::from(destination);
     if !path.is_absolute() {
-        return Some(ResponseLine::Error { error: format!("{destination} is not an absolute path") });
+        return Some(ResponseLine::Error {
+            error: format!("{destination} is not an absolute path"),
+        });
     }
     tracing::info!(destination, "backup started");
     let is_cancelled = Arc::new(AtomicBool::new(false));
@@ -249,7 +272,10 @@ async fn run_backup(
             let hub = hub.to_string();
             let response = match hub_result {
                 HubBackupOutcome::Complete(records) => ResponseLine::BackedUp { hub, records },
-                HubBackupOutcome::Skipped(cause) => ResponseLine::Skipped { hub, skipped: cause.to_string() },
+                HubBackupOutcome::Skipped(cause) => ResponseLine::Skipped {
+                    hub,
+                    skipped: cause.to_string(),
+                },
             };
             // The client may have disconnected.
             let _ = response_tx.blocking_send(response);
@@ -274,13 +300,17 @@ async fn run_backup(
         }
         Err(error) => {
             tracing::warn!(destination, %error, "backup failed");
-            Some(ResponseLine::Error { error: error.cause.to_string() })
+            Some(ResponseLine::Error {
+                error: error.cause.to_string(),
+            })
         }
     }
 }
 
 async fn write_response(writer: &mut OwnedWriteHalf, response: &ResponseLine) -> io::Result<()> {
-    writer.write_all((serde_json::to_string(response)? + "\n").as_bytes()).await
+    writer
+        .write_all((serde_json::to_string(response)? + "\n").as_bytes())
+        .await
 }
 
 /// Requests a backup from the gateway that uses `directory`, and blocks until it finishes.
@@ -295,11 +325,18 @@ pub fn request_backup(
     destination: &Path,
     mut on_hub: impl FnMut(&str, HubBackupResult),
 ) -> Result<(), ControlError> {
-    let backup_to = destination.to_str().ok_or(ControlError::PathNotUtf8)?.to_owned();
+    let backup_to = destination
+        .to_str()
+        .ok_or(ControlError::PathNotUtf8)?
+        .to_owned();
     for response in exchange(directory, &Request::BackupTo(backup_to))? {
         match response? {
-            ResponseLine::BackedUp { hub, records } => on_hub(&hub, HubBackupResult::BackedUp(records)),
-            ResponseLine::Skipped { hub, skipped } => on_hub(&hub, HubBackupResult::Skipped(skipped)),
+            ResponseLine::BackedUp { hub, records } => {
+                on_hub(&hub, HubBackupResult::BackedUp(records))
+            }
+            ResponseLine::Skipped { hub, skipped } => {
+                on_hub(&hub, HubBackupResult::Skipped(skipped))
+            }
             ResponseLine::Done { .. } => return Ok(()),
             _ => break,
         }
@@ -320,7 +357,10 @@ pub fn request_rules(
     hub: Option<&HubName>,
     dry_run: bool,
 ) -> Result<Vec<RulesOutcome>, ControlError> {
-    let request = Request::ApplyRules { hub: hub.map(HubName::to_string), dry_run };
+    let request = Request::ApplyRules {
+        hub: hub.map(HubName::to_string),
+        dry_run,
+    };
     match exchange(directory, &request)?.next().transpose()? {
         Some(ResponseLine::Rules { rules }) => Ok(rules),
         _ => Err(ControlError::Disconnected),
@@ -340,20 +380,27 @@ fn exchange(
         writeln!(stream, "{}", serde_json::to_string(request)?)?;
         Ok(stream)
     };
-    let stream = send_request()
-        .map_err(|source| ControlError::Unreachable { directory: directory.display().to_string(), source })?;
+    let stream = send_request().map_err(|source| ControlError::Unreachable {
+        directory: directory.display().to_string(),
+        source,
+    })?;
     Ok(io::BufReader::new(stream).lines().map(|line| {
         let line = line.map_err(|_| ControlError::Disconnected)?;
         match serde_json::from_str(&line) {
             Ok(ResponseLine::Error { error }) => Err(ControlError::Refused(error)),
-            response => response.map_err(|_| ControlError::Refused(format!("unexpected response: {line}"))),
+            response => {
+                response.map_err(|_| ControlError::Refused(format!("unexpected response: {line}")))
+            }
         }
     }))
 }
 
 /// Calls `operation` with the address of the control socket in `directory`. If the socket's path is too long
 /// for a socket address, the address is a shorter path through a symbolic link to `directory`.
-fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
+fn with_address<T>(
+    directory: &Path,
+    operation: impl FnOnce(&SockAddr) -> io::Result<T>,
+) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
         return operation(&SockAddr::unix(&path)?);
@@ -364,7 +411,9 @@ fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Re
     // On Linux, open the directory, so that `/proc/self/fd/N` is a link to it. Unlike `with_temporary_link`,
     // this needs no writable `/tmp`, which a container may lack.
     let open_dir = fs::File::open(directory)?;
-    let path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
+    let path = Path::new("/proc/self/fd")
+        .join(open_dir.as_raw_fd().to_string())
+        .join(CONTROL_SOCKET);
     operation(&SockAddr::unix(path)?)
 }
 
@@ -412,9 +461,17 @@ mod tests {
             directory.push("x".repeat(50));
         }
         let store = Arc::new(EmbeddedStore::open(&directory, |_| Durability::Sync).unwrap());
-        let engine = Engine::new(Arc::default(), store.clone(), oncewire_protocol::log::BootId(1));
+        let engine = Engine::new(
+            Arc::default(),
+            store.clone(),
+            oncewire_protocol::log::BootId(1),
+        );
         let control = ControlSocket::listen(&directory, store, engine).unwrap();
-        TestServer { directory, temp_dir, task: tokio::spawn(control.serve()) }
+        TestServer {
+            directory,
+            temp_dir,
+            task: tokio::spawn(control.serve()),
+        }
     }
 
     fn connect(server: &TestServer) -> ClientStream {
@@ -438,9 +495,15 @@ mod tests {
     async fn a_backup_can_be_requested_with_a_short_or_long_socket_path() {
         for extra_chars in [0, 200] {
             let server = serve(extra_chars);
-            let mode = fs::metadata(server.directory.join(CONTROL_SOCKET)).unwrap().permissions().mode();
+            let mode = fs::metadata(server.directory.join(CONTROL_SOCKET))
+                .unwrap()
+                .permissions()
+                .mode();
             assert_eq!(mode & 0o777, 0o600);
-            let (directory, destination) = (server.directory.clone(), server.temp_dir.path().join("backup"));
+            let (directory, destination) = (
+                server.directory.clone(),
+                server.temp_dir.path().join("backup"),
+            );
             let client_task = tokio::task::spawn_blocking(move || {
                 request_backup(&directory, &destination, |_, _| {}).unwrap();
                 let again = request_backup(&directory, &destination, |_, _| {}).unwrap_err();
@@ -457,7 +520,14 @@ mod tests {
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         let connect = |address: &SockAddr| socket.connect(address).map(|()| address.clone());
         let address = with_temporary_link(&server.directory, connect).unwrap();
-        assert!(!address.as_pathname().unwrap().parent().unwrap().is_symlink());
+        assert!(
+            !address
+                .as_pathname()
+                .unwrap()
+                .parent()
+                .unwrap()
+                .is_symlink()
+        );
         assert!(server.directory.join(CONTROL_SOCKET).exists());
     }
 
@@ -465,19 +535,36 @@ mod tests {
     async fn invalid_requests_are_refused() {
         let server = serve(0);
         for (line, expected) in [
-            (&b"{\"backup_to\":\"relative\"}\n"[..], "is not an absolute path"),
+            (
+                &b"{\"backup_to\":\"relative\"}\n"[..],
+                "is not an absolute path",
+            ),
             (b"{\"backup_to\":\"/x\",\"more\":1}\n", "invalid request"),
             (b"nonsense\n", "invalid request"),
-            (b"{\"apply_rules\":{\"hub\":\"1 2\",\"dry_run\":false}}\n", "invalid hub name"),
+            (
+                b"{\"apply_rules\":{\"hub\":\"1 2\",\"dry_run\":false}}\n",
+                "invalid hub name",
+            ),
         ] {
             let response = send_request(&server, line.to_vec()).await;
-            assert!(response.starts_with("{\"error\":") && response.contains(expected), "{response}");
+            assert!(
+                response.starts_with("{\"error\":") && response.contains(expected),
+                "{response}"
+            );
         }
         let mut longest = vec![b' '; REQUEST_BYTES_MAX as usize];
         *longest.last_mut().unwrap() = b'\n';
-        assert!(send_request(&server, longest.clone()).await.contains("invalid request"));
+        assert!(
+            send_request(&server, longest.clone())
+                .await
+                .contains("invalid request")
+        );
         longest.insert(0, b' ');
-        assert!(send_request(&server, longest).await.contains("one line of at most"));
+        assert!(
+            send_request(&server, longest)
+                .await
+                .contains("one line of at most")
+        );
     }
 
     #[tokio::test]

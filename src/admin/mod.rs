@@ -33,7 +33,8 @@ pub const LIVE_PATH: &str = "/livez";
 
 /// The supported versions of the REST API. Every response under `/api` lists them in the
 /// `api-supported-versions` header.
-pub const API_SUPPORTED_VERSIONS: &str = "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
+pub const API_SUPPORTED_VERSIONS: &str =
+    "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
 /// Maximum number of damaged hubs named in a health response. The response's `damagedHubCount` also counts
 /// those that are not named.
@@ -80,7 +81,13 @@ impl Readiness {
     /// Waits until the gateway is ready. Never completes once the gateway is stopping, even if it was ready
     /// before.
     pub async fn wait_until_ready(&self) {
-        if self.0.subscribe().wait_for(|stage| *stage == Stage::Ready).await.is_err() {
+        if self
+            .0
+            .subscribe()
+            .wait_for(|stage| *stage == Stage::Ready)
+            .await
+            .is_err()
+        {
             std::future::pending().await
         }
     }
@@ -106,10 +113,21 @@ impl Health {
 
     /// Returns the HTTP status and the body of the health check. There is no body if nothing is wrong.
     fn check(&self) -> (StatusCode, Option<HealthReport>) {
-        let Self { readiness, engine, start_with_damaged_hubs } = self;
+        let Self {
+            readiness,
+            engine,
+            start_with_damaged_hubs,
+        } = self;
         let (stage, damaged) = (*readiness.0.borrow(), engine.damaged_hubs());
-        let (code, report) = evaluate_health(stage, engine.membership(), &damaged, *start_with_damaged_hubs);
-        let is_damaged = report.as_ref().is_some_and(|report| report.status == "damaged");
+        let (code, report) = evaluate_health(
+            stage,
+            engine.membership(),
+            &damaged,
+            *start_with_damaged_hubs,
+        );
+        let is_damaged = report
+            .as_ref()
+            .is_some_and(|report| report.status == "damaged");
         if is_damaged && engine.is_damage_cluster_wide() {
             // Every gateway of the cluster has the same damage, so return 200. With 503, all gateways would
             // fail their checks together, and the load balancer would take the healthy hubs offline too.
@@ -118,12 +136,24 @@ impl Health {
         if code == StatusCode::OK && engine.is_storage_full() {
             // Return 200 although storage is full. A load balancer must let clients resume, because their
             // sequence acks allow the logs to be trimmed, which frees space.
-            return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
+            return (
+                code,
+                Some(HealthReport {
+                    status: "full",
+                    ..report.unwrap_or_default()
+                }),
+            );
         }
         // A gateway counts as isolated when it does not read its own heartbeats back. If that is because NATS
         // has no space to store them, report the cause (`full`) rather than `isolated`.
         if engine.is_isolated_by_full_storage() {
-            return (code, report.map(|report| HealthReport { status: "full", ..report }));
+            return (
+                code,
+                report.map(|report| HealthReport {
+                    status: "full",
+                    ..report
+                }),
+            );
         }
         (code, report)
     }
@@ -142,7 +172,10 @@ impl Health {
 ///
 /// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
 pub fn router(health: Health) -> Router {
-    Router::new().route(HEALTH_PATH, get(get_health)).route(LIVE_PATH, get(get_liveness)).with_state(health)
+    Router::new()
+        .route(HEALTH_PATH, get(get_health))
+        .route(LIVE_PATH, get(get_liveness))
+        .with_state(health)
 }
 
 /// Returns the router used before the store is open. [`LIVE_PATH`] returns 200, and every other path returns
@@ -163,11 +196,22 @@ async fn get_health(State(health): State<Health>) -> Response {
 
 fn respond((status, report): (StatusCode, Option<HealthReport>)) -> Response {
     let headers = [
-        (header::HeaderName::from_static("api-supported-versions"), API_SUPPORTED_VERSIONS),
+        (
+            header::HeaderName::from_static("api-supported-versions"),
+            API_SUPPORTED_VERSIONS,
+        ),
         (header::CACHE_CONTROL, "no-store"),
     ];
-    let body = report.map_or_else(|| Body::empty().into_response(), |report| Json(report).into_response());
-    (status, headers.map(|(name, value)| (name, HeaderValue::from_static(value))), body).into_response()
+    let body = report.map_or_else(
+        || Body::empty().into_response(),
+        |report| Json(report).into_response(),
+    );
+    (
+        status,
+        headers.map(|(name, value)| (name, HeaderValue::from_static(value))),
+        body,
+    )
+        .into_response()
 }
 
 /// The JSON body of a health response.
@@ -202,10 +246,25 @@ fn evaluate_health(
         Stage::Ready if allows_damaged_hubs => "ready",
         Stage::Ready => "damaged",
     };
-    let code = if status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let code = if status == "ready" {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     let damaged_hub_count = Some(damaged.len()).filter(|count| *count > 0);
-    let damaged_hubs = damaged.iter().take(DAMAGED_NAMED_MAX).map(HubName::to_string).collect();
-    (code, Some(HealthReport { status, damaged_hubs, damaged_hub_count }))
+    let damaged_hubs = damaged
+        .iter()
+        .take(DAMAGED_NAMED_MAX)
+        .map(HubName::to_string)
+        .collect();
+    (
+        code,
+        Some(HealthReport {
+            status,
+            damaged_hubs,
+            damaged_hub_count,
+        }),
+    )
 }
 
 /// Returns the name of a client state in metrics and in the admin API.
@@ -239,9 +298,21 @@ mod tests {
         method: Method,
         target: &str,
     ) -> (StatusCode, Vec<String>, String) {
-        let request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
-        let engine = Engine::new(Arc::new(Config::default()), Arc::new(MemoryStore::default()), BootId(1));
-        let health = Health { readiness: readiness.clone(), engine, start_with_damaged_hubs: false };
+        let request = Request::builder()
+            .method(method)
+            .uri(target)
+            .body(Body::empty())
+            .unwrap();
+        let engine = Engine::new(
+            Arc::new(Config::default()),
+            Arc::new(MemoryStore::default()),
+            BootId(1),
+        );
+        let health = Health {
+            readiness: readiness.clone(),
+            engine,
+            start_with_damaged_hubs: false,
+        };
         let response = router(health).oneshot(request).await.unwrap();
         let versions = response
             .headers()
@@ -259,7 +330,8 @@ mod tests {
         let readiness = Readiness::default();
         let expect = async |expected: StatusCode, body: &str| {
             for (method, body) in [(Method::HEAD, ""), (Method::GET, body)] {
-                let (status, versions, actual_body) = send_request(&readiness, method, "/api/health").await;
+                let (status, versions, actual_body) =
+                    send_request(&readiness, method, "/api/health").await;
                 assert_eq!((status, actual_body.as_str()), (expected, body));
                 assert_eq!(versions, [API_SUPPORTED_VERSIONS]);
             }
@@ -276,7 +348,9 @@ mod tests {
 
     #[test]
     fn damaged_hubs_are_named_and_cause_503_unless_they_are_allowed() {
-        let hubs: Vec<_> = (100..250).map(|n| HubName::new(&format!("hub{n}")).unwrap()).collect();
+        let hubs: Vec<_> = (100..250)
+            .map(|n| HubName::new(&format!("hub{n}")).unwrap())
+            .collect();
         let json = |report: Option<HealthReport>| serde_json::to_string(&report.unwrap()).unwrap();
         let (code, report) = evaluate_health(Stage::Ready, None, &hubs[..2], false);
         assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE);
@@ -286,12 +360,22 @@ mod tests {
         );
         let (code, report) = evaluate_health(Stage::Ready, None, &hubs[..1], true);
         assert_eq!(code, StatusCode::OK);
-        assert_eq!(json(report), r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#);
+        assert_eq!(
+            json(report),
+            r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#
+        );
         let (code, report) = evaluate_health(Stage::Starting, None, &hubs[..1], true);
-        assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE, "other hubs may still be loading");
+        assert_eq!(
+            code,
+            StatusCode::SERVICE_UNAVAILABLE,
+            "other hubs may still be loading"
+        );
         assert_eq!(report.unwrap().status, "starting");
         let report = evaluate_health(Stage::Ready, None, &hubs, false).1.unwrap();
-        assert_eq!((report.damaged_hubs.len(), report.damaged_hub_count), (DAMAGED_NAMED_MAX, Some(150)));
+        assert_eq!(
+            (report.damaged_hubs.len(), report.damaged_hub_count),
+            (DAMAGED_NAMED_MAX, Some(150))
+        );
     }
 
     #[tokio::test]
@@ -300,8 +384,15 @@ mod tests {
         for stage in [Stage::Starting, Stage::Ready, Stage::Stopping] {
             readiness.0.send_replace(stage);
             let (status, _, body) = send_request(&readiness, Method::GET, LIVE_PATH).await;
-            assert_eq!((status, body.as_str()), (StatusCode::OK, "ok\n"), "{stage:?}");
-            assert_eq!(send_request(&readiness, Method::HEAD, LIVE_PATH).await.0, StatusCode::OK);
+            assert_eq!(
+                (status, body.as_str()),
+                (StatusCode::OK, "ok\n"),
+                "{stage:?}"
+            );
+            assert_eq!(
+                send_request(&readiness, Method::HEAD, LIVE_PATH).await.0,
+                StatusCode::OK
+            );
         }
     }
 
@@ -310,12 +401,20 @@ mod tests {
         let readiness = Readiness::default();
         readiness.mark_ready();
         for target in ["/api/health?api-version=2024-12-01", "/api/health?x"] {
-            assert_eq!(send_request(&readiness, Method::GET, target).await.0, StatusCode::OK);
+            assert_eq!(
+                send_request(&readiness, Method::GET, target).await.0,
+                StatusCode::OK
+            );
         }
         assert_eq!(
-            send_request(&readiness, Method::POST, "/api/health").await.0,
+            send_request(&readiness, Method::POST, "/api/health")
+                .await
+                .0,
             StatusCode::METHOD_NOT_ALLOWED
         );
-        assert_eq!(send_request(&readiness, Method::GET, "/api/other").await.0, StatusCode::NOT_FOUND);
+        assert_eq!(
+            send_request(&readiness, Method::GET, "/api/other").await.0,
+            StatusCode::NOT_FOUND
+        );
     }
 }

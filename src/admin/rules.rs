@@ -47,8 +47,13 @@ impl RulesRequest {
         // Reload the configuration file first. The operator may have edited it since the last periodic
         // reload, and expects its current content to be applied.
         crate::reload::poll_and_wait().await;
-        let hubs = self.hub.clone().map_or_else(|| engine.hub_names(), |hub| vec![hub]);
-        let outcomes = stream::iter(hubs).map(|hub| self.run_on(engine, hub)).buffered(CONCURRENT_HUBS_MAX);
+        let hubs = self
+            .hub
+            .clone()
+            .map_or_else(|| engine.hub_names(), |hub| vec![hub]);
+        let outcomes = stream::iter(hubs)
+            .map(|hub| self.run_on(engine, hub))
+            .buffered(CONCURRENT_HUBS_MAX);
         outcomes.filter_map(std::future::ready).collect().await
     }
 
@@ -58,21 +63,42 @@ impl RulesRequest {
     /// If the hub does not exist, the result depends on the request. A request for this one hub gets an
     /// outcome with an error, and a request for all hubs gets `None`.
     async fn run_on(&self, engine: &Engine, name: HubName) -> Option<RulesOutcome> {
-        let mut outcome = RulesOutcome { hub: name.to_string(), ..RulesOutcome::default() };
-        if self.hub.is_some() && matches!(engine.command_target(&name).await, Ok(CommandTarget::NoHub)) {
-            return Some(RulesOutcome { error: Some("there is no such hub".to_owned()), ..outcome });
+        let mut outcome = RulesOutcome {
+            hub: name.to_string(),
+            ..RulesOutcome::default()
+        };
+        if self.hub.is_some()
+            && matches!(engine.command_target(&name).await, Ok(CommandTarget::NoHub))
+        {
+            return Some(RulesOutcome {
+                error: Some("there is no such hub".to_owned()),
+                ..outcome
+            });
         }
         let result = match engine.plan_rules_change(&name).await.transpose()? {
             Ok(change) => {
-                (outcome.changes, outcome.deletes) = (change.changes.clone(), change.deletes.clone());
-                if self.is_dry_run { Ok(()) } else { self.apply(engine, &name, &change).await }
+                (outcome.changes, outcome.deletes) =
+                    (change.changes.clone(), change.deletes.clone());
+                if self.is_dry_run {
+                    Ok(())
+                } else {
+                    self.apply(engine, &name, &change).await
+                }
             }
             Err(error) => Err(error),
         };
-        Some(RulesOutcome { error: result.err().map(|error| error.to_string()), ..outcome })
+        Some(RulesOutcome {
+            error: result.err().map(|error| error.to_string()),
+            ..outcome
+        })
     }
 
-    async fn apply(&self, engine: &Engine, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
+    async fn apply(
+        &self,
+        engine: &Engine,
+        name: &HubName,
+        change: &RulesChange,
+    ) -> Result<(), CommandError> {
         let mut audit = AuditEntry::start(&self.caller, self.address, "apply_rules", name);
         let deletes = change.deletes.as_deref().unwrap_or("nothing");
         audit.set_details(format_args!("{}; deletes {deletes}", change.changes));

@@ -31,12 +31,17 @@ impl ContinuationTokens {
     /// Creates an instance that signs tokens with `secret`. Anyone who can guess the secret can forge tokens,
     /// so it must be random unless forged tokens are harmless.
     pub fn new(secret: [u8; 32]) -> Self {
-        Self { keyed_mac: super::keyed_mac(secret) }
+        Self {
+            keyed_mac: super::keyed_mac(secret),
+        }
     }
 
     /// Returns a token that carries `page_start`.
     pub fn issue(&self, hub: &str, group: &str, page_start: &str) -> String {
-        let mac = self.compute_mac(hub, group, page_start).finalize().into_bytes();
+        let mac = self
+            .compute_mac(hub, group, page_start)
+            .finalize()
+            .into_bytes();
         URL_SAFE_NO_PAD.encode([&mac[..], page_start.as_bytes()].concat())
     }
 
@@ -47,7 +52,9 @@ impl ContinuationTokens {
         let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
         let (mac, page_start) = bytes.split_at_checked(MAC_BYTES)?;
         let page_start = std::str::from_utf8(page_start).ok()?;
-        self.compute_mac(hub, group, page_start).verify_slice(mac).ok()?;
+        self.compute_mac(hub, group, page_start)
+            .verify_slice(mac)
+            .ok()?;
         Some(page_start.to_owned())
     }
 
@@ -77,12 +84,27 @@ mod tests {
     fn a_token_is_valid_only_for_its_group() {
         let tokens = ContinuationTokens::new([7; 32]);
         let token = tokens.issue("chat", "g", "c-1");
-        assert!(token.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)), "{token}");
+        assert!(
+            token
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)),
+            "{token}"
+        );
         assert_eq!(tokens.verify(&token, "chat", "g").as_deref(), Some("c-1"));
         assert_eq!(tokens.verify(&token, "chat", "h"), None);
         assert_eq!(tokens.verify(&token, "chatg", ""), None);
-        assert_eq!(ContinuationTokens::new([8; 32]).verify(&token, "chat", "g"), None);
-        for forged in ["", "x", "AbC_d", &token[1..], &format!("{token}A"), &"A".repeat(2049)] {
+        assert_eq!(
+            ContinuationTokens::new([8; 32]).verify(&token, "chat", "g"),
+            None
+        );
+        for forged in [
+            "",
+            "x",
+            "AbC_d",
+            &token[1..],
+            &format!("{token}A"),
+            &"A".repeat(2049),
+        ] {
             assert_eq!(tokens.verify(forged, "chat", "g"), None, "{forged}");
         }
     }

@@ -49,9 +49,14 @@ impl IssuedClaims {
             // grant it. An entry such as `{"owner": false}` grants nothing.
             Some(Value::Object(roles)) => {
                 let is_granted = |grant: &Value| {
-                    grant.as_bool() == Some(true) || grant.as_object().is_some_and(|grant| !grant.is_empty())
+                    grant.as_bool() == Some(true)
+                        || grant.as_object().is_some_and(|grant| !grant.is_empty())
                 };
-                roles.iter().filter(|(_, grant)| is_granted(grant)).map(|(role, _)| role.clone()).collect()
+                roles
+                    .iter()
+                    .filter(|(_, grant)| is_granted(grant))
+                    .map(|(role, _)| role.clone())
+                    .collect()
             }
             Some(claim) => strings(claim).map(str::to_owned).collect(),
             None => Vec::new(),
@@ -63,7 +68,11 @@ impl IssuedClaims {
     pub fn list_with_prefix(&self, name: &str, prefix: Option<&str>) -> Vec<String> {
         let values = self.list(name);
         let Some(prefix) = prefix else { return values };
-        values.iter().filter_map(|value| value.strip_prefix(prefix)).map(str::to_owned).collect()
+        values
+            .iter()
+            .filter_map(|value| value.strip_prefix(prefix))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns true if the claim `name` has the value `expected`. If the claim is a number or a boolean,
@@ -71,9 +80,9 @@ impl IssuedClaims {
     /// [`Self::list`] returns for the claim.
     pub fn contains(&self, name: &str, expected: &str) -> bool {
         match self.get(name) {
-            Some(claim @ (Value::Bool(_) | Value::Number(_))) => {
-                expected.parse::<Value>().is_ok_and(|expected| expected == *claim)
-            }
+            Some(claim @ (Value::Bool(_) | Value::Number(_))) => expected
+                .parse::<Value>()
+                .is_ok_and(|expected| expected == *claim),
             _ => self.list(name).iter().any(|value| value == expected),
         }
     }
@@ -86,7 +95,10 @@ impl IssuedClaims {
 
     /// Returns the id of the OAuth client to which the token was issued, if the token names it.
     pub fn client_id(&self) -> Option<&str> {
-        CLIENT_ID_CLAIMS.iter().find_map(|name| self.0.get(*name))?.as_str()
+        CLIENT_ID_CLAIMS
+            .iter()
+            .find_map(|name| self.0.get(*name))?
+            .as_str()
     }
 
     /// Returns the user id in the claim `name`, which may be a string or an integer.
@@ -106,34 +118,60 @@ impl IssuedClaims {
     /// Returns a claim that holds a time in seconds since the Unix epoch, or `None` if it is absent. Fails if
     /// it is not a number.
     pub(super) fn time(&self, name: &str) -> Result<Option<f64>, TokenError> {
-        self.0.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose()
+        self.0
+            .get(name)
+            .map(|time| time.as_f64().ok_or(TokenError::Malformed))
+            .transpose()
     }
 
     /// Looks up a claim in the three ways that the module documentation lists.
     fn get(&self, name: &str) -> Option<&Value> {
-        let by_pointer = || name.starts_with('/').then(|| self.0.pointer(name)).flatten();
-        self.0.get(name).or_else(by_pointer).or_else(|| find_nested(&self.0, name))
+        let by_pointer = || {
+            name.starts_with('/')
+                .then(|| self.0.pointer(name))
+                .flatten()
+        };
+        self.0
+            .get(name)
+            .or_else(by_pointer)
+            .or_else(|| find_nested(&self.0, name))
     }
 }
 
 impl fmt::Display for IssuedClaims {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = self.0.as_object().into_iter().flat_map(|claims| claims.keys()).collect();
+        let names: Vec<_> = self
+            .0
+            .as_object()
+            .into_iter()
+            .flat_map(|claims| claims.keys())
+            .collect();
         let (aud, client_id) = (for_log(&self.0.get("aud")), for_log(&self.client_id()));
-        write!(f, "aud={aud} client_id={client_id} names={}", for_log(&names))
+        write!(
+            f,
+            "aud={aud} client_id={client_id} names={}",
+            for_log(&names)
+        )
     }
 }
 
 /// Returns the value at `path` inside `outer`. `path` consists of keys joined by dots. A key may contain dots
 /// itself, so each way to split the path is tried, shortest key first.
 fn find_nested<'a>(outer: &'a Value, path: &str) -> Option<&'a Value> {
-    let split_at = |(dot, _): (usize, &str)| find_nested(outer.get(&path[..dot])?, &path[dot + 1..]);
-    path.match_indices('.').find_map(split_at).or_else(|| outer.get(path))
+    let split_at =
+        |(dot, _): (usize, &str)| find_nested(outer.get(&path[..dot])?, &path[dot + 1..]);
+    path.match_indices('.')
+        .find_map(split_at)
+        .or_else(|| outer.get(path))
 }
 
 /// Iterates over a string, or over the strings of an array.
 fn strings(claim: &Value) -> impl Iterator<Item = &str> {
-    claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice).iter().filter_map(Value::as_str)
+    claim
+        .as_array()
+        .map_or(std::slice::from_ref(claim), Vec::as_slice)
+        .iter()
+        .filter_map(Value::as_str)
 }
 
 /// Formats an untrusted value as JSON of a limited length, without control characters.

@@ -49,7 +49,11 @@ impl<'a> IssuedToken<'a> {
             return Ok(None);
         }
         let IssuerClaim { iss } = jwt::unverified_claims(text).ok_or(TokenError::Malformed)?;
-        Ok(Some(Self { text, header, issuer: iss }))
+        Ok(Some(Self {
+            text,
+            header,
+            issuer: iss,
+        }))
     }
 
     /// Returns the algorithm that the header names.
@@ -69,7 +73,8 @@ impl<'a> IssuedToken<'a> {
 
     /// Returns the key in `keys` that matches the token's `alg` and `kid`, if any.
     pub fn find_key(&self, keys: &PublicKeys) -> Option<PublicKey> {
-        keys.find(self.algorithm().ok()?, self.header.kid.as_deref()).cloned()
+        keys.find(self.algorithm().ok()?, self.header.kid.as_deref())
+            .cloned()
     }
 
     /// Verifies the token and returns its claims. `key` must belong to the issuer that the token names. The
@@ -77,11 +82,16 @@ impl<'a> IssuedToken<'a> {
     ///
     /// # Errors
     /// Fails if the signature or the validity period is wrong, checked in that order.
-    pub fn verify(&self, key: &PublicKey, now_unix_seconds: u64) -> Result<IssuedClaims, TokenError> {
+    pub fn verify(
+        &self,
+        key: &PublicKey,
+        now_unix_seconds: u64,
+    ) -> Result<IssuedClaims, TokenError> {
         if !jwt::has_valid_signature(self.text, &key.key, key.algorithm) {
             return Err(TokenError::BadIssuerSignature);
         }
-        let claims = IssuedClaims::new(jwt::unverified_claims(self.text).ok_or(TokenError::Malformed)?);
+        let claims =
+            IssuedClaims::new(jwt::unverified_claims(self.text).ok_or(TokenError::Malformed)?);
         check_validity_period(claims.time("exp")?, claims.time("nbf")?, now_unix_seconds)?;
         Ok(claims)
     }
@@ -90,6 +100,12 @@ impl<'a> IssuedToken<'a> {
 impl fmt::Display for IssuedToken<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Header { alg, kid, .. } = &self.header;
-        write!(f, "iss={} alg={} kid={}", for_log(&self.issuer), for_log(alg), for_log(kid))
+        write!(
+            f,
+            "iss={} alg={} kid={}",
+            for_log(&self.issuer),
+            for_log(alg),
+            for_log(kid)
+        )
     }
 }

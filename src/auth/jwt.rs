@@ -8,7 +8,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};
 use jsonwebtoken::signature::{self, Signer, Verifier};
-use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Header, TokenData, Validation};
+use jsonwebtoken::{
+    Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Header, TokenData, Validation,
+};
 use ring::hmac;
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
@@ -61,7 +63,10 @@ pub(super) fn unverified_claims<T: DeserializeOwned>(token: &str) -> Option<T> {
 /// Decodes one of the token's three dot-separated parts as JSON. `index` is 0 for the header, and 1 for the
 /// claims.
 fn decode_part<T: DeserializeOwned>(token: &str, index: usize) -> Option<T> {
-    let part = token.split('.').nth(index).filter(|_| token.split('.').count() == 3)?;
+    let part = token
+        .split('.')
+        .nth(index)
+        .filter(|_| token.split('.').count() == 3)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
@@ -78,7 +83,10 @@ fn install_ring_provider() {
 
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
     match algorithm {
-        Algorithm::HS256 => Ok(Box::new(HmacSigner(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes())))),
+        Algorithm::HS256 => Ok(Box::new(HmacSigner(hmac::Key::new(
+            hmac::HMAC_SHA256,
+            key.as_bytes(),
+        )))),
         _ => Err(ErrorKind::InvalidAlgorithm.into()),
     }
 }
@@ -88,7 +96,10 @@ fn verifier(&algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVeri
     if !key.family().algorithms().contains(&algorithm) {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }
-    Ok(Box::new(RingVerifier { algorithm, key: key.clone() }))
+    Ok(Box::new(RingVerifier {
+        algorithm,
+        key: key.clone(),
+    }))
 }
 
 struct HmacSigner(hmac::Key);
@@ -114,9 +125,11 @@ impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature_bytes: &Vec<u8>) -> signature::Result<()> {
         use DecodingKeyKind::{RsaModulusExponent, SecretOrDer};
         match (self.algorithm, self.key.kind()) {
-            (Algorithm::HS256, SecretOrDer(key)) => {
-                hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), message, signature_bytes)
-            }
+            (Algorithm::HS256, SecretOrDer(key)) => hmac::verify(
+                &hmac::Key::new(hmac::HMAC_SHA256, key),
+                message,
+                signature_bytes,
+            ),
             (algorithm, RsaModulusExponent { n, e }) => {
                 let parameters = match algorithm {
                     Algorithm::RS256 => &RSA_PKCS1_2048_8192_SHA256,
@@ -130,10 +143,12 @@ impl Verifier<Vec<u8>> for RingVerifier {
                 RsaPublicKeyComponents { n, e }.verify(parameters, message, signature_bytes)
             }
             (Algorithm::ES384, SecretOrDer(key)) => {
-                UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, key).verify(message, signature_bytes)
+                UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, key)
+                    .verify(message, signature_bytes)
             }
             (Algorithm::ES256, SecretOrDer(key)) => {
-                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key).verify(message, signature_bytes)
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key)
+                    .verify(message, signature_bytes)
             }
             (Algorithm::EdDSA, SecretOrDer(key)) => {
                 UnparsedPublicKey::new(&ED25519, key).verify(message, signature_bytes)

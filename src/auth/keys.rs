@@ -97,7 +97,10 @@ impl AccessKeys {
     /// Same as [`AccessKeys::new`].
     pub fn derive(secret: &[u8; 32]) -> Result<Self, AccessKeyError> {
         let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
-        Self::new(&HEXLOWER.encode(ring::hmac::sign(&secret, b"oncewire client token key").as_ref()), None)
+        Self::new(
+            &HEXLOWER.encode(ring::hmac::sign(&secret, b"oncewire client token key").as_ref()),
+            None,
+        )
     }
 
     /// Returns the `ce-signature` header for event handlers: the HMAC-SHA256 of the connection id under each
@@ -107,8 +110,16 @@ impl AccessKeys {
         let keys = self.current();
         let mut signature = String::with_capacity(keys.event_macs.len() * 72);
         for key in &keys.event_macs {
-            let mac = key.clone().chain_update(connection_id).finalize().into_bytes();
-            signature.push_str(if signature.is_empty() { "sha256=" } else { ",sha256=" });
+            let mac = key
+                .clone()
+                .chain_update(connection_id)
+                .finalize()
+                .into_bytes();
+            signature.push_str(if signature.is_empty() {
+                "sha256="
+            } else {
+                ",sha256="
+            });
             HEXLOWER.encode_append(&mac, &mut signature);
         }
         signature
@@ -165,8 +176,14 @@ mod tests {
     #[test]
     fn a_key_needs_32_bytes() {
         assert!(AccessKeys::new(KEY, None).is_ok());
-        assert_eq!(AccessKeys::new(&KEY[1..], None).err(), Some(AccessKeyError::TooShort(KeyName::Primary)));
-        assert_eq!(AccessKeys::new("", None).err(), Some(AccessKeyError::TooShort(KeyName::Primary)));
+        assert_eq!(
+            AccessKeys::new(&KEY[1..], None).err(),
+            Some(AccessKeyError::TooShort(KeyName::Primary))
+        );
+        assert_eq!(
+            AccessKeys::new("", None).err(),
+            Some(AccessKeyError::TooShort(KeyName::Primary))
+        );
         assert_eq!(
             AccessKeys::new(KEY, Some(&KEY[1..])).err(),
             Some(AccessKeyError::TooShort(KeyName::Secondary))
@@ -180,7 +197,12 @@ mod tests {
 
     #[test]
     fn a_key_must_fit_into_a_connection_string() {
-        for bad in [format!("{KEY};"), format!(" {KEY}"), format!("{KEY} "), format!("{KEY}\n{KEY}")] {
+        for bad in [
+            format!("{KEY};"),
+            format!(" {KEY}"),
+            format!("{KEY} "),
+            format!("{KEY}\n{KEY}"),
+        ] {
             assert_eq!(
                 AccessKeys::new(&bad, None).err(),
                 Some(AccessKeyError::BadCharacter(KeyName::Primary))
@@ -192,11 +214,21 @@ mod tests {
     #[test]
     fn events_are_signed_with_both_keys() {
         const OLD: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789ABCDEFGH";
-        const BY_OLD: &str = "sha256=261f7f58ff9fb9bb8be7e4951a807fe6091e5c074885bf63b865eccd28728881";
-        assert_eq!(AccessKeys::new(OLD, None).unwrap().event_signature("conn-1"), BY_OLD);
-        let by_new = AccessKeys::new(KEY, None).unwrap().event_signature("conn-1");
+        const BY_OLD: &str =
+            "sha256=261f7f58ff9fb9bb8be7e4951a807fe6091e5c074885bf63b865eccd28728881";
+        assert_eq!(
+            AccessKeys::new(OLD, None)
+                .unwrap()
+                .event_signature("conn-1"),
+            BY_OLD
+        );
+        let by_new = AccessKeys::new(KEY, None)
+            .unwrap()
+            .event_signature("conn-1");
         assert_ne!(by_new, BY_OLD);
-        let both = AccessKeys::new(KEY, Some(OLD)).unwrap().event_signature("conn-1");
+        let both = AccessKeys::new(KEY, Some(OLD))
+            .unwrap()
+            .event_signature("conn-1");
         assert_eq!(both, format!("{by_new},{BY_OLD}"));
     }
 
@@ -204,7 +236,10 @@ mod tests {
     fn debug_and_errors_show_no_key() {
         let keys = AccessKeys::new(KEY, Some(&KEY.to_uppercase())).unwrap();
         let output = format!("{keys:?}");
-        assert!(!output.contains(KEY) && !output.contains(&KEY.to_uppercase()), "{output}");
+        assert!(
+            !output.contains(KEY) && !output.contains(&KEY.to_uppercase()),
+            "{output}"
+        );
         let error = AccessKeys::new("short-secret", None).unwrap_err();
         assert!(!format!("{error:?} {error}").contains("short-secret"));
     }

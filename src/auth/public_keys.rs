@@ -49,7 +49,11 @@ impl PublicKeys {
 
     /// Returns the distinct `kid`s of the keys, sorted. A key without a `kid` yields an empty string.
     pub fn ids(&self) -> Vec<&str> {
-        let mut ids: Vec<_> = self.0.iter().map(|key| key.id.as_deref().unwrap_or_default()).collect();
+        let mut ids: Vec<_> = self
+            .0
+            .iter()
+            .map(|key| key.id.as_deref().unwrap_or_default())
+            .collect();
         ids.sort_unstable();
         ids.dedup();
         ids
@@ -109,22 +113,42 @@ impl Jwk {
             ("RSA", _) => (&[RS256, RS384, RS512, PS256, PS384, PS512], self.rsa_key()?),
             ("EC", Some("P-256")) => (&[ES256], self.ec_key(32)?),
             ("EC", Some("P-384")) => (&[ES384], self.ec_key(48)?),
-            ("OKP", Some("Ed25519")) => (&[EdDSA], DecodingKey::from_ed_components(self.x.as_deref()?).ok()?),
+            ("OKP", Some("Ed25519")) => (
+                &[EdDSA],
+                DecodingKey::from_ed_components(self.x.as_deref()?).ok()?,
+            ),
             _ => return None,
         };
         let can_verify = self.r#use.is_none_or(|key_use| key_use == "sig")
-            && self.key_ops.is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
+            && self
+                .key_ops
+                .is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
         let is_allowed = |algorithm: &Algorithm| {
-            self.alg.as_deref().is_none_or(|declared| parse_algorithm(declared) == Some(*algorithm))
+            self.alg
+                .as_deref()
+                .is_none_or(|declared| parse_algorithm(declared) == Some(*algorithm))
         };
-        let entry = |algorithm| PublicKey { id: self.kid.clone(), algorithm, key: key.clone() };
-        let entries: Vec<_> = algorithms.iter().copied().filter(is_allowed).map(entry).collect();
+        let entry = |algorithm| PublicKey {
+            id: self.kid.clone(),
+            algorithm,
+            key: key.clone(),
+        };
+        let entries: Vec<_> = algorithms
+            .iter()
+            .copied()
+            .filter(is_allowed)
+            .map(entry)
+            .collect();
         (can_verify && !entries.is_empty()).then_some(entries)
     }
 
     fn rsa_key(&self) -> Option<DecodingKey> {
-        let (modulus, exponent) = (decode_integer(self.n.as_deref()?)?, decode_integer(self.e.as_deref()?)?);
-        (modulus.len() >= RSA_BYTES_MIN).then(|| DecodingKey::from_rsa_raw_components(&modulus, &exponent))
+        let (modulus, exponent) = (
+            decode_integer(self.n.as_deref()?)?,
+            decode_integer(self.e.as_deref()?)?,
+        );
+        (modulus.len() >= RSA_BYTES_MIN)
+            .then(|| DecodingKey::from_rsa_raw_components(&modulus, &exponent))
     }
 
     /// Returns the elliptic curve key with the coordinates `x` and `y`, each padded with leading zeros to
@@ -133,7 +157,10 @@ impl Jwk {
         let mut point = vec![UNCOMPRESSED_POINT];
         for coordinate in [&self.x, &self.y] {
             let coordinate = decode_integer(coordinate.as_deref()?)?;
-            point.resize(point.len() + coordinate_bytes.checked_sub(coordinate.len())?, 0);
+            point.resize(
+                point.len() + coordinate_bytes.checked_sub(coordinate.len())?,
+                0,
+            );
             point.extend(coordinate);
         }
         Some(DecodingKey::from_ec_der(&point))

@@ -58,13 +58,20 @@ pub enum ReconnectionError {
 impl ReconnectionTokens {
     /// Creates an instance that signs tokens with `secret`, which must be random.
     pub fn new(secret: [u8; 32]) -> Self {
-        Self { keyed_mac: super::keyed_mac(secret) }
+        Self {
+            keyed_mac: super::keyed_mac(secret),
+        }
     }
 
     /// Returns a hash of the secret, with which gateways can check that they have the same one. It reveals no
     /// more about the secret than a token does.
     pub fn fingerprint(&self) -> u64 {
-        let mac = self.keyed_mac.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
+        let mac = self
+            .keyed_mac
+            .clone()
+            .chain_update(b"oncewire fingerprint")
+            .finalize()
+            .into_bytes();
         u64::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
 
@@ -76,7 +83,11 @@ impl ReconnectionTokens {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
             IpAddr::V6(address) => address,
         };
-        let mac = self.keyed_mac.clone().chain_update(b"oncewire address").chain_update(address.octets());
+        let mac = self
+            .keyed_mac
+            .clone()
+            .chain_update(b"oncewire address")
+            .chain_update(address.octets());
         let mac = mac.finalize().into_bytes();
         u32::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
@@ -86,12 +97,22 @@ impl ReconnectionTokens {
     /// The token is valid up to and including the Unix second `expiry`. With `None`, it never expires. That
     /// is the usual case, so that a wrong wall clock can't end sessions. Such a token still becomes useless
     /// once its session ends or the epoch changes.
-    pub fn issue(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: Option<u64>) -> String {
+    pub fn issue(
+        &self,
+        hub: &str,
+        connection_id: &str,
+        log_epoch: u128,
+        expiry: Option<u64>,
+    ) -> String {
         let expiry = expiry.unwrap_or(u64::MAX);
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(VERSION);
         token.extend_from_slice(&expiry.to_be_bytes());
-        token.extend(self.compute_mac(hub, connection_id, log_epoch, expiry).finalize().into_bytes());
+        token.extend(
+            self.compute_mac(hub, connection_id, log_epoch, expiry)
+                .finalize()
+                .into_bytes(),
+        );
         URL_SAFE_NO_PAD.encode(token)
     }
 
@@ -107,8 +128,12 @@ impl ReconnectionTokens {
         log_epoch: u128,
         now_unix_seconds: u64,
     ) -> Result<(), ReconnectionError> {
-        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| ReconnectionError::Malformed)?;
-        let Some((&VERSION, body)) = bytes.split_first() else { return Err(ReconnectionError::Malformed) };
+        let bytes = URL_SAFE_NO_PAD
+            .decode(token)
+            .map_err(|_| ReconnectionError::Malformed)?;
+        let Some((&VERSION, body)) = bytes.split_first() else {
+            return Err(ReconnectionError::Malformed);
+        };
         let Some((expiry, mac)) = body.split_first_chunk::<EXPIRY_BYTES>() else {
             return Err(ReconnectionError::Malformed);
         };
@@ -125,7 +150,13 @@ impl ReconnectionTokens {
         Ok(())
     }
 
-    fn compute_mac(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: u64) -> Hmac<Sha256> {
+    fn compute_mac(
+        &self,
+        hub: &str,
+        connection_id: &str,
+        log_epoch: u128,
+        expiry: u64,
+    ) -> Hmac<Sha256> {
         let hub = hub.to_ascii_lowercase();
         let mut mac = self.keyed_mac.clone();
         mac.update(DOMAIN);
@@ -167,46 +198,86 @@ mod tests {
     fn hub_names_are_case_insensitive_but_connection_ids_are_not() {
         let token = tokens().issue("Chat", "c1", 5, None);
         assert_eq!(tokens().verify(&token, "cHAT", "c1", 5, NOW), Ok(()));
-        assert_eq!(tokens().verify(&token, "chat", "C1", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(
+            tokens().verify(&token, "chat", "C1", 5, NOW),
+            Err(ReconnectionError::Mismatch)
+        );
     }
 
     #[test]
     fn a_token_of_another_session_hub_epoch_or_secret_is_refused() {
         let tokens = tokens();
         let token = tokens.issue("chat", "c1", 5, None);
-        for (hub, id, epoch) in [("chat", "c2", 5), ("other", "c1", 5), ("chat", "c1", 6), ("chat", "", 5)] {
-            assert_eq!(tokens.verify(&token, hub, id, epoch, NOW), Err(ReconnectionError::Mismatch));
+        for (hub, id, epoch) in [
+            ("chat", "c2", 5),
+            ("other", "c1", 5),
+            ("chat", "c1", 6),
+            ("chat", "", 5),
+        ] {
+            assert_eq!(
+                tokens.verify(&token, hub, id, epoch, NOW),
+                Err(ReconnectionError::Mismatch)
+            );
         }
         let foreign = ReconnectionTokens::new([8; 32]);
-        assert_eq!(foreign.verify(&token, "chat", "c1", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(
+            foreign.verify(&token, "chat", "c1", 5, NOW),
+            Err(ReconnectionError::Mismatch)
+        );
     }
 
     #[test]
     fn the_boundary_between_hub_and_connection_id_is_authenticated() {
         let token = tokens().issue("ab", "cd", 5, None);
-        assert_eq!(tokens().verify(&token, "abc", "d", 5, NOW), Err(ReconnectionError::Mismatch));
-        assert_eq!(tokens().verify(&token, "a", "bcd", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(
+            tokens().verify(&token, "abc", "d", 5, NOW),
+            Err(ReconnectionError::Mismatch)
+        );
+        assert_eq!(
+            tokens().verify(&token, "a", "bcd", 5, NOW),
+            Err(ReconnectionError::Mismatch)
+        );
     }
 
     #[test]
     fn only_a_token_with_an_expiry_depends_on_the_clock() {
-        let verify_at =
-            |expiry, now| tokens().verify(&tokens().issue("chat", "c1", 5, expiry), "chat", "c1", 5, now);
+        let verify_at = |expiry, now| {
+            tokens().verify(
+                &tokens().issue("chat", "c1", 5, expiry),
+                "chat",
+                "c1",
+                5,
+                now,
+            )
+        };
         assert_eq!(verify_at(None, u64::MAX), Ok(()));
         assert_eq!(verify_at(Some(NOW), NOW), Ok(()));
-        assert_eq!(verify_at(Some(NOW), NOW + 1), Err(ReconnectionError::Expired));
+        assert_eq!(
+            verify_at(Some(NOW), NOW + 1),
+            Err(ReconnectionError::Expired)
+        );
     }
 
     #[test]
     fn every_flipped_bit_is_noticed() {
         let tokens = tokens();
-        let bytes = URL_SAFE_NO_PAD.decode(tokens.issue("chat", "c1", 5, None)).unwrap();
+        let bytes = URL_SAFE_NO_PAD
+            .decode(tokens.issue("chat", "c1", 5, None))
+            .unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut forged = bytes.clone();
             forged[bit / 8] ^= 1 << (bit % 8);
-            let expected = if bit < 8 { ReconnectionError::Malformed } else { ReconnectionError::Mismatch };
+            let expected = if bit < 8 {
+                ReconnectionError::Malformed
+            } else {
+                ReconnectionError::Mismatch
+            };
             let forged = URL_SAFE_NO_PAD.encode(forged);
-            assert_eq!(tokens.verify(&forged, "chat", "c1", 5, NOW), Err(expected), "bit {bit}");
+            assert_eq!(
+                tokens.verify(&forged, "chat", "c1", 5, NOW),
+                Err(expected),
+                "bit {bit}"
+            );
         }
     }
 
@@ -219,7 +290,15 @@ mod tests {
             bytes.push(0);
             URL_SAFE_NO_PAD.encode(bytes)
         };
-        for bad in ["", "x", "AQ", "not base64!", &token[..token.len() - 4], &longer, &format!("{token}=")] {
+        for bad in [
+            "",
+            "x",
+            "AQ",
+            "not base64!",
+            &token[..token.len() - 4],
+            &longer,
+            &format!("{token}="),
+        ] {
             assert_eq!(
                 tokens.verify(bad, "chat", "c1", 5, NOW),
                 Err(ReconnectionError::Malformed),
@@ -231,7 +310,12 @@ mod tests {
     #[test]
     fn a_token_is_url_safe() {
         let token = tokens().issue("chat", "c1", u128::MAX, None);
-        assert!(token.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'), "{token}");
+        assert!(
+            token
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'),
+            "{token}"
+        );
     }
 
     /// Sessions survive restarts and upgrades, so issued tokens must stay valid. The expected value was
@@ -239,8 +323,12 @@ mod tests {
     #[test]
     fn the_encoding_is_fixed() {
         let secret: [u8; 32] = std::array::from_fn(|i| i as u8);
-        let token = ReconnectionTokens::new(secret).issue("Chat", "c-1", 0x0102_0304, Some(1_931_536_000));
-        assert_eq!(token, "AQAAAABzIOaAViWb8UFXw4TCGO_Kj3S7t9-jHq5B571i7xs036p5IkI");
+        let token =
+            ReconnectionTokens::new(secret).issue("Chat", "c-1", 0x0102_0304, Some(1_931_536_000));
+        assert_eq!(
+            token,
+            "AQAAAABzIOaAViWb8UFXw4TCGO_Kj3S7t9-jHq5B571i7xs036p5IkI"
+        );
     }
 
     #[test]

@@ -21,22 +21,34 @@ impl TokenRefusalReporter {
     pub fn new(endpoint: &'static str, counters: Arc<Counters>) -> Self {
         let wrong_key_throttle =
             LogThrottle::new("access tokens are signed with another access key", endpoint);
-        let wrong_audience_throttle = LogThrottle::new("access tokens are for another URL", endpoint);
-        Self { counters, endpoint, wrong_key_throttle, wrong_audience_throttle }
+        let wrong_audience_throttle =
+            LogThrottle::new("access tokens are for another URL", endpoint);
+        Self {
+            counters,
+            endpoint,
+            wrong_key_throttle,
+            wrong_audience_throttle,
+        }
     }
 
     /// Counts a refusal, and logs a throttled warning if the token is signed with the wrong access key or was
     /// issued for another URL. `error` is `None` if the request had no token, and `request` describes the
     /// request in warnings. Logging each refused request is left to the caller.
     pub fn report(&self, error: Option<&TokenError>, request: &dyn Display) {
-        self.counters.tokens_refused.inc(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
+        self.counters
+            .tokens_refused
+            .inc(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
         let (endpoint, now) = (self.endpoint, Instant::now());
         match error {
-            Some(TokenError::BadSignature) if self.wrong_key_throttle.should_log(now) => tracing::warn!(
-                endpoint, %request,
-                "requests are refused: their access tokens are signed with another access key than this gateway's"
-            ),
-            Some(TokenError::WrongAudience(expected)) if self.wrong_audience_throttle.should_log(now) => {
+            Some(TokenError::BadSignature) if self.wrong_key_throttle.should_log(now) => {
+                tracing::warn!(
+                    endpoint, %request,
+                    "requests are refused: their access tokens are signed with another access key than this gateway's"
+                )
+            }
+            Some(TokenError::WrongAudience(expected))
+                if self.wrong_audience_throttle.should_log(now) =>
+            {
                 tracing::warn!(
                     endpoint, %request, %expected,
                     "requests are refused: their access tokens are for another URL than the expected one, which comes from \
@@ -52,10 +64,12 @@ impl From<&TokenError> for TokenRefusal {
     fn from(error: &TokenError) -> Self {
         match error {
             TokenError::Malformed => Self::Malformed,
-            TokenError::UnsupportedAlgorithm | TokenError::UnsupportedIssuerAlgorithm => Self::Algorithm,
-            TokenError::BadSignature | TokenError::NotSignedByIssuer | TokenError::BadIssuerSignature => {
-                Self::WrongKey
+            TokenError::UnsupportedAlgorithm | TokenError::UnsupportedIssuerAlgorithm => {
+                Self::Algorithm
             }
+            TokenError::BadSignature
+            | TokenError::NotSignedByIssuer
+            | TokenError::BadIssuerSignature => Self::WrongKey,
             TokenError::NoExpiry => Self::NoExpiry,
             TokenError::Expired => Self::Expired,
             TokenError::NotYetValid => Self::NotYetValid,

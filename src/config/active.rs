@@ -25,7 +25,10 @@ impl ActiveConfig {
     /// Creates a handle holding the startup configuration.
     pub fn new(config: Arc<Config>) -> Self {
         let rules_hash = Arc::new(Mutex::new((Arc::clone(&config), config.rules_hash())));
-        Self { config: watch::Sender::new(config), rules_hash }
+        Self {
+            config: watch::Sender::new(config),
+            rules_hash,
+        }
     }
 
     /// Returns the active configuration. Call this for each request instead of caching the result.
@@ -49,7 +52,11 @@ impl ActiveConfig {
     /// `get` and is still the active configuration. Otherwise it is computed.
     pub fn rules_hash(&self, config: &Config) -> u64 {
         let (latest, hash) = self.rules_hash.lock().clone();
-        if std::ptr::eq(config, &*latest) { hash } else { config.rules_hash() }
+        if std::ptr::eq(config, &*latest) {
+            hash
+        } else {
+            config.rules_hash()
+        }
     }
 }
 
@@ -88,7 +95,11 @@ impl Config {
         config.copy_reloadable_keys(&new_config);
         for (hub, hub_overrides) in &new_config.hubs {
             old_config.hubs.entry(hub.clone()).or_default();
-            config.hubs.entry(hub.clone()).or_default().copy_reloadable_keys(hub_overrides);
+            config
+                .hubs
+                .entry(hub.clone())
+                .or_default()
+                .copy_reloadable_keys(hub_overrides);
         }
         if self.is_key_public {
             // An access key is the publicly known one of `oncewire dev`. In that case, the listeners check
@@ -97,13 +108,19 @@ impl Config {
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
         let merged = config.flatten()?;
-        config.hubs.retain(|_, hub_overrides| *hub_overrides != HubOverrides::default());
+        config
+            .hubs
+            .retain(|_, hub_overrides| *hub_overrides != HubOverrides::default());
         let applied_keys = merged.differing_keys(&old_config.flatten()?);
         let restart_keys = merged.differing_keys(&new_config.flatten()?);
         config.check().map_err(|error| ConfigError::NeedsRestart {
             keys: restart_keys.join(", "),
             error: Box::new(error),
         })?;
-        Ok(ReloadOutcome { config, applied_keys, restart_keys })
+        Ok(ReloadOutcome {
+            config,
+            applied_keys,
+            restart_keys,
+        })
     }
 }

@@ -21,12 +21,18 @@ impl Config {
     /// Returns this gateway's node name, or `None` outside a cluster or if the name is invalid.
     /// [`Config::load`] refuses invalid names.
     pub fn node(&self) -> Option<NodeName> {
-        self.resolve_node_name().ok().filter(|_| self.store == Store::Nats)
+        self.resolve_node_name()
+            .ok()
+            .filter(|_| self.store == Store::Nats)
     }
 
     /// Returns [`Config::drain_seconds`] or its default.
     pub fn drain_duration(&self) -> Duration {
-        let default = if self.store == Store::Nats { DEFAULT_DRAIN_SECONDS } else { 0 };
+        let default = if self.store == Store::Nats {
+            DEFAULT_DRAIN_SECONDS
+        } else {
+            0
+        };
         Duration::from_secs(self.drain_seconds.unwrap_or(default))
     }
 
@@ -38,11 +44,20 @@ impl Config {
     /// session retention, whether it is set at the top level or for one hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
         let top_level_retention = self.session_retention_seconds;
-        let hub_retentions = || self.hubs.values().filter_map(|hub| hub.session_retention_seconds);
+        let hub_retentions = || {
+            self.hubs
+                .values()
+                .filter_map(|hub| hub.session_retention_seconds)
+        };
         let shortest_retention = hub_retentions().fold(top_level_retention, u64::min);
         let default = shortest_retention.saturating_sub(DEFAULT_FAILOVER_SECONDS);
-        let close_seconds = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
-        (close_seconds, hub_retentions().fold(top_level_retention, u64::max))
+        let close_seconds = self
+            .isolation_close_seconds
+            .unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
+        (
+            close_seconds,
+            hub_retentions().fold(top_level_retention, u64::max),
+        )
     }
 
     /// Returns [`Config::hubs_max`] or its default for a cluster.
@@ -64,7 +79,8 @@ mod tests {
     use super::*;
     use crate::config::{ClusterOverrides, Overrides};
 
-    const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
+    const NATS: &str =
+        "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
 
     fn read(extra_keys: &str) -> Config {
         Config::from_toml(&format!("{NATS}{extra_keys}"), Overrides::default()).unwrap()
@@ -73,15 +89,27 @@ mod tests {
     #[test]
     fn defaults_depend_on_the_store() {
         let (standalone, node) = (Config::default(), read("node_name = 'gw-1'"));
-        assert_eq!((standalone.node(), standalone.drain_duration()), (None, Duration::ZERO));
-        assert_eq!((node.node().unwrap().as_str(), node.drain_duration().as_secs()), ("gw-1", 20));
+        assert_eq!(
+            (standalone.node(), standalone.drain_duration()),
+            (None, Duration::ZERO)
+        );
+        assert_eq!(
+            (
+                node.node().unwrap().as_str(),
+                node.drain_duration().as_secs()
+            ),
+            ("gw-1", 20)
+        );
         assert_eq!((node.nats_replicas, node.nats_prefix.as_str()), (3, "ow"));
     }
 
     #[test]
     fn an_isolated_gateway_leaves_the_clients_of_every_hub_time_to_move() {
         assert_eq!(read("").evacuation_seconds(), (40, 60));
-        assert_eq!(read("[hubs.a]\nsession_retention_seconds = 30").evacuation_seconds(), (12, 60));
+        assert_eq!(
+            read("[hubs.a]\nsession_retention_seconds = 30").evacuation_seconds(),
+            (12, 60)
+        );
         assert_eq!(
             read("isolation_close_seconds = 15\n[hubs.a]\nsession_retention_seconds = 90")
                 .evacuation_seconds(),
@@ -92,12 +120,26 @@ mod tests {
     #[test]
     fn flags_override_only_their_own_keys() {
         let urls = vec!["tls://n2:4222".to_owned()];
-        let cluster =
-            ClusterOverrides { nats_urls: urls.clone(), drain_seconds: Some(0), ..Default::default() };
+        let cluster = ClusterOverrides {
+            nats_urls: urls.clone(),
+            drain_seconds: Some(0),
+            ..Default::default()
+        };
         let text = format!("{NATS}drain_seconds = 5\nnats_prefix = 'own'");
-        let config = Config::from_toml(&text, Overrides { cluster, ..Overrides::default() }).unwrap();
+        let config = Config::from_toml(
+            &text,
+            Overrides {
+                cluster,
+                ..Overrides::default()
+            },
+        )
+        .unwrap();
         assert_eq!(
-            (&config.nats_urls, config.drain_duration(), &*config.nats_prefix),
+            (
+                &config.nats_urls,
+                config.drain_duration(),
+                &*config.nats_prefix
+            ),
             (&urls, Duration::ZERO, "own")
         );
     }

@@ -101,7 +101,9 @@ pub enum ConfigError {
     BadTracesUrl,
     /// The value of `message_id_metadata`, which names the metadata entry that holds a message's id, is not a
     /// valid name for such an entry.
-    #[error("{key} must be a metadata key: up to 256 letters, digits and characters of !#$%&'*+-.^_`|~")]
+    #[error(
+        "{key} must be a metadata key: up to 256 letters, digits and characters of !#$%&'*+-.^_`|~"
+    )]
     BadMetadataKey {
         /// The configuration key, with its hub's section if it is set for one hub.
         key: String,
@@ -147,7 +149,10 @@ pub enum ConfigError {
     #[error("{}", port_conflict_message(.0))]
     PortConflict(Box<[(Listener, SocketAddr); 2]>),
     /// Two sections name the same hub. Hub names are case-insensitive.
-    #[error("hubs.{:?} is defined twice: hub names are case-insensitive", redacted(hub))]
+    #[error(
+        "hubs.{:?} is defined twice: hub names are case-insensitive",
+        redacted(hub)
+    )]
     DuplicateHub {
         /// The hub, in lower case.
         hub: String,
@@ -173,5 +178,7 @@ fn port_conflict_message(
 
 /// Formats `advice` as the suffix of an error message.
 fn hint(advice: &Option<String>) -> String {
-    advice.as_ref().map_or_else(String::new, |advice| format!(": {advice}"))
+    advice
+        .as_ref()
+        .map_or_else(String::new, |advice| format!(": {advice}"))
 }

@@ -36,11 +36,20 @@ pub struct Listener {
 
 impl Listener {
     /// The plain HTTP listener.
-    pub const HTTP: Self = Self { key: "listen", flag: "--listen" };
+    pub const HTTP: Self = Self {
+        key: "listen",
+        flag: "--listen",
+    };
     /// The HTTPS listener.
-    pub const HTTPS: Self = Self { key: "tls_listen", flag: "--tls-listen" };
+    pub const HTTPS: Self = Self {
+        key: "tls_listen",
+        flag: "--tls-listen",
+    };
     /// The admin listener.
-    pub const ADMIN: Self = Self { key: "admin_listen", flag: "--admin-listen" };
+    pub const ADMIN: Self = Self {
+        key: "admin_listen",
+        flag: "--admin-listen",
+    };
 }
 
 impl Config {
@@ -51,7 +60,8 @@ impl Config {
 
     /// Returns the address of the plain HTTP listener, if it is enabled.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.listen.or((!self.is_tls_on()).then_some(self.default_listen))
+        self.listen
+            .or((!self.is_tls_on()).then_some(self.default_listen))
     }
 
     /// Returns the address of the HTTPS listener, if it is enabled.
@@ -74,7 +84,10 @@ impl Config {
     pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
         match self.public_urls.first() {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),
-            None => format!("{scheme}://{}", SocketAddr::new(reachable_ip(local.ip()), local.port())),
+            None => format!(
+                "{scheme}://{}",
+                SocketAddr::new(reachable_ip(local.ip()), local.port())
+            ),
         }
     }
 
@@ -85,7 +98,10 @@ impl Config {
         if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
             return host.to_owned();
         }
-        let address = self.http_address().or(self.https_address()).unwrap_or(self.tls_listen);
+        let address = self
+            .http_address()
+            .or(self.https_address())
+            .unwrap_or(self.tls_listen);
         match reachable_ip(address.ip()) {
             IpAddr::V4(ip) => ip.to_string(),
             IpAddr::V6(ip) => format!("[{ip}]"),

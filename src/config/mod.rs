@@ -27,21 +27,25 @@ pub use error::ConfigError;
 pub use flat::FlatConfig;
 pub use keys::{
     BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, DEMO_HUB,
-    Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History, HubOverrides, HubSettings,
-    Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence, PresenceEvent, RETRY_GUARD_FLAG_SECONDS,
-    Rates, Store, SystemEvent, TokenUse, UserEventPattern, describe_rule_changes, machine_memory_bytes,
+    Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History, HubOverrides,
+    HubSettings, Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence, PresenceEvent,
+    RETRY_GUARD_FLAG_SECONDS, Rates, Store, SystemEvent, TokenUse, UserEventPattern,
+    describe_rule_changes, machine_memory_bytes,
 };
 pub use listeners::{Listener, Scheme};
 pub use load::{ClusterOverrides, Defaults, Overrides, variable_advice};
 pub use secrets::{
-    BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var, read_secret_file,
+    BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var,
+    read_secret_file,
 };
 pub use validate::{
-    AdminKeyError, ClusterConfigError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, IdentityConfigError,
+    AdminKeyError, ClusterConfigError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT,
+    IdentityConfigError,
 };
 pub use values::{
-    AddressRange, AllowedOrigin, BadAddressRange, BadListenAddress, BadOrigin, BadPublicUrl, BadUrlTemplate,
-    EventUrl, UrlTemplate, is_loopback, parse_listen_address, parse_public_url, reachable_ip,
+    AddressRange, AllowedOrigin, BadAddressRange, BadListenAddress, BadOrigin, BadPublicUrl,
+    BadUrlTemplate, EventUrl, UrlTemplate, is_loopback, parse_listen_address, parse_public_url,
+    reachable_ip,
 };
 pub use warnings::ConfigWarning;
 

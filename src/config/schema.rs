@@ -19,8 +19,11 @@ impl Config {
     /// - `x-order`: the order in which to document a table's keys. Keys that it omits come last.
     pub fn schema() -> &'static Value {
         static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
-            let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
-            let generator = settings.with_transform(RecursiveTransform(adapt_for_editors)).into_generator();
+            let settings =
+                SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
+            let generator = settings
+                .with_transform(RecursiveTransform(adapt_for_editors))
+                .into_generator();
             generator.into_root_schema_for::<Config>().to_value()
         });
         &SCHEMA
@@ -37,12 +40,16 @@ fn adapt_for_editors(schema: &mut Schema) {
     // - It is a table. Each key of the table has its own default.
     // - The key has an example. Examples are given only to keys without a fixed default, so the value here is
     //   a placeholder, such as an empty string, or depends on the machine.
-    let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
+    let is_null_or_table = schema
+        .get("default")
+        .is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");
     }
     if let Some(Value::String(description)) = schema.get_mut("description") {
-        let paragraphs = description.split("\n\n").map(|paragraph| paragraph.replace('\n', " "));
+        let paragraphs = description
+            .split("\n\n")
+            .map(|paragraph| paragraph.replace('\n', " "));
         *description = paragraphs.collect::<Vec<_>>().join("\n\n");
     }
 }
@@ -64,10 +71,19 @@ mod tests {
             ("", Config::schema()),
             ("[rates]", &general["rates"]),
             ("[[oidc]]\nissuer = 'https://a'", &general["oidc"]["items"]),
-            ("[[gateway_sets]]\nnats_prefix = 'ow'", &general["gateway_sets"]["items"]),
+            (
+                "[[gateway_sets]]\nnats_prefix = 'ow'",
+                &general["gateway_sets"]["items"],
+            ),
             ("[[history]]\ngroups = 'a'", &general["history"]["items"]),
-            ("[[hubs.chat.history]]\ngroups = 'a'", &hub["properties"]["history"]["items"]),
-            ("[[hubs.chat.presence]]\ngroups = 'a'", &hub["properties"]["presence"]["items"]),
+            (
+                "[[hubs.chat.history]]\ngroups = 'a'",
+                &hub["properties"]["history"]["items"],
+            ),
+            (
+                "[[hubs.chat.presence]]\ngroups = 'a'",
+                &hub["properties"]["presence"]["items"],
+            ),
             ("[hubs.chat]", hub),
             ("[hubs.chat.rates]", &hub["properties"]["rates"]),
             (HANDLER, &hub["properties"]["event_handlers"]["items"]),
@@ -77,12 +93,18 @@ mod tests {
     /// Returns every key with the TOML that opens its table, and its schema.
     fn all_keys() -> impl Iterator<Item = (&'static str, &'static str, &'static Value)> {
         tables().into_iter().flat_map(|(header, table)| {
-            table["properties"].as_object().unwrap().iter().map(move |(key, schema)| (header, &**key, schema))
+            table["properties"]
+                .as_object()
+                .unwrap()
+                .iter()
+                .map(move |(key, schema)| (header, &**key, schema))
         })
     }
 
     fn load(header: &str, key: &str, value: &Value) -> Result<Config, ConfigError> {
-        let lines = header.lines().filter(|line| !line.starts_with(&format!("{key} = ")));
+        let lines = header
+            .lines()
+            .filter(|line| !line.starts_with(&format!("{key} = ")));
         let header = lines.collect::<Vec<_>>().join("\n");
         let value = toml::Value::try_from(value).unwrap();
         Config::from_toml(&format!("{header}\n{key} = {value}"), Overrides::default())
@@ -90,7 +112,9 @@ mod tests {
 
     fn keys_with(keyword: &str, table: &Value) -> Vec<String> {
         let keys = table["properties"].as_object().unwrap().iter();
-        keys.filter(|(_, schema)| schema[keyword] == true).map(|(key, _)| key.clone()).collect()
+        keys.filter(|(_, schema)| schema[keyword] == true)
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     #[test]
@@ -109,8 +133,15 @@ mod tests {
     #[test]
     fn the_loader_parses_every_default_example_and_enum_value() {
         for (header, key, schema) in all_keys() {
-            let choices = schema["oneOf"].as_array().into_iter().flatten().map(|choice| &choice["const"]);
-            for value in choices.chain(schema.get("default")).chain(schema["examples"].get(0)) {
+            let choices = schema["oneOf"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|choice| &choice["const"]);
+            for value in choices
+                .chain(schema.get("default"))
+                .chain(schema["examples"].get(0))
+            {
                 let result = load(header, key, value);
                 let is_unparsable = matches!(
                     result,
@@ -126,8 +157,11 @@ mod tests {
     #[test]
     fn the_loader_enforces_every_range() {
         let mut range_count = 0;
-        for (header, key, schema) in all_keys().filter(|(_, _, schema)| schema.get("enum").is_none()) {
-            let (Some(minimum), Some(maximum)) = (schema["minimum"].as_i64(), schema["maximum"].as_i64())
+        for (header, key, schema) in
+            all_keys().filter(|(_, _, schema)| schema.get("enum").is_none())
+        {
+            let (Some(minimum), Some(maximum)) =
+                (schema["minimum"].as_i64(), schema["maximum"].as_i64())
             else {
                 continue;
             };
@@ -135,7 +169,10 @@ mod tests {
             load(header, key, &json!(maximum)).unwrap();
             for value in [minimum - 1, maximum + 1] {
                 let message = load(header, key, &json!(value)).unwrap_err().to_string();
-                assert!(message.contains(key) && message.contains("out of range"), "{message}");
+                assert!(
+                    message.contains(key) && message.contains("out of range"),
+                    "{message}"
+                );
             }
         }
         assert!(range_count > 50, "{range_count}");
@@ -145,43 +182,78 @@ mod tests {
     fn every_key_has_a_plain_description_and_no_null() {
         for (_, key, schema) in all_keys() {
             let description = schema["description"].as_str().unwrap();
-            assert!(description.ends_with('.') && !description.contains("[`"), "{key}: {description}");
-            assert!(!description.replace("\n\n", "").contains('\n') && !description.contains("  "), "{key}");
-            assert!(schema["type"].is_string() || schema["oneOf"].is_array(), "{key}: {schema}");
+            assert!(
+                description.ends_with('.') && !description.contains("[`"),
+                "{key}: {description}"
+            );
+            assert!(
+                !description.replace("\n\n", "").contains('\n') && !description.contains("  "),
+                "{key}"
+            );
+            assert!(
+                schema["type"].is_string() || schema["oneOf"].is_array(),
+                "{key}: {schema}"
+            );
             assert_ne!(schema.get("default"), Some(&Value::Null), "{key}");
         }
     }
 
     #[test]
     fn no_default_is_a_secret_or_depends_on_the_machine() {
-        let secrets: Vec<_> = all_keys().filter(|(_, _, schema)| schema["x-secret"] == true).collect();
+        let secrets: Vec<_> = all_keys()
+            .filter(|(_, _, schema)| schema["x-secret"] == true)
+            .collect();
         assert!(secrets.iter().any(|(_, key, _)| *key == "access_key"));
         for (_, key, schema) in secrets {
             assert_eq!(schema.get("default"), None, "{key}");
-            assert!(schema["examples"][0].as_str().unwrap().starts_with('{'), "{key} needs a reference");
+            assert!(
+                schema["examples"][0].as_str().unwrap().starts_with('{'),
+                "{key} needs a reference"
+            );
         }
-        assert!(!Config::schema().to_string().contains("\"digest\""), "a masked value was serialized");
-        assert_eq!(Config::schema()["properties"]["message_memory_bytes_max"].get("default"), None);
+        assert!(
+            !Config::schema().to_string().contains("\"digest\""),
+            "a masked value was serialized"
+        );
+        assert_eq!(
+            Config::schema()["properties"]["message_memory_bytes_max"].get("default"),
+            None
+        );
     }
 
     #[test]
     fn the_overridable_keys_are_the_general_keys_that_a_hub_accepts() {
         let general = Config::schema();
-        let hub_keys = general["properties"]["hubs"]["additionalProperties"]["properties"].as_object();
-        let shared_keys = hub_keys.unwrap().keys().filter(|key| general["properties"].get(key).is_some());
-        assert_eq!(keys_with("x-hub-override", general), shared_keys.cloned().collect::<Vec<_>>());
+        let hub_keys =
+            general["properties"]["hubs"]["additionalProperties"]["properties"].as_object();
+        let shared_keys = hub_keys
+            .unwrap()
+            .keys()
+            .filter(|key| general["properties"].get(key).is_some());
+        assert_eq!(
+            keys_with("x-hub-override", general),
+            shared_keys.cloned().collect::<Vec<_>>()
+        );
     }
 
     #[test]
     fn the_reloadable_keys_are_those_in_the_guide() {
         let guide = include_str!("../../docs/operations/configuration.md");
-        let rows = guide.split_once("## Reload").unwrap().1.lines().filter(|line| line.starts_with('|'));
+        let rows = guide
+            .split_once("## Reload")
+            .unwrap()
+            .1
+            .lines()
+            .filter(|line| line.starts_with('|'));
         let first_cells = rows.filter_map(|row| row.split('|').nth(1));
-        let mut documented: Vec<_> =
-            first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+        let mut documented: Vec<_> = first_cells
+            .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+            .collect();
         documented.sort_unstable();
-        let mut declared: Vec<_> =
-            tables().iter().flat_map(|(_, table)| keys_with("x-reloadable", table)).collect();
+        let mut declared: Vec<_> = tables()
+            .iter()
+            .flat_map(|(_, table)| keys_with("x-reloadable", table))
+            .collect();
         declared.sort_unstable();
         declared.dedup();
         assert_eq!(declared, documented);

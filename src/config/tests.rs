@@ -15,10 +15,16 @@ fn refusal(text: &str) -> String {
 fn an_empty_file_gives_the_documented_defaults() {
     let config = read("").unwrap();
     assert_eq!(config, Config::default());
-    assert_eq!(config.http_address(), Some("127.0.0.1:7080".parse().unwrap()));
+    assert_eq!(
+        config.http_address(),
+        Some("127.0.0.1:7080".parse().unwrap())
+    );
     assert_eq!(config.https_address(), None);
     assert_eq!(config.access_key, None);
-    assert_eq!((config.store, config.data_dir.to_str()), (Store::Disk, Some("data")));
+    assert_eq!(
+        (config.store, config.data_dir.to_str()),
+        (Store::Disk, Some("data"))
+    );
     assert_eq!(config.hub("any").durability, Durability::Sync);
     assert_eq!(config.session_retention_seconds, 60);
     assert_eq!(config.outbox_messages_max, 30_000);
@@ -121,7 +127,10 @@ fn every_key_can_be_set() {
         access_key: Some(Secret::new("0123456789abcdef0123456789abcdef")),
         secondary_access_key: Some(Secret::new("fedcba9876543210fedcba9876543210")),
         public_urls: vec!["https://chat.example.com/wps".parse().unwrap()],
-        allowed_origins: vec!["https://app.example.com".parse().unwrap(), AllowedOrigin::Any],
+        allowed_origins: vec![
+            "https://app.example.com".parse().unwrap(),
+            AllowedOrigin::Any,
+        ],
         store: Store::Memory,
         data_dir: "/var/lib/oncewire".into(),
         durability: Some(Durability::Memory),
@@ -199,12 +208,18 @@ fn a_hub_inherits_unset_keys_from_the_general_settings() {
     for name in ["chat", "CHAT", "Chat"] {
         let hub = config.hub(name);
         assert!(hub.anonymous);
-        assert_eq!((hub.session_retention_seconds, hub.ack_window_ids), (45, 3000));
+        assert_eq!(
+            (hub.session_retention_seconds, hub.ack_window_ids),
+            (45, 3000)
+        );
         assert_eq!(hub.durability, Durability::Memory);
     }
     let other = config.hub("other");
     assert!(!other.anonymous);
-    assert_eq!((other.session_retention_seconds, other.ack_window_ids), (45, 2000));
+    assert_eq!(
+        (other.session_retention_seconds, other.ack_window_ids),
+        (45, 2000)
+    );
     assert_eq!(other.durability, Durability::Os);
 }
 
@@ -249,27 +264,57 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
     assert_eq!(config.http_address(), Some("127.0.0.1:2".parse().unwrap()));
     assert_eq!(config.https_address(), Some("127.0.0.1:3".parse().unwrap()));
     assert_eq!(config.admin_listen, Some("127.0.0.1:5".parse().unwrap()));
-    assert_eq!(config.tls_cert.as_ref().unwrap().to_str(), Some("/file/cert.pem"));
-    assert_eq!(config.tls_key.as_ref().unwrap().to_str(), Some("/flag/key.pem"));
-    assert_eq!(config.access_key.as_ref().unwrap().expose(), "the flag's key");
-    assert_eq!(config.secondary_access_key.as_ref().unwrap().expose(), "the file's other key");
-    assert_eq!(config.public_urls, ["https://flag.example".parse().unwrap()]);
-    assert_eq!(config.allowed_origins, ["https://page.flag.example".parse().unwrap()]);
+    assert_eq!(
+        config.tls_cert.as_ref().unwrap().to_str(),
+        Some("/file/cert.pem")
+    );
+    assert_eq!(
+        config.tls_key.as_ref().unwrap().to_str(),
+        Some("/flag/key.pem")
+    );
+    assert_eq!(
+        config.access_key.as_ref().unwrap().expose(),
+        "the flag's key"
+    );
+    assert_eq!(
+        config.secondary_access_key.as_ref().unwrap().expose(),
+        "the file's other key"
+    );
+    assert_eq!(
+        config.public_urls,
+        ["https://flag.example".parse().unwrap()]
+    );
+    assert_eq!(
+        config.allowed_origins,
+        ["https://page.flag.example".parse().unwrap()]
+    );
     assert_eq!(config.data_dir.to_str(), Some("/flag"));
     assert_eq!(config.durability, Some(Durability::Os));
     assert!(config.demo && !read(file).unwrap().demo);
     assert_eq!(config.rules("any").retry_guard_seconds, 10);
     let from_file = read(file).unwrap();
-    assert_eq!(from_file.http_address(), Some("127.0.0.1:1".parse().unwrap()));
-    assert_eq!(from_file.https_address(), Some("127.0.0.1:4".parse().unwrap()));
+    assert_eq!(
+        from_file.http_address(),
+        Some("127.0.0.1:1".parse().unwrap())
+    );
+    assert_eq!(
+        from_file.https_address(),
+        Some("127.0.0.1:4".parse().unwrap())
+    );
 }
 
 #[test]
 fn an_unknown_key_is_refused_by_name_and_line() {
     let message = refusal("listen = \"127.0.0.1:1\"\noutbox_message_max = 5\n");
-    assert!(message.contains("line 2") && message.contains("outbox_message_max"), "{message}");
+    assert!(
+        message.contains("line 2") && message.contains("outbox_message_max"),
+        "{message}"
+    );
     let message = refusal("[hubs.chat]\nanonymus = true\n");
-    assert!(message.contains("hubs.chat") && message.contains("anonymus"), "{message}");
+    assert!(
+        message.contains("hubs.chat") && message.contains("anonymus"),
+        "{message}"
+    );
     assert!(
         matches!(read("[limits]\nx = 1"), Err(ConfigError::UnknownKey { key, line: 1, .. }) if key == "limits")
     );
@@ -278,9 +323,15 @@ fn an_unknown_key_is_refused_by_name_and_line() {
 #[test]
 fn a_wrong_type_is_refused_by_key_and_line() {
     let message = refusal("\nsession_retention_seconds = \"60\"\n");
-    assert!(message.contains("line 2") && message.contains("session_retention_seconds"), "{message}");
+    assert!(
+        message.contains("line 2") && message.contains("session_retention_seconds"),
+        "{message}"
+    );
     let message = refusal("[hubs.chat]\nwebsocket_ping_seconds = 1.5\n");
-    assert!(message.contains("hubs.chat.websocket_ping_seconds"), "{message}");
+    assert!(
+        message.contains("hubs.chat.websocket_ping_seconds"),
+        "{message}"
+    );
     for (text, key) in [
         ("outbox_messages_max = -1", "outbox_messages_max"),
         ("listen = \"8080\"", "listen"),
@@ -288,7 +339,10 @@ fn a_wrong_type_is_refused_by_key_and_line() {
         ("durability = \"fsync\"", "durability"),
         ("public_urls = \"https://a.example\"", "public_urls"),
         ("public_urls = [\"chat.example.com\"]", "public_urls"),
-        ("allowed_origins = [\"chat.example.com\"]", "allowed_origins"),
+        (
+            "allowed_origins = [\"chat.example.com\"]",
+            "allowed_origins",
+        ),
         ("allowed_origins = \"*\"", "allowed_origins"),
         ("trusted_proxies = [\"proxy\"]", "trusted_proxies"),
         ("client_address_from = 'forwarded'", "trusted_proxies"),
@@ -337,16 +391,23 @@ fn numbers_out_of_range_are_refused_by_key() {
         }
         for bad in [minimum - 1, maximum + 1] {
             let message = refusal(&format!("{key} = {bad}"));
-            assert!(message.starts_with(key) && message.contains("out of range"), "{message}");
+            assert!(
+                message.starts_with(key) && message.contains("out of range"),
+                "{message}"
+            );
         }
     }
     assert!(read("http_body_bytes_max = 0").is_ok());
     assert!(refusal("http_body_bytes_max = 67108865").starts_with("http_body_bytes_max"));
     assert!(
-        refusal("pending_requests_max = 9\n[hubs.\"chat\"]\nack_window_ids = 8").contains("9 to 1000000")
+        refusal("pending_requests_max = 9\n[hubs.\"chat\"]\nack_window_ids = 8")
+            .contains("9 to 1000000")
     );
     let message = refusal("[hubs.\"chat\"]\nwebsocket_ping_seconds = 121");
-    assert!(message.starts_with("hubs.\"chat\".websocket_ping_seconds"), "{message}");
+    assert!(
+        message.starts_with("hubs.\"chat\".websocket_ping_seconds"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -355,21 +416,33 @@ fn questionable_values_cause_warnings() {
     let key = |key: &str| key.to_owned();
     assert_eq!(
         warnings("session_retention_seconds = 29"),
-        [ConfigWarning::ShortRetention { key: key("session_retention_seconds") }]
+        [ConfigWarning::ShortRetention {
+            key: key("session_retention_seconds")
+        }]
     );
     assert_eq!(warnings("session_retention_seconds = 30"), []);
     assert_eq!(
         warnings("pending_requests_max = 999\nack_window_ids = 999"),
-        [ConfigWarning::ShortAckWindow { key: key("ack_window_ids") }]
+        [ConfigWarning::ShortAckWindow {
+            key: key("ack_window_ids")
+        }]
     );
-    assert_eq!(warnings("pending_requests_max = 999\nack_window_ids = 1000"), []);
+    assert_eq!(
+        warnings("pending_requests_max = 999\nack_window_ids = 1000"),
+        []
+    );
     for durability in ["sync", "os"] {
         let text = format!("store = \"memory\"\n[hubs.chat]\ndurability = \"{durability}\"");
         assert_eq!(
             warnings(&text),
-            [ConfigWarning::DurabilityIgnored { key: key("hubs.\"chat\".durability") }]
+            [ConfigWarning::DurabilityIgnored {
+                key: key("hubs.\"chat\".durability")
+            }]
         );
-        assert_eq!(read(&text).unwrap().hub("chat").durability, Durability::Memory);
+        assert_eq!(
+            read(&text).unwrap().hub("chat").durability,
+            Durability::Memory
+        );
     }
 }
 
@@ -381,8 +454,15 @@ fn a_hub_section_needs_a_valid_hub_name() {
 
 #[test]
 fn public_urls_are_plain_base_urls() {
-    for good in ["http://a.example", "https://a.example:8443/x/y/", "http://[::1]:8080"] {
-        assert!(read(&format!("public_urls = [\"{good}\"]")).is_ok(), "{good}");
+    for good in [
+        "http://a.example",
+        "https://a.example:8443/x/y/",
+        "http://[::1]:8080",
+    ] {
+        assert!(
+            read(&format!("public_urls = [\"{good}\"]")).is_ok(),
+            "{good}"
+        );
     }
     for bad in [
         "ws://a.example",
@@ -393,15 +473,27 @@ fn public_urls_are_plain_base_urls() {
         "https://a.example?x",
         "https://a.example#x",
     ] {
-        let message = refusal(&format!("public_urls = [\"https://good.example\", \"{bad}\"]"));
-        assert!(message.contains("public_urls: ") && !message.contains("hidden"), "{message}");
+        let message = refusal(&format!(
+            "public_urls = [\"https://good.example\", \"{bad}\"]"
+        ));
+        assert!(
+            message.contains("public_urls: ") && !message.contains("hidden"),
+            "{message}"
+        );
     }
 }
 
 #[test]
 fn a_certificate_and_its_key_must_be_set_together() {
-    for (text, missing) in [("tls_cert = \"c\"", "tls_key"), ("tls_key = \"k\"", "tls_cert")] {
-        assert!(refusal(text).contains(&format!("{missing} is not")), "{}", refusal(text));
+    for (text, missing) in [
+        ("tls_cert = \"c\"", "tls_key"),
+        ("tls_key = \"k\"", "tls_cert"),
+    ] {
+        assert!(
+            refusal(text).contains(&format!("{missing} is not")),
+            "{}",
+            refusal(text)
+        );
     }
     let both = refusal("tls_cert = \"c\"\ntls_key = \"k\"\ntls_self_signed = true");
     assert!(both.contains("tls_self_signed are both set"), "{both}");
@@ -417,12 +509,18 @@ fn with_tls_plain_http_is_served_only_if_listen_is_set() {
     const PAIR: &str = "tls_cert = \"c\"\ntls_key = \"k\"\n";
     let config = read(PAIR).unwrap();
     assert_eq!(config.http_address(), None);
-    assert_eq!(config.https_address(), Some("127.0.0.1:8443".parse().unwrap()));
+    assert_eq!(
+        config.https_address(),
+        Some("127.0.0.1:8443".parse().unwrap())
+    );
     // Setting `default_listen`, as a container image does, doesn't enable plain HTTP either.
     let image = read(&format!("{PAIR}default_listen = \"0.0.0.0:7080\"")).unwrap();
     assert_eq!(image.http_address(), None);
     let image = read("default_listen = \"localhost:7081\"").unwrap();
-    assert_eq!(image.http_address(), Some("127.0.0.1:7081".parse().unwrap()));
+    assert_eq!(
+        image.http_address(),
+        Some("127.0.0.1:7081".parse().unwrap())
+    );
     let both = read(&format!("{PAIR}listen = \"127.0.0.1:8080\"")).unwrap();
     assert_eq!(both.http_address(), Some("127.0.0.1:8080".parse().unwrap()));
     assert_eq!(both.https_address(), config.https_address());
@@ -440,18 +538,31 @@ fn duplicate_hub_sections_are_refused() {
 #[test]
 fn the_endpoint_is_one_that_clients_can_reach() {
     let bare = Config::default();
-    let public =
-        Config { public_urls: vec!["https://chat.example.com/wps/".parse().unwrap()], ..Config::default() };
-    let endpoint = |config: &Config, local: &str| config.endpoint(Scheme::Http, local.parse().unwrap());
+    let public = Config {
+        public_urls: vec!["https://chat.example.com/wps/".parse().unwrap()],
+        ..Config::default()
+    };
+    let endpoint =
+        |config: &Config, local: &str| config.endpoint(Scheme::Http, local.parse().unwrap());
     assert_eq!(endpoint(&bare, "127.0.0.1:8080"), "http://127.0.0.1:8080");
     assert_eq!(endpoint(&bare, "[::1]:80"), "http://[::1]:80");
     assert_eq!(endpoint(&bare, "0.0.0.0:8080"), "http://127.0.0.1:8080");
     assert_eq!(endpoint(&bare, "[::]:8080"), "http://[::1]:8080");
-    assert_eq!(endpoint(&public, "0.0.0.0:8080"), "https://chat.example.com/wps");
-    assert_eq!(endpoint(&public, "127.0.0.1:8080"), "https://chat.example.com/wps");
-    let secured = |config: &Config, local: &str| config.endpoint(Scheme::Https, local.parse().unwrap());
+    assert_eq!(
+        endpoint(&public, "0.0.0.0:8080"),
+        "https://chat.example.com/wps"
+    );
+    assert_eq!(
+        endpoint(&public, "127.0.0.1:8080"),
+        "https://chat.example.com/wps"
+    );
+    let secured =
+        |config: &Config, local: &str| config.endpoint(Scheme::Https, local.parse().unwrap());
     assert_eq!(secured(&bare, "0.0.0.0:8443"), "https://127.0.0.1:8443");
-    assert_eq!(secured(&public, "0.0.0.0:8443"), "https://chat.example.com/wps");
+    assert_eq!(
+        secured(&public, "0.0.0.0:8443"),
+        "https://chat.example.com/wps"
+    );
 }
 
 #[test]
@@ -461,9 +572,18 @@ fn the_public_host_has_no_port() {
         ("listen = \"0.0.0.0:9000\"", "127.0.0.1"),
         ("listen = \"[::]:9000\"", "[::1]"),
         ("listen = \"192.0.2.7:80\"", "192.0.2.7"),
-        ("tls_self_signed = true\ntls_listen = \"192.0.2.8:443\"", "192.0.2.8"),
-        ("public_urls = [\"https://Chat.example.com:8443/wps\", \"https://b.example\"]", "chat.example.com"),
-        ("public_urls = [\"http://[2001:db8::1]:80\"]", "[2001:db8::1]"),
+        (
+            "tls_self_signed = true\ntls_listen = \"192.0.2.8:443\"",
+            "192.0.2.8",
+        ),
+        (
+            "public_urls = [\"https://Chat.example.com:8443/wps\", \"https://b.example\"]",
+            "chat.example.com",
+        ),
+        (
+            "public_urls = [\"http://[2001:db8::1]:80\"]",
+            "[2001:db8::1]",
+        ),
     ] {
         assert_eq!(read(text).unwrap().public_host(), host, "{text}");
     }
@@ -472,9 +592,15 @@ fn the_public_host_has_no_port() {
 #[test]
 fn no_output_contains_a_key() {
     const KEY: &str = "Zq9secretsecretsecretsecretsecret";
-    let config = read(&format!("access_key = \"{KEY}\"\nsecondary_access_key = \"{KEY}\"")).unwrap();
+    let config = read(&format!(
+        "access_key = \"{KEY}\"\nsecondary_access_key = \"{KEY}\""
+    ))
+    .unwrap();
     assert!(!format!("{config:?}").contains(KEY));
-    let overrides = Overrides { access_key: Some(Secret::new(KEY)), ..Overrides::default() };
+    let overrides = Overrides {
+        access_key: Some(Secret::new(KEY)),
+        ..Overrides::default()
+    };
     assert!(!format!("{overrides:?}").contains(KEY));
     for text in [
         format!("access_key = {KEY}"),
@@ -503,14 +629,26 @@ fn a_file_is_read_and_a_missing_one_is_named() {
     let path = dir.path().join("oncewire.toml");
     let missing = Config::load(Some(&path), Overrides::default()).unwrap_err();
     assert!(missing.to_string().contains("oncewire.toml"), "{missing}");
-    std::fs::File::create(&path).unwrap().write_all(b"ack_window_ids = 1234").unwrap();
-    assert_eq!(Config::load(Some(&path), Overrides::default()).unwrap().ack_window_ids, 1234);
-    assert_eq!(Config::load(None, Overrides::default()).unwrap(), Config::default());
+    std::fs::File::create(&path)
+        .unwrap()
+        .write_all(b"ack_window_ids = 1234")
+        .unwrap();
+    assert_eq!(
+        Config::load(Some(&path), Overrides::default())
+            .unwrap()
+            .ack_window_ids,
+        1234
+    );
+    assert_eq!(
+        Config::load(None, Overrides::default()).unwrap(),
+        Config::default()
+    );
 }
 
 #[test]
 fn idempotency_has_four_values_and_a_legacy_alias() {
-    let read = |value: &str| read(&format!("idempotency = \"{value}\"")).map(|config| config.idempotency);
+    let read =
+        |value: &str| read(&format!("idempotency = \"{value}\"")).map(|config| config.idempotency);
     for (value, expected) in [
         ("sends", Idempotency::Sends),
         ("on", Idempotency::Sends),
@@ -536,18 +674,32 @@ fn type_errors_are_reported_in_plain_words() {
             "must be a whole number without quotes: session_retention_seconds = 1",
         ),
         ("hubs_max = -1", "hubs_max: the number is out of range"),
-        ("public_urls = \"http://hidden\"", "public_urls: must be a list: public_urls = [\"…\"]"),
+        (
+            "public_urls = \"http://hidden\"",
+            "public_urls: must be a list: public_urls = [\"…\"]",
+        ),
         ("trusted_proxies = \"hidden\"", "trusted_proxies = [\"…\"]"),
-        ("[hubs.\"chat\".history]\ngroups = \"hidden\"", "double brackets: [[hubs.chat.history]]"),
+        (
+            "[hubs.\"chat\".history]\ngroups = \"hidden\"",
+            "double brackets: [[hubs.chat.history]]",
+        ),
         ("tls_cert = 5", "tls_cert: must be a string in quotes"),
-        ("metrics = \"hidden\"", "metrics: must be true or false, without quotes"),
+        (
+            "metrics = \"hidden\"",
+            "metrics: must be true or false, without quotes",
+        ),
         (
             "\n[hubs.\"chat\"]\noutbox_messages_max = \"hidden\"",
             "line 3: hubs.chat.outbox_messages_max: must be a whole",
         ),
     ] {
-        let message = Config::from_toml(text, Overrides::default()).unwrap_err().to_string();
+        let message = Config::from_toml(text, Overrides::default())
+            .unwrap_err()
+            .to_string();
         assert!(message.contains(expected), "{text}: {message}");
-        assert!(!message.contains("hidden") && !message.contains("expected"), "{text}: {message}");
+        assert!(
+            !message.contains("hidden") && !message.contains("expected"),
+            "{text}: {message}"
+        );
     }
 }

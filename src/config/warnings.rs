@@ -97,7 +97,9 @@ pub enum ConfigWarning {
         key: String,
     },
     /// An event handler's bearer token is sent unencrypted to another machine.
-    #[error("{key} is sent over plain http to another machine: anyone who intercepts it can use it")]
+    #[error(
+        "{key} is sent over plain http to another machine: anyone who intercepts it can use it"
+    )]
     UnencryptedToken {
         /// The path of the configuration key.
         key: String,
@@ -116,40 +118,66 @@ impl Config {
         use ConfigWarning as Warning;
         let requires_certificates = self.tls_client_certificates == ClientCertificates::Required;
         // The number of hubs that may exist in addition to those with their own section in the file.
-        let other_hubs = self.hubs_max.map_or(u64::MAX, |hubs| hubs.saturating_sub(self.hubs.len()) as u64);
+        let other_hubs = self
+            .hubs_max
+            .map_or(u64::MAX, |hubs| hubs.saturating_sub(self.hubs.len()) as u64);
         let conditions = [
             (self.demo, Warning::DemoEnabled),
             (
                 self.history_memory_bytes(other_hubs) > self.history_memory_bytes_max(),
                 Warning::HistoryInEveryHub,
             ),
-            (self.has_unused_tls_listen(), Warning::HttpsWithoutCertificate),
-            (requires_certificates && self.http_address().is_some(), Warning::ClientCertificateBypass),
-            (self.trusted_proxies.iter().any(|range| range.contains_all()), Warning::AllProxiesTrusted),
+            (
+                self.has_unused_tls_listen(),
+                Warning::HttpsWithoutCertificate,
+            ),
+            (
+                requires_certificates && self.http_address().is_some(),
+                Warning::ClientCertificateBypass,
+            ),
+            (
+                self.trusted_proxies
+                    .iter()
+                    .any(|range| range.contains_all()),
+                Warning::AllProxiesTrusted,
+            ),
             (
                 self.store == Store::Nats && self.oidc.iter().any(lets_users_create_hubs),
                 Warning::UsersCreateHubs,
             ),
         ];
-        let mut warnings: Vec<_> =
-            conditions.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
+        let mut warnings: Vec<_> = conditions
+            .into_iter()
+            .filter_map(|(applies, warning)| applies.then_some(warning))
+            .collect();
         // Checks the top level of the file, or one hub's section. `prefix` is the start of its keys' paths.
         // An argument is `None` if the section does not set that key.
-        let mut check_section = |prefix: &str,
-                                 retention: Option<u64>,
-                                 ack_window: Option<usize>,
-                                 durability| {
-            if retention.is_some_and(|seconds| seconds < CLIENT_RESUME_SECONDS) {
-                warnings.push(Warning::ShortRetention { key: format!("{prefix}session_retention_seconds") });
-            }
-            if ack_window.is_some_and(|ids| ids < AZURE_ACK_WINDOW_IDS) {
-                warnings.push(Warning::ShortAckWindow { key: format!("{prefix}ack_window_ids") });
-            }
-            if self.store == Store::Memory && matches!(durability, Some(Durability::Sync | Durability::Os)) {
-                warnings.push(Warning::DurabilityIgnored { key: format!("{prefix}durability") });
-            }
-        };
-        check_section("", Some(self.session_retention_seconds), Some(self.ack_window_ids), self.durability);
+        let mut check_section =
+            |prefix: &str, retention: Option<u64>, ack_window: Option<usize>, durability| {
+                if retention.is_some_and(|seconds| seconds < CLIENT_RESUME_SECONDS) {
+                    warnings.push(Warning::ShortRetention {
+                        key: format!("{prefix}session_retention_seconds"),
+                    });
+                }
+                if ack_window.is_some_and(|ids| ids < AZURE_ACK_WINDOW_IDS) {
+                    warnings.push(Warning::ShortAckWindow {
+                        key: format!("{prefix}ack_window_ids"),
+                    });
+                }
+                if self.store == Store::Memory
+                    && matches!(durability, Some(Durability::Sync | Durability::Os))
+                {
+                    warnings.push(Warning::DurabilityIgnored {
+                        key: format!("{prefix}durability"),
+                    });
+                }
+            };
+        check_section(
+            "",
+            Some(self.session_retention_seconds),
+            Some(self.ack_window_ids),
+            self.durability,
+        );
         for (name, hub) in &self.hubs {
             check_section(
                 &hub_key(name, ""),
@@ -167,12 +195,19 @@ impl Config {
 
     /// Returns a warning if the hubs may remember more message ids than fit in the memory allowed for them.
     fn message_id_memory_warning(&self) -> Option<ConfigWarning> {
-        let limits = self.distinct_rules().into_iter().filter_map(|(_, rules)| rules.message_ids);
+        let limits = self
+            .distinct_rules()
+            .into_iter()
+            .filter_map(|(_, rules)| rules.message_ids);
         let ids: usize = limits.map(|ids| ids.messages_max as usize).sum();
         let needed_bytes = ids.saturating_mul(MESSAGE_ID_BYTES * usize::from(self.hub_shards));
-        let budget = MemoryBudget::new(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX));
+        let budget =
+            MemoryBudget::new(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX));
         let bytes_max = budget.message_id_bytes_max();
-        (needed_bytes > bytes_max).then_some(ConfigWarning::MessageIdMemory { needed_bytes, bytes_max })
+        (needed_bytes > bytes_max).then_some(ConfigWarning::MessageIdMemory {
+            needed_bytes,
+            bytes_max,
+        })
     }
 
     /// Returns true if the operator has set `tls_listen` although TLS is off.
@@ -188,7 +223,8 @@ impl Config {
 
 /// Returns true if the provider's client tokens are valid for any hub name.
 fn lets_users_create_hubs(provider: &Oidc) -> bool {
-    let allows_all_hubs = provider.hubs_claim.is_none() && provider.hubs.iter().any(|hub| hub == "*");
+    let allows_all_hubs =
+        provider.hubs_claim.is_none() && provider.hubs.iter().any(|hub| hub == "*");
     allows_all_hubs && provider.r#for.contains(&TokenUse::Clients)
 }
 
@@ -197,10 +233,14 @@ fn handler_warnings(hub: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> 
     for (index, handler) in handlers.iter().enumerate() {
         let key = hub_key(hub, &format!("event_handlers[{index}]"));
         if !handler.abuse_protection {
-            warnings.push(ConfigWarning::NoAbuseProtection { key: format!("{key}.abuse_protection") });
+            warnings.push(ConfigWarning::NoAbuseProtection {
+                key: format!("{key}.abuse_protection"),
+            });
         }
         if handler.bearer_token.is_some() && handler.url_template.is_unencrypted_remote() {
-            warnings.push(ConfigWarning::UnencryptedToken { key: format!("{key}.bearer_token") });
+            warnings.push(ConfigWarning::UnencryptedToken {
+                key: format!("{key}.bearer_token"),
+            });
         }
         if !receives_any_event(handler, &handlers[..index]) {
             warnings.push(ConfigWarning::UnusedEventHandler { key });
@@ -211,22 +251,35 @@ fn handler_warnings(hub: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> 
 
 /// Returns true if `handler` matches an event that no handler in `earlier_handlers` matches.
 fn receives_any_event(handler: &EventHandler, earlier_handlers: &[EventHandler]) -> bool {
-    let receives_system_event =
-        |event: &SystemEvent| !earlier_handlers.iter().any(|other| other.system_events.contains(event));
-    let patterns = || earlier_handlers.iter().filter_map(|other| other.user_event_pattern.as_ref());
+    let receives_system_event = |event: &SystemEvent| {
+        !earlier_handlers
+            .iter()
+            .any(|other| other.system_events.contains(event))
+    };
+    let patterns = || {
+        earlier_handlers
+            .iter()
+            .filter_map(|other| other.user_event_pattern.as_ref())
+    };
     let receives_user_event = match &handler.user_event_pattern {
         None => false,
         Some(UserEventPattern::All) => !patterns().any(|pattern| *pattern == UserEventPattern::All),
-        Some(UserEventPattern::Names(names)) => {
-            names.iter().any(|name| !patterns().any(|pattern| pattern.matches(name)))
-        }
+        Some(UserEventPattern::Names(names)) => names
+            .iter()
+            .any(|name| !patterns().any(|pattern| pattern.matches(name))),
     };
     let receives_presence_event = |event| {
-        let covers_groups = |groups: &str| groups == "**" || groups == handler.group_presence_groups;
-        let mut others = earlier_handlers.iter().filter(|other| covers_groups(&other.group_presence_groups));
+        let covers_groups =
+            |groups: &str| groups == "**" || groups == handler.group_presence_groups;
+        let mut others = earlier_handlers
+            .iter()
+            .filter(|other| covers_groups(&other.group_presence_groups));
         !others.any(|other| other.group_presence_events.contains(event))
     };
     receives_user_event
         || handler.system_events.iter().any(receives_system_event)
-        || handler.group_presence_events.iter().any(receives_presence_event)
+        || handler
+            .group_presence_events
+            .iter()
+            .any(receives_presence_event)
 }

@@ -52,7 +52,9 @@ impl DemoError {
         match self {
             Self::ForeignHost | Self::ForeignOrigin => StatusCode::FORBIDDEN,
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::UnreadableBody | Self::BadBody | Self::BadUser | Self::BadStall => StatusCode::BAD_REQUEST,
+            Self::UnreadableBody | Self::BadBody | Self::BadUser | Self::BadStall => {
+                StatusCode::BAD_REQUEST
+            }
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NoSocket => StatusCode::NOT_FOUND,
             Self::NoSupervisor => StatusCode::CONFLICT,

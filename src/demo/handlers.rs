@@ -58,7 +58,11 @@ pub(super) async fn negotiate(
     }
     let hub = retry_guard.map_or(HUB, |is_on| DEMO_GUARD_HUBS[usize::from(is_on)]);
     let url = client_url(&demo, &base, hub, &user).map_err(|_| DemoError::SigningFailed)?;
-    Ok(json_response(NegotiateResponse { url: url.into(), hub, user_id: user }))
+    Ok(json_response(NegotiateResponse {
+        url: url.into(),
+        hub,
+        user_id: user,
+    }))
 }
 
 /// Returns the WebSocket URL, including an access token, with which `user` can connect to `hub`. It is built
@@ -79,10 +83,20 @@ fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url,
     };
     let mut url = demo.access_keys.client_url(&grant, now_unix_seconds)?;
     let public_urls = &demo.config.public_urls;
-    if let Some(public_url) = public_urls.first().filter(|_| !public_urls.contains(base_url)) {
-        let grant = ClientGrant { endpoint: public_url, ..grant };
-        let token = demo.access_keys.sign_client_token(&grant, now_unix_seconds)?;
-        url.query_pairs_mut().clear().append_pair("access_token", &token);
+    if let Some(public_url) = public_urls
+        .first()
+        .filter(|_| !public_urls.contains(base_url))
+    {
+        let grant = ClientGrant {
+            endpoint: public_url,
+            ..grant
+        };
+        let token = demo
+            .access_keys
+            .sign_client_token(&grant, now_unix_seconds)?;
+        url.query_pairs_mut()
+            .clear()
+            .append_pair("access_token", &token);
     }
     Ok(url)
 }
@@ -116,8 +130,14 @@ pub(super) struct StatusQuery {
 
 /// `GET /demo/status`: reports the store, its durability, the boot id, and which of the requested sessions
 /// have a socket on this gateway.
-pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(query): Query<StatusQuery>) -> Response {
-    let local_ids = query.sessions.split(',').filter(|id| demo.faults.has_socket(id));
+pub(super) async fn status(
+    State(demo): State<Arc<Demo>>,
+    Query(query): Query<StatusQuery>,
+) -> Response {
+    let local_ids = query
+        .sessions
+        .split(',')
+        .filter(|id| demo.faults.has_socket(id));
     json_response(StatusResponse {
         boot: format!("{:032x}", demo.boot.0),
         process: std::process::id(),
@@ -165,12 +185,19 @@ pub(super) async fn cut(
 /// `POST /demo/faults/stall`: suspends reads and writes on the socket for the given time.
 pub(super) async fn stall(
     State(demo): State<Arc<Demo>>,
-    JsonBody(StallRequest { connection_id, milliseconds }): JsonBody<StallRequest>,
+    JsonBody(StallRequest {
+        connection_id,
+        milliseconds,
+    }): JsonBody<StallRequest>,
 ) -> Result<StatusCode, DemoError> {
     if !(1..=STALL_MILLISECONDS_MAX).contains(&milliseconds) {
         return Err(DemoError::BadStall);
     }
-    inject_fault(&demo, &connection_id, Fault::Stall(Duration::from_millis(milliseconds)))
+    inject_fault(
+        &demo,
+        &connection_id,
+        Fault::Stall(Duration::from_millis(milliseconds)),
+    )
 }
 
 /// `POST /demo/faults/lose-next-ack`: lets the gateway execute the socket's next request that has an ack id,
@@ -213,7 +240,11 @@ pub(super) async fn restart(
     if connection_id.is_some_and(|id| !demo.faults.has_socket(&id)) {
         return Err(DemoError::NoSocket);
     }
-    tracing::info!(fault = "restart", effect = "this process is killed", "fault injected");
+    tracing::info!(
+        fault = "restart",
+        effect = "this process is killed",
+        "fault injected"
+    );
     tokio::spawn(async {
         tokio::time::sleep(KILL_DELAY).await;
         // Flush buffered log lines before the process dies. The call blocks this thread, which is harmless

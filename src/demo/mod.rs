@@ -74,7 +74,9 @@ pub fn router(demo: Demo) -> Router {
         .with_state(Arc::new(demo));
     // `site::check` refuses requests from other sites. `route_layer` applies it to these routes only, and not
     // to requests for unknown paths.
-    page::router().merge(api_routes).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
+    page::router()
+        .merge(api_routes)
+        .route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
 }
 
 /// Returns a JSON response that browsers must not cache.

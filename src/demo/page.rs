@@ -28,7 +28,11 @@ const HASHED_DIR: &str = "assets/";
 /// Returns a router that serves the page at `/` and every other file under its name.
 pub(super) fn router() -> Router {
     Files::iter().fold(Router::new(), |router, name| {
-        let path = if name == INDEX { "/".to_owned() } else { format!("/{name}") };
+        let path = if name == INDEX {
+            "/".to_owned()
+        } else {
+            format!("/{name}")
+        };
         let serve = async move |Extension(BaseUrl(base)): Extension<BaseUrl>,
                                 OriginalUri(uri),
                                 headers: HeaderMap| {
@@ -48,8 +52,14 @@ pub(super) fn router() -> Router {
 /// Returns `file` with its caching and security headers, or 304 if the browser's copy is current. `base` is
 /// the URL at which the browser reached the page.
 fn respond(name: &str, file: EmbeddedFile, base: &Url, request_headers: &HeaderMap) -> Response {
-    let etag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash()));
-    let is_cached = request_headers.get_all(IF_NONE_MATCH).iter().any(|cached_tag| *cached_tag == etag);
+    let etag = format!(
+        "\"{}\"",
+        URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash())
+    );
+    let is_cached = request_headers
+        .get_all(IF_NONE_MATCH)
+        .iter()
+        .any(|cached_tag| *cached_tag == etag);
     let headers = [
         (CONTENT_TYPE, content_type(file.metadata.mimetype())),
         (CACHE_CONTROL, cache_control(name).to_owned()),
@@ -74,19 +84,31 @@ fn to_header((name, value): (HeaderName, String)) -> Option<(HeaderName, HeaderV
 
 /// Returns the `Content-Type` value for a MIME type. Text types get the UTF-8 charset.
 fn content_type(mime: &str) -> String {
-    if mime.starts_with("text/") { format!("{mime}; charset=utf-8") } else { mime.to_owned() }
+    if mime.starts_with("text/") {
+        format!("{mime}; charset=utf-8")
+    } else {
+        mime.to_owned()
+    }
 }
 
 /// Returns the `Cache-Control` value for a file. A file with a content hash in its name never changes.
 fn cache_control(name: &str) -> &'static str {
-    if name.starts_with(HASHED_DIR) { "public, max-age=31536000, immutable" } else { "no-cache" }
+    if name.starts_with(HASHED_DIR) {
+        "public, max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    }
 }
 
 /// Returns a `Content-Security-Policy` that allows only the page's own files, inline images, and requests and
 /// WebSockets to this gateway. `base` is the URL at which the browser reached the page. The gateway's
 /// WebSocket origin is listed explicitly, because not every browser includes it in `'self'`.
 fn content_security_policy(base: &Url) -> String {
-    let scheme = if base.scheme() == "https" { "wss" } else { "ws" };
+    let scheme = if base.scheme() == "https" {
+        "wss"
+    } else {
+        "ws"
+    };
     let authority = &base[url::Position::BeforeHost..url::Position::AfterPort];
     format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; font-src 'self'; \
@@ -110,7 +132,10 @@ mod tests {
 
     #[test]
     fn text_content_types_include_the_charset() {
-        assert_eq!(content_type("text/javascript"), "text/javascript; charset=utf-8");
+        assert_eq!(
+            content_type("text/javascript"),
+            "text/javascript; charset=utf-8"
+        );
         assert_eq!(content_type("image/svg+xml"), "image/svg+xml");
     }
 
@@ -123,7 +148,10 @@ mod tests {
         ] {
             let policy = content_security_policy(&base.parse().unwrap());
             assert!(policy.contains(sockets), "{policy}");
-            assert!(!policy.contains("unsafe") && policy.starts_with("default-src 'none'"), "{policy}");
+            assert!(
+                !policy.contains("unsafe") && policy.starts_with("default-src 'none'"),
+                "{policy}"
+            );
         }
     }
 }

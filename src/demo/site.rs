@@ -32,10 +32,18 @@ pub(super) struct BaseUrl(pub Url);
 /// Middleware that refuses a request whose `Host` is not one of this gateway's. Except for GET and HEAD, it
 /// also refuses a request whose `Origin` is missing or names another site. Adds the `BaseUrl` extension to
 /// the requests that pass.
-pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, next: Next) -> Response {
+pub(super) async fn check(
+    State(site): State<Arc<Site>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     // The listener that accepted the connection adds its scheme to the request. No header is trusted for
     // this. Tests call the router without a listener, so the default is plain HTTP.
-    let scheme = request.extensions().get::<Scheme>().copied().unwrap_or(Scheme::Http);
+    let scheme = request
+        .extensions()
+        .get::<Scheme>()
+        .copied()
+        .unwrap_or(Scheme::Http);
     match site.base_url(scheme, request.method(), request.headers()) {
         Ok(base_url) => {
             request.extensions_mut().insert(base_url);
@@ -47,11 +55,18 @@ pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, n
 
 impl Site {
     pub(super) fn new(public_urls: &[Url]) -> Self {
-        Self { public_urls: public_urls.to_vec() }
+        Self {
+            public_urls: public_urls.to_vec(),
+        }
     }
 
     /// Checks the `Host` and `Origin` headers, and returns the base URL that they name.
-    fn base_url(&self, scheme: Scheme, method: &Method, headers: &HeaderMap) -> Result<BaseUrl, DemoError> {
+    fn base_url(
+        &self,
+        scheme: Scheme,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<BaseUrl, DemoError> {
         let host = single_header(headers, &header::HOST).ok_or(DemoError::ForeignHost)?;
         let mut candidates = self.matching_base_urls(scheme, host).peekable();
         if candidates.peek().is_none() {
@@ -60,9 +75,13 @@ impl Site {
         let is_read_only = method == Method::GET || method == Method::HEAD;
         let origin = single_header(headers, &header::ORIGIN);
         let is_origin_allowed = |base: &Url| {
-            is_read_only || origin.is_some_and(|origin| base.origin().ascii_serialization() == origin)
+            is_read_only
+                || origin.is_some_and(|origin| base.origin().ascii_serialization() == origin)
         };
-        candidates.find(is_origin_allowed).map(BaseUrl).ok_or(DemoError::ForeignOrigin)
+        candidates
+            .find(is_origin_allowed)
+            .map(BaseUrl)
+            .ok_or(DemoError::ForeignOrigin)
     }
 
     /// Returns the base URLs that match `host`, the value of the `Host` header:
@@ -74,11 +93,18 @@ impl Site {
         // First check that `host` is a valid `Authority` (host and port), because the URL parser silently
         // drops some invalid characters.
         let authority = host.parse::<Authority>().ok();
-        let url_with_scheme = |scheme: &str| auth::url_from_authority(scheme, authority.as_ref()?.as_str());
+        let url_with_scheme =
+            |scheme: &str| auth::url_from_authority(scheme, authority.as_ref()?.as_str());
         let matches_host = |url: &&Url| {
-            url_with_scheme(url.scheme()).is_some_and(|requested_url| requested_url.origin() == url.origin())
+            url_with_scheme(url.scheme())
+                .is_some_and(|requested_url| requested_url.origin() == url.origin())
         };
-        let public = self.public_urls.iter().filter(matches_host).cloned().collect::<Vec<_>>();
+        let public = self
+            .public_urls
+            .iter()
+            .filter(matches_host)
+            .cloned()
+            .collect::<Vec<_>>();
         let loopback = url_with_scheme(&scheme.to_string()).filter(is_localhost_or_loopback_ip);
         public.into_iter().chain(loopback)
     }
@@ -118,15 +144,27 @@ mod tests {
         for (name, value) in request_headers {
             headers.append(name, HeaderValue::from_str(value).unwrap());
         }
-        Site::new(&public).base_url(scheme, &method, &headers).map(|BaseUrl(url)| url.to_string())
+        Site::new(&public)
+            .base_url(scheme, &method, &headers)
+            .map(|BaseUrl(url)| url.to_string())
     }
 
     fn get(public: &[&str], scheme: Scheme, host: &str) -> Result<String, DemoError> {
         base_url(public, scheme, Method::GET, &[(header::HOST, host)])
     }
 
-    fn post(public: &[&str], scheme: Scheme, host: &str, origin: &str) -> Result<String, DemoError> {
-        base_url(public, scheme, Method::POST, &[(header::HOST, host), (header::ORIGIN, origin)])
+    fn post(
+        public: &[&str],
+        scheme: Scheme,
+        host: &str,
+        origin: &str,
+    ) -> Result<String, DemoError> {
+        base_url(
+            public,
+            scheme,
+            Method::POST,
+            &[(header::HOST, host), (header::ORIGIN, origin)],
+        )
     }
 
     #[test]
@@ -142,7 +180,11 @@ mod tests {
         ] {
             let url = get(&[], Scheme::Http, host).unwrap();
             assert_eq!(url, format!("http://{}/", host.to_lowercase()));
-            assert!(get(&[], Scheme::Https, host).unwrap().starts_with("https://"));
+            assert!(
+                get(&[], Scheme::Https, host)
+                    .unwrap()
+                    .starts_with("https://")
+            );
         }
     }
 
@@ -164,19 +206,36 @@ mod tests {
             "",
             ":8080",
         ] {
-            assert_eq!(get(&[], Scheme::Http, host), Err(DemoError::ForeignHost), "{host}");
+            assert_eq!(
+                get(&[], Scheme::Http, host),
+                Err(DemoError::ForeignHost),
+                "{host}"
+            );
             let origin = format!("http://{host}");
-            assert_eq!(post(&[], Scheme::Http, host, &origin), Err(DemoError::ForeignHost), "{host}");
+            assert_eq!(
+                post(&[], Scheme::Http, host, &origin),
+                Err(DemoError::ForeignHost),
+                "{host}"
+            );
         }
-        assert_eq!(base_url(&[], Scheme::Http, Method::GET, &[]), Err(DemoError::ForeignHost));
+        assert_eq!(
+            base_url(&[], Scheme::Http, Method::GET, &[]),
+            Err(DemoError::ForeignHost)
+        );
         let twice = [(header::HOST, "localhost"), (header::HOST, "localhost")];
-        assert_eq!(base_url(&[], Scheme::Http, Method::GET, &twice), Err(DemoError::ForeignHost));
+        assert_eq!(
+            base_url(&[], Scheme::Http, Method::GET, &twice),
+            Err(DemoError::ForeignHost)
+        );
     }
 
     #[test]
     fn a_post_requires_the_pages_own_origin() {
         let url = "http://127.0.0.1:8080/".to_owned();
-        assert_eq!(post(&[], Scheme::Http, "127.0.0.1:8080", "http://127.0.0.1:8080"), Ok(url));
+        assert_eq!(
+            post(&[], Scheme::Http, "127.0.0.1:8080", "http://127.0.0.1:8080"),
+            Ok(url)
+        );
         for origin in [
             "http://127.0.0.1:9090",
             "http://127.0.0.1",
@@ -202,14 +261,25 @@ mod tests {
     #[test]
     fn over_tls_the_origin_must_be_https() {
         let own = "https://localhost:8443";
-        assert_eq!(post(&[], Scheme::Https, "localhost:8443", own), Ok(format!("{own}/")));
-        let plain_http = post(&[], Scheme::Https, "localhost:8443", "http://localhost:8443");
+        assert_eq!(
+            post(&[], Scheme::Https, "localhost:8443", own),
+            Ok(format!("{own}/"))
+        );
+        let plain_http = post(
+            &[],
+            Scheme::Https,
+            "localhost:8443",
+            "http://localhost:8443",
+        );
         assert_eq!(plain_http, Err(DemoError::ForeignOrigin));
     }
 
     #[test]
     fn a_public_url_keeps_its_scheme_and_path_behind_a_proxy() {
-        let public = ["https://chat.example.com/wps", "http://other.example.com:8080"];
+        let public = [
+            "https://chat.example.com/wps",
+            "http://other.example.com:8080",
+        ];
         let (host, origin) = ("chat.example.com", "https://chat.example.com");
         let base = Ok("https://chat.example.com/wps".to_owned());
         for scheme in [Scheme::Http, Scheme::Https] {
@@ -221,16 +291,29 @@ mod tests {
         }
         assert!(get(&public, Scheme::Http, "other.example.com:8080").is_ok());
         for foreign in ["other.example.com", "chat.example.com:8443", "example.com"] {
-            assert_eq!(get(&public, Scheme::Http, foreign), Err(DemoError::ForeignHost), "{foreign}");
+            assert_eq!(
+                get(&public, Scheme::Http, foreign),
+                Err(DemoError::ForeignHost),
+                "{foreign}"
+            );
         }
-        assert!(get(&public, Scheme::Http, "localhost:8080").is_ok(), "loopback as always");
+        assert!(
+            get(&public, Scheme::Http, "localhost:8080").is_ok(),
+            "loopback as always"
+        );
     }
 
     #[test]
     fn the_origin_selects_among_public_urls_with_the_same_host() {
         let public = ["https://a.example/s", "http://a.example:443/p"];
         let post_from = |origin| post(&public, Scheme::Http, "a.example:443", origin);
-        assert_eq!(post_from("https://a.example"), Ok("https://a.example/s".to_owned()));
-        assert_eq!(post_from("http://a.example:443"), Ok("http://a.example:443/p".to_owned()));
+        assert_eq!(
+            post_from("https://a.example"),
+            Ok("https://a.example/s".to_owned())
+        );
+        assert_eq!(
+            post_from("http://a.example:443"),
+            Ok("http://a.example:443/p".to_owned())
+        );
     }
 }

@@ -127,7 +127,8 @@ impl Shared {
         let engine = edge.engine.clone();
         let budget = admission.socket_budget(move || engine.hub_descriptors());
         let counters = edge.engine.counters();
-        let sockets = SocketRegistry::with_budget(edge.config.connections_max, budget, Arc::clone(counters));
+        let sockets =
+            SocketRegistry::with_budget(edge.config.connections_max, budget, Arc::clone(counters));
         admission.register_sockets(Arc::downgrade(&sockets));
         Arc::new(Self {
             admission,
@@ -143,7 +144,8 @@ impl Shared {
 
     /// Spawns a task that is cancelled at shutdown.
     fn spawn_until_shutdown(&self, task: impl Future<Output: Send> + Send + 'static) {
-        self.tasks.spawn(self.shutdown_token.clone().run_until_cancelled_owned(task));
+        self.tasks
+            .spawn(self.shutdown_token.clone().run_until_cancelled_owned(task));
     }
 }
 
@@ -173,14 +175,31 @@ pub async fn serve(
     });
     let mut accept_tasks = JoinSet::new();
     for (tcp, tls) in http.into_iter().chain(https) {
-        let listener = Listener::new(ListenerKind::Public, config, &shared.admission, router.clone());
+        let listener = Listener::new(
+            ListenerKind::Public,
+            config,
+            &shared.admission,
+            router.clone(),
+        );
         let (tasks, shutdown_token) = (shared.tasks.clone(), shared.shutdown_token.clone());
-        accept_tasks.spawn(Listener { tls, tasks, shutdown_token, ..listener }.run(tcp));
+        accept_tasks.spawn(
+            Listener {
+                tls,
+                tasks,
+                shutdown_token,
+                ..listener
+            }
+            .run(tcp),
+        );
     }
     shared.spawn_until_shutdown(evacuate(Arc::clone(&shared)));
     shutdown.await;
     let drain = config.drain_duration();
-    tracing::info!(sockets = shared.sockets.count(), drain_seconds = drain.as_secs(), "shutting down");
+    tracing::info!(
+        sockets = shared.sockets.count(),
+        drain_seconds = drain.as_secs(),
+        "shutting down"
+    );
     let delay = Duration::from_secs(config.drain_delay_seconds);
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
@@ -191,7 +210,10 @@ pub async fn serve(
     // Each listener closes when its task ends. The runtime has already reported any panic.
     while accept_tasks.join_next().await.is_some() {}
     shared.tasks.close();
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, shared.tasks.wait()).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, shared.tasks.wait())
+        .await
+        .is_err()
+    {
         tracing::warn!(
             sockets = shared.sockets.count(),
             "some clients did not disconnect before the shutdown timeout"
@@ -202,7 +224,9 @@ pub async fn serve(
 /// Closes client sockets each time the engine orders it because the gateway is isolated from its cluster, so
 /// that the clients resume on another gateway. Returns immediately if there is no cluster.
 async fn evacuate(shared: Arc<Shared>) {
-    let Some(mut evacuations) = shared.edge.engine.evacuation_orders() else { return };
+    let Some(mut evacuations) = shared.edge.engine.evacuation_orders() else {
+        return;
+    };
     while evacuations.changed().await.is_ok() {
         let scope = *evacuations.borrow_and_update();
         shared.sockets.evacuate(scope);
@@ -219,10 +243,18 @@ pub async fn serve_admin(
     counters: Arc<Counters>,
 ) {
     let timeout = Duration::from_secs(config.request_timeout_seconds);
-    let router =
-        routes::with_limits(router, || ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Admin, &counters);
+    let router = routes::with_limits(
+        router,
+        || ADMIN_CONNECTIONS_MAX,
+        timeout,
+        RequestAbort::Admin,
+        &counters,
+    );
     let pool = Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX);
-    let listener = Listener { pool, ..Listener::new(ListenerKind::Admin, &config, &admission, router) };
+    let listener = Listener {
+        pool,
+        ..Listener::new(ListenerKind::Admin, &config, &admission, router)
+    };
     let _cancel_on_drop = listener.shutdown_token.clone().drop_guard();
     listener.run(tcp_listener).await;
 }
@@ -238,13 +270,20 @@ pub async fn serve_during_startup(
 ) -> io::Error {
     // Disable keep-alive: a connection that stayed open would keep getting the startup routes after the
     // gateway has started.
-    let router = router.layer(map_response(async |response: Response| ([(CONNECTION, "close")], response)));
+    let router = router.layer(map_response(async |response: Response| {
+        ([(CONNECTION, "close")], response)
+    }));
     let admission = Admission::new(&config, Arc::default());
     let mut accept_loops = Vec::new();
     for (kind, tcp) in [(ListenerKind::Public, http), (ListenerKind::Admin, admin)] {
         let Some(tcp) = tcp else { continue };
-        match tcp.as_fd().try_clone_to_owned().and_then(|copy| TcpListener::from_std(copy.into())) {
-            Ok(copy) => accept_loops.push(Listener::new(kind, &config, &admission, router.clone()).run(copy)),
+        match tcp
+            .as_fd()
+            .try_clone_to_owned()
+            .and_then(|copy| TcpListener::from_std(copy.into()))
+        {
+            Ok(copy) => accept_loops
+                .push(Listener::new(kind, &config, &admission, router.clone()).run(copy)),
             Err(error) => return error,
         }
     }
@@ -267,10 +306,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn shutdown_abandons_unfinished_requests_after_a_timeout() {
-        let config = Arc::new(Config { request_timeout_seconds: 3600, ..Config::default() });
+        let config = Arc::new(Config {
+            request_timeout_seconds: 3600,
+            ..Config::default()
+        });
         let edge = Edge {
             config: Arc::clone(&config),
-            identity: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap().into(),
+            identity: AccessKeys::new("a key of at least thirty-two bytes", None)
+                .unwrap()
+                .into(),
             reconnection_tokens: ReconnectionTokens::new([1; 32]),
             engine: Engine::new(config, Arc::new(MemoryStore::default()), BootId(1)),
             faults: None,
@@ -282,8 +326,13 @@ mod tests {
             std::future::pending::<()>().await
         });
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        client.write_all(b"GET /endless HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        client
+            .write_all(b"GET /endless HTTP/1.1\r\nHost: x\r\n\r\n")
+            .await
+            .unwrap();
         let mut stopped_at = Instant::now();
         let shutdown = async {
             start.await.unwrap();
@@ -295,7 +344,16 @@ mod tests {
             admission: Admission::new(&edge.config, Arc::default()),
         };
         let api = Router::new().route("/endless", endless);
-        serve(edge, listeners, HttpRoutes { api, ..HttpRoutes::default() }, shutdown).await;
+        serve(
+            edge,
+            listeners,
+            HttpRoutes {
+                api,
+                ..HttpRoutes::default()
+            },
+            shutdown,
+        )
+        .await;
         let waited = stopped_at.elapsed();
         assert!(
             waited >= SHUTDOWN_TIMEOUT && waited < 2 * SHUTDOWN_TIMEOUT,

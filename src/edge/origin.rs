@@ -26,10 +26,16 @@ use crate::config::{Config, is_loopback};
 /// `has_token` is true, and only the gateway's own when it is false.
 pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool) -> bool {
     let mut origins = headers.get_all(ORIGIN).iter();
-    let Some(first) = origins.next() else { return true };
+    let Some(first) = origins.next() else {
+        return true;
+    };
     // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin, which is
     // not the gateway's own, and matches only `*` in `allowed_origins`.
-    let origin = first.to_str().ok().filter(|_| origins.next().is_none()).unwrap_or_default();
+    let origin = first
+        .to_str()
+        .ok()
+        .filter(|_| origins.next().is_none())
+        .unwrap_or_default();
     if !config.allowed_origins.is_empty() {
         return is_listed(origin, config);
     }
@@ -38,7 +44,10 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
 
 /// Returns true if `origin` matches an entry of `allowed_origins`.
 pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
-    config.allowed_origins.iter().any(|allowed| allowed.matches(origin))
+    config
+        .allowed_origins
+        .iter()
+        .any(|allowed| allowed.matches(origin))
 }
 
 /// Returns true if a request passes the stricter check that applies when the access key is publicly known,
@@ -47,11 +56,20 @@ pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
 /// `Host` must be loopback or the host of a public URL, which prevents DNS rebinding. Any `Origin` must have
 /// such a host too, or be in `allowed_origins`.
 pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
-    let host = headers.get(HOST).and_then(|host| auth::url_from_authority("http", host.to_str().ok()?));
-    let is_public = |url: &Url| config.public_urls.iter().any(|public| public.host() == url.host());
+    let host = headers
+        .get(HOST)
+        .and_then(|host| auth::url_from_authority("http", host.to_str().ok()?));
+    let is_public = |url: &Url| {
+        config
+            .public_urls
+            .iter()
+            .any(|public| public.host() == url.host())
+    };
     let is_own_host = |url: &Url| is_loopback(url) || is_public(url);
     let is_allowed_origin = |origin: &str| {
-        let url = Url::parse(origin).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        let url = Url::parse(origin)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https"));
         is_listed(origin, config) || url.is_some_and(|url| is_own_host(&url))
     };
     let mut origins = headers.get_all(ORIGIN).iter();
@@ -62,16 +80,25 @@ pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
 /// Returns true if `origin` is that of a public URL, or if it matches the `Host` header and is an IP address
 /// or `localhost`.
 fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool {
-    if public_urls.iter().any(|url| url.origin().ascii_serialization() == origin) {
+    if public_urls
+        .iter()
+        .any(|url| url.origin().ascii_serialization() == origin)
+    {
         return true;
     }
-    let Ok(origin_url) = Url::parse(origin) else { return false };
+    let Ok(origin_url) = Url::parse(origin) else {
+        return false;
+    };
     // A proxy may have terminated TLS, so assume that the client used the page's scheme.
-    let requested_url =
-        headers.get(HOST).and_then(|host| auth::url_from_authority(origin_url.scheme(), host.to_str().ok()?));
-    let is_trusted =
-        matches!(origin_url.host(), Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_)));
-    is_trusted && requested_url.is_some_and(|requested_url| requested_url.origin() == origin_url.origin())
+    let requested_url = headers
+        .get(HOST)
+        .and_then(|host| auth::url_from_authority(origin_url.scheme(), host.to_str().ok()?));
+    let is_trusted = matches!(
+        origin_url.host(),
+        Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_))
+    );
+    is_trusted
+        && requested_url.is_some_and(|requested_url| requested_url.origin() == origin_url.origin())
 }
 
 #[cfg(test)]
@@ -91,7 +118,10 @@ mod tests {
 
     fn config(allowed: &[&str], public: &[&str]) -> Config {
         Config {
-            allowed_origins: allowed.iter().map(|origin| origin.parse().unwrap()).collect(),
+            allowed_origins: allowed
+                .iter()
+                .map(|origin| origin.parse().unwrap())
+                .collect(),
             public_urls: public.iter().map(|url| url.parse().unwrap()).collect(),
             ..Config::default()
         }
@@ -101,7 +131,11 @@ mod tests {
     fn a_request_without_an_origin_is_always_allowed() {
         for allowed in [&[][..], &["https://app.example"]] {
             for has_token in [true, false] {
-                assert!(may_upgrade(&headers("evil.example", &[]), &config(allowed, &[]), has_token));
+                assert!(may_upgrade(
+                    &headers("evil.example", &[]),
+                    &config(allowed, &[]),
+                    has_token
+                ));
             }
         }
     }
@@ -139,7 +173,11 @@ mod tests {
             assert_eq!(allowed, is_own, "{origin} at {host}");
         }
         let own = "http://127.0.0.1";
-        assert!(!may_upgrade(&headers("127.0.0.1", &[own, own]), &config(&[], &[]), false));
+        assert!(!may_upgrade(
+            &headers("127.0.0.1", &[own, own]),
+            &config(&[], &[]),
+            false
+        ));
     }
 
     #[test]
@@ -158,7 +196,11 @@ mod tests {
             ("127.0.0.1:8080", &[""], false),
             ("127.0.0.1:8080", &["file://"], false),
             ("127.0.0.1:8080", &["capacitor://localhost"], false),
-            ("127.0.0.1:8080", &["http://localhost", "https://evil.example"], false),
+            (
+                "127.0.0.1:8080",
+                &["http://localhost", "https://evil.example"],
+                false,
+            ),
             ("evil.example:8080", &[], false),
             ("evil.example:8080", &["http://evil.example:8080"], false),
             ("0.0.0.0:8080", &[], false),
@@ -172,14 +214,26 @@ mod tests {
         }
         assert!(!is_local_request(&HeaderMap::new(), &config(&[], &[])));
         let listed = config(&["https://app.example"], &["https://chat.example/wps"]);
-        assert!(is_local_request(&headers("chat.example", &["https://chat.example"]), &listed));
-        assert!(is_local_request(&headers("localhost", &["https://app.example"]), &listed));
-        assert!(!is_local_request(&headers("localhost", &["https://other.example"]), &listed));
+        assert!(is_local_request(
+            &headers("chat.example", &["https://chat.example"]),
+            &listed
+        ));
+        assert!(is_local_request(
+            &headers("localhost", &["https://app.example"]),
+            &listed
+        ));
+        assert!(!is_local_request(
+            &headers("localhost", &["https://other.example"]),
+            &listed
+        ));
     }
 
     #[test]
     fn allowed_origins_applies_with_or_without_a_token() {
-        let listed = config(&["https://app.example", "http://localhost:3000"], &["https://chat.example"]);
+        let listed = config(
+            &["https://app.example", "http://localhost:3000"],
+            &["https://chat.example"],
+        );
         for has_token in [true, false] {
             for (origin, is_listed) in [
                 ("https://app.example", true),
@@ -192,7 +246,11 @@ mod tests {
                 let allowed = may_upgrade(&headers("chat.example", &[origin]), &listed, has_token);
                 assert_eq!(allowed, is_listed, "{origin}");
             }
-            assert!(may_upgrade(&headers("h", &["https://any.example"]), &config(&["*"], &[]), has_token));
+            assert!(may_upgrade(
+                &headers("h", &["https://any.example"]),
+                &config(&["*"], &[]),
+                has_token
+            ));
         }
     }
 }

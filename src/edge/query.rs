@@ -64,7 +64,12 @@ impl<'a> Query<'a> {
     /// Fails if the value of a known parameter other than `oncewire_rewind` is not UTF-8.
     pub(super) fn parse(query: &'a str) -> Result<Self, NotUtf8> {
         let mut parsed = Self::default();
-        for Parameter { name, value, is_utf8 } in parameters(query) {
+        for Parameter {
+            name,
+            value,
+            is_utf8,
+        } in parameters(query)
+        {
             if name.eq_ignore_ascii_case("oncewire_rewind") {
                 parsed.rewind = Some(value);
             } else if let Some(field) = parsed.field_mut(&name) {
@@ -103,7 +108,9 @@ impl<'a> Query<'a> {
     /// publishes are refused too, so that they can't overtake its retry of the refused one.
     pub(super) fn is_order_strict(&self) -> Result<bool, InvalidParameter> {
         match self.order.as_deref() {
-            Some(text) if !text.eq_ignore_ascii_case("strict") => Err(InvalidParameter("oncewire_order")),
+            Some(text) if !text.eq_ignore_ascii_case("strict") => {
+                Err(InvalidParameter("oncewire_order"))
+            }
             order => Ok(order.is_some()),
         }
     }
@@ -111,11 +118,16 @@ impl<'a> Query<'a> {
     /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received` and
     /// `oncewire_guard`.
     pub(super) fn resume_options(&self) -> Result<ResumeOptions, InvalidParameter> {
-        let id =
-            |text: Option<&str>, name| text.map(str::parse).transpose().map_err(|_| InvalidParameter(name));
+        let id = |text: Option<&str>, name| {
+            text.map(str::parse)
+                .transpose()
+                .map_err(|_| InvalidParameter(name))
+        };
         let is_guard_off = match self.guard.as_deref() {
             Some(text) if text.eq_ignore_ascii_case("off") => true,
-            Some(text) if !text.eq_ignore_ascii_case("on") => return Err(InvalidParameter("oncewire_guard")),
+            Some(text) if !text.eq_ignore_ascii_case("on") => {
+                return Err(InvalidParameter("oncewire_guard"));
+            }
             _ => false,
         };
         Ok(ResumeOptions {
@@ -137,7 +149,8 @@ impl<'a> Query<'a> {
             Some(mode) if equals(mode, "sendToGroup") => {}
             Some(_) => return Err(InvalidMode),
         }
-        let group = GroupName::new(self.group.as_deref().unwrap_or_default()).map_err(|_| InvalidMode)?;
+        let group =
+            GroupName::new(self.group.as_deref().unwrap_or_default()).map_err(|_| InvalidMode)?;
         let no_echo = match self.no_echo.as_deref() {
             None => false,
             Some(text) if equals(text, "false") => false,
@@ -168,7 +181,10 @@ mod tests {
     #[test]
     fn an_empty_value_counts_as_absent_even_after_another_value() {
         let query = parsed("awps_connection_id=&access_token=a&access_token=&hub");
-        assert_eq!((query.connection_id, query.access_token, query.hub), (None, None, None));
+        assert_eq!(
+            (query.connection_id, query.access_token, query.hub),
+            (None, None, None)
+        );
     }
 
     #[test]
@@ -209,11 +225,21 @@ mod tests {
         for (query, no_echo) in [
             ("webpubsub_mode=sendToGroup&group=g", false),
             ("webpubsub_mode=SendToGroup&group=g&noEcho=", false),
-            ("webpubsub_mode=sendtogroup&group=%20&group=g&noecho=TRUE", true),
-            ("webpubsub_mode=sendToGroup&group=g&noEcho=true&noEcho=False", false),
+            (
+                "webpubsub_mode=sendtogroup&group=%20&group=g&noecho=TRUE",
+                true,
+            ),
+            (
+                "webpubsub_mode=sendToGroup&group=g&noEcho=true&noEcho=False",
+                false,
+            ),
         ] {
             let group = GroupName::new("g").unwrap();
-            assert_eq!(parsed(query).raw_target(), Ok(Some(RawTarget { group, no_echo })), "{query}");
+            assert_eq!(
+                parsed(query).raw_target(),
+                Ok(Some(RawTarget { group, no_echo })),
+                "{query}"
+            );
         }
         let long = format!("webpubsub_mode=sendToGroup&group={}", "g".repeat(1025));
         for bad in [

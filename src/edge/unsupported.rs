@@ -25,7 +25,8 @@ impl UnsupportedProtocol {
         // A proxy may serve the gateway under a path prefix, so look for each protocol's path anywhere in the
         // request's path.
         let path = uri.path().to_ascii_lowercase() + "/";
-        if is_socket_io(uri) || path.contains("/clients/socketio/") || path.contains("/socket.io/") {
+        if is_socket_io(uri) || path.contains("/clients/socketio/") || path.contains("/socket.io/")
+        {
             Some(Self::SocketIo)
         } else if offers_mqtt(headers) || path.contains("/clients/mqtt/") {
             Some(Self::Mqtt)
@@ -67,12 +68,19 @@ impl std::fmt::Display for UnsupportedProtocol {
 /// Returns true if the query has an `EIO` parameter. It gives the version of Engine.IO, the transport layer
 /// of Socket.IO, and Socket.IO clients send it with every request.
 pub(super) fn is_socket_io(uri: &Uri) -> bool {
-    uri.query().is_some_and(|query| query.split('&').any(|parameter| parameter.starts_with("EIO=")))
+    uri.query().is_some_and(|query| {
+        query
+            .split('&')
+            .any(|parameter| parameter.starts_with("EIO="))
+    })
 }
 
 /// Returns true if the client offers the WebSocket subprotocol of MQTT 3.1.1 and 5, or that of MQTT 3.1.
 pub(super) fn offers_mqtt(headers: &HeaderMap) -> bool {
-    let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|line| line.to_str().ok());
+    let lines = headers
+        .get_all(SEC_WEBSOCKET_PROTOCOL)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
     let mut names = lines.flat_map(|line| line.split(',')).map(str::trim);
     names.any(|name| name.eq_ignore_ascii_case("mqtt") || name.eq_ignore_ascii_case("mqttv3.1"))
 }

@@ -58,12 +58,14 @@ impl DeliveryAudit {
     /// the feature level is too low.
     fn of_hub_state(shard: &Shard) -> Option<(u64, u64)> {
         let counts = shard.audit_hub();
-        (shard.rules_status().level >= LEVEL_EXACTLY_ONCE).then_some((counts.published, counts.suppressed))
+        (shard.rules_status().level >= LEVEL_EXACTLY_ONCE)
+            .then_some((counts.published, counts.suppressed))
     }
 
     /// Adds up the shards' results of `of_hub_state`. Returns `None` if any of them is `None`.
     fn sum(shard_counts: impl IntoIterator<Item = Option<(u64, u64)>>) -> Option<Self> {
-        let (published, suppressed): (Vec<_>, Vec<_>) = shard_counts.into_iter().collect::<Option<_>>()?;
+        let (published, suppressed): (Vec<_>, Vec<_>) =
+            shard_counts.into_iter().collect::<Option<_>>()?;
         Some(Self {
             published: published.iter().sum(),
             suppressed: suppressed.iter().sum(),
@@ -99,13 +101,19 @@ impl DeliveryAudit {
 
 /// Adds up the imbalances of a hub's subscriptions. All shards have the same subscriptions.
 fn subscription_imbalance(shard: &Shard) -> u64 {
-    shard.subscriptions(None, usize::MAX).iter().map(SubscriptionStatus::imbalance).sum()
+    shard
+        .subscriptions(None, usize::MAX)
+        .iter()
+        .map(SubscriptionStatus::imbalance)
+        .sum()
 }
 
 impl Serialize for DeliveryAudit {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        self.sums().iter().try_for_each(|(name, sum)| map.serialize_entry(name, sum))?;
+        self.sums()
+            .iter()
+            .try_for_each(|(name, sum)| map.serialize_entry(name, sum))?;
         map.serialize_entry("balanced", &self.is_balanced())?;
         map.end()
     }
@@ -117,19 +125,34 @@ impl HubHandle {
     ///
     /// # Errors
     /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
-    pub async fn audit(&self, session: Option<ConnectionId>) -> Result<DeliveryAudit, CommandError> {
+    pub async fn audit(
+        &self,
+        session: Option<ConnectionId>,
+    ) -> Result<DeliveryAudit, CommandError> {
         self.catch_up().await?;
         // One shard may have acknowledged a client's request whose record the other shards have not applied
         // yet. A query waits until its shard has applied the log up to `query_min_offset`. So raise that to
         // the offset of the shard that is furthest ahead, and the queries below see the request in every
         // shard.
-        for Offset(applied) in self.query_all_shards(Shard::applied_offset).await?.into_iter().flatten() {
+        for Offset(applied) in self
+            .query_all_shards(Shard::applied_offset)
+            .await?
+            .into_iter()
+            .flatten()
+        {
             self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
         }
-        let Some(id) = session else { return self.audit_local_fold().await };
+        let Some(id) = session else {
+            return self.audit_local_fold().await;
+        };
         let audit = self.audit_hub_state().await?;
-        let sessions = self.query_shard(self.shard_of(&id), move |shard| shard.audit_session(&id)).await?;
-        Ok(DeliveryAudit { sessions: sessions.ok_or(CommandError::UnknownConnection)?, ..audit })
+        let sessions = self
+            .query_shard(self.shard_of(&id), move |shard| shard.audit_session(&id))
+            .await?;
+        Ok(DeliveryAudit {
+            sessions: sessions.ok_or(CommandError::UnknownConnection)?,
+            ..audit
+        })
     }
 
     /// Audits the hub as far as this gateway has folded its log, and stores the imbalance in the hub's
@@ -139,19 +162,26 @@ impl HubHandle {
     /// Fails if the hub is unavailable or its feature level is too low.
     pub async fn audit_local_fold(&self) -> Result<DeliveryAudit, CommandError> {
         let mut audit = self.audit_hub_state().await?;
-        audit.subscription_imbalance = self.query_shard(&self.0.shards[0], subscription_imbalance).await?;
+        audit.subscription_imbalance = self
+            .query_shard(&self.0.shards[0], subscription_imbalance)
+            .await?;
         for shard in &self.0.shards {
             let mut cursor = 0;
             loop {
-                let (counts, next) =
-                    self.query_shard(shard, move |shard| shard.audit_sessions(cursor)).await?;
+                let (counts, next) = self
+                    .query_shard(shard, move |shard| shard.audit_sessions(cursor))
+                    .await?;
                 audit.sessions += counts;
                 let Some(next) = next else { break };
                 cursor = next;
                 sleep(BATCH_PAUSE).await;
             }
         }
-        self.0.counts.totals.audit_imbalance.store(audit.imbalance(), Ordering::Relaxed);
+        self.0
+            .counts
+            .totals
+            .audit_imbalance
+            .store(audit.imbalance(), Ordering::Relaxed);
         Ok(audit)
     }
 
@@ -205,7 +235,8 @@ impl Warnings {
     /// Records a warning about `hub` and returns true, in which case the caller logs it. Returns false
     /// instead if one was already recorded within the last `WARNING_INTERVAL`.
     fn try_record(&mut self, hub: &HubName) -> bool {
-        self.0.retain(|_, warned_at| warned_at.elapsed() < WARNING_INTERVAL);
+        self.0
+            .retain(|_, warned_at| warned_at.elapsed() < WARNING_INTERVAL);
         !self.0.contains_key(hub) && self.0.insert(hub.clone(), Instant::now()).is_none()
     }
 }
@@ -216,12 +247,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_hub_is_warned_about_once_an_hour() {
-        let (mut warnings, [a, b]) =
-            (Warnings::default(), ["a", "b"].map(|name| HubName::new(name).unwrap()));
+        let (mut warnings, [a, b]) = (
+            Warnings::default(),
+            ["a", "b"].map(|name| HubName::new(name).unwrap()),
+        );
         assert!(warnings.try_record(&a));
         sleep(WARNING_INTERVAL - CHECK_INTERVAL).await;
-        assert_eq!((warnings.try_record(&a), warnings.try_record(&b)), (false, true));
+        assert_eq!(
+            (warnings.try_record(&a), warnings.try_record(&b)),
+            (false, true)
+        );
         sleep(CHECK_INTERVAL).await;
-        assert_eq!((warnings.try_record(&a), warnings.try_record(&b)), (true, false));
+        assert_eq!(
+            (warnings.try_record(&a), warnings.try_record(&b)),
+            (true, false)
+        );
     }
 }

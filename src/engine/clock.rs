@@ -32,7 +32,9 @@ const FOLLOW_SLACK_MS: u64 = 100;
 /// Returns the wall clock time, for tokens, certificates and externally visible dates. It may jump in either
 /// direction.
 pub fn wall_clock() -> Time {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     Time(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -63,7 +65,9 @@ impl BootClock {
     }
 
     pub(super) fn now(&self) -> Time {
-        self.0.start_time.plus_ms(u64::try_from(self.0.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
+        self.0
+            .start_time
+            .plus_ms(u64::try_from(self.0.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Returns the lead over this clock for a hub that is being opened. `last_log_time` is the latest
@@ -83,7 +87,12 @@ impl BootClock {
     /// Creates the clock of a hub that is being opened. It is not valid until [`HubClock::start`] is called.
     pub(super) fn hub_clock(&self, hub: &HubName) -> HubClock {
         let (hub, boot) = (hub.clone(), self.clone());
-        HubClock(Arc::new(HubClockState { hub, boot, time: OnceLock::new(), advanced_ms: AtomicU64::new(0) }))
+        HubClock(Arc::new(HubClockState {
+            hub,
+            boot,
+            time: OnceLock::new(),
+            advanced_ms: AtomicU64::new(0),
+        }))
     }
 }
 
@@ -106,13 +115,16 @@ impl HubClock {
     /// Returns the current hub time.
     pub fn now(&self) -> Time {
         let time = self.0.time.get().copied().unwrap_or_default();
-        time.at(self.0.boot.now()).plus_ms(self.0.advanced_ms.load(Ordering::Relaxed))
+        time.at(self.0.boot.now())
+            .plus_ms(self.0.advanced_ms.load(Ordering::Relaxed))
     }
 
     /// Advances the clock to `log_time`, the latest timestamp in a log that other gateways also write. Does
     /// nothing before `start`, or if the clock is at most `FOLLOW_SLACK_MS` behind.
     pub(super) fn advance_to(&self, log_time: Time) {
-        let Some(time) = self.0.time.get() else { return };
+        let Some(time) = self.0.time.get() else {
+            return;
+        };
         let ahead_ms = log_time.0.saturating_sub(time.at(self.0.boot.now()).0);
         if ahead_ms.saturating_sub(FOLLOW_SLACK_MS) > self.0.advanced_ms.load(Ordering::Relaxed) {
             self.0.advanced_ms.fetch_max(ahead_ms, Ordering::Relaxed);
@@ -134,7 +146,8 @@ impl HubClock {
     /// Returns a clock that belongs to no real hub.
     #[cfg(test)]
     pub(crate) fn for_test() -> Self {
-        BootClock::start(wall_clock()).hub_clock(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
+        BootClock::start(wall_clock())
+            .hub_clock(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
     }
 
     /// Starts the clock after the existing log has been folded, and returns the current hub time.
@@ -170,14 +183,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hub_time_starts_once_at_the_later_of_wall_clock_and_log_time() {
-        for (wall_time, last_log_time, expected_start) in
-            [(5_000, 0, 5_000), (5_000, 5_000, 5_000), (5_000, 90_000_000_000, 90_000_000_000)]
-        {
+        for (wall_time, last_log_time, expected_start) in [
+            (5_000, 0, 5_000),
+            (5_000, 5_000, 5_000),
+            (5_000, 90_000_000_000, 90_000_000_000),
+        ] {
             let clock = BootClock::start(Time(wall_time)).hub_clock(&hub());
             assert_eq!(clock.start(Time(last_log_time)), Time(expected_start));
             tokio::time::advance(Duration::from_millis(1_234)).await;
             assert_eq!(clock.now(), Time(expected_start + 1_234));
-            assert_eq!(clock.start(Time(u64::MAX)), Time(expected_start + 1_234), "it begins once");
+            assert_eq!(
+                clock.start(Time(u64::MAX)),
+                Time(expected_start + 1_234),
+                "it begins once"
+            );
         }
     }
 
@@ -185,7 +204,12 @@ mod tests {
     async fn hub_time_advances_to_log_time_but_never_goes_back() {
         let clock = BootClock::start(Time(5_000)).hub_clock(&hub());
         clock.start(Time(0));
-        for (log, now) in [(1_000, 5_000), (5_000 + FOLLOW_SLACK_MS, 5_000), (9_000, 9_000), (6_000, 9_000)] {
+        for (log, now) in [
+            (1_000, 5_000),
+            (5_000 + FOLLOW_SLACK_MS, 5_000),
+            (9_000, 9_000),
+            (6_000, 9_000),
+        ] {
             clock.advance_to(Time(log));
             assert_eq!(clock.now(), Time(now));
         }
@@ -203,11 +227,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reopened_hub_keeps_its_time_offset() {
         let boot = BootClock::start(Time(5_000));
-        assert_eq!(boot.hub_clock(&hub()).start(Time(1_000_000)), Time(1_000_000));
+        assert_eq!(
+            boot.hub_clock(&hub()).start(Time(1_000_000)),
+            Time(1_000_000)
+        );
         tokio::time::advance(Duration::from_secs(60)).await;
         for expected in [1_060_000, 3_060_000] {
             // Nothing has been written to the hub's log in the meantime.
-            assert_eq!(boot.hub_clock(&hub()).start(Time(1_000_000)), Time(expected));
+            assert_eq!(
+                boot.hub_clock(&hub()).start(Time(1_000_000)),
+                Time(expected)
+            );
             tokio::time::advance(Duration::from_secs(2_000)).await;
         }
     }

@@ -19,7 +19,10 @@ pub trait EventHandlers: Send + Sync + 'static {
 
     /// Asks the `connect` handler to accept a new session and to set its user, roles and groups. Without a
     /// handler the session is accepted unchanged.
-    fn connect(&self, request: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>>;
+    fn connect(
+        &self,
+        request: ConnectRequest,
+    ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>>;
 
     /// Sends a best-effort notification that a session has started. Returns immediately.
     fn connected(&self, hub: &HubName, connected: ConnectedEvent);
@@ -36,7 +39,11 @@ pub trait EventHandlers: Send + Sync + 'static {
 
     /// Makes one attempt to notify the handler that a session has joined or left a group. Returns false if it
     /// must be retried.
-    fn presence_event(&self, hub: &HubName, event: PresenceNotification) -> BoxFuture<'static, bool>;
+    fn presence_event(
+        &self,
+        hub: &HubName,
+        event: PresenceNotification,
+    ) -> BoxFuture<'static, bool>;
 }
 
 /// The `connect` event of a client that requests a new session. Its access token, if it has one, has been
@@ -70,11 +77,19 @@ impl ConnectRequest {
     pub fn size_bytes(&self) -> usize {
         let entries = self.claims.iter().chain(&self.query).chain(&self.headers);
         let texts = entries.flat_map(|(name, values)| [name].into_iter().chain(values));
-        let texts = texts.chain(&self.roles).chain(&self.subprotocols).map(String::len);
+        let texts = texts
+            .chain(&self.roles)
+            .chain(&self.subprotocols)
+            .map(String::len);
         let user_id = self.user_id.as_ref().map_or("", UserId::as_str);
         let names = [self.hub.as_str(), self.connection_id.as_str(), user_id];
-        let names = names.into_iter().chain(self.groups.iter().map(GroupName::as_str));
-        texts.chain(names.map(str::len)).chain(self.certificate.iter().map(Vec::len)).sum()
+        let names = names
+            .into_iter()
+            .chain(self.groups.iter().map(GroupName::as_str));
+        texts
+            .chain(names.map(str::len))
+            .chain(self.certificate.iter().map(Vec::len))
+            .sum()
     }
 }
 
@@ -95,8 +110,21 @@ pub struct ConnectResponse {
 
 /// Accepts a session with the user, roles and groups of its token.
 impl From<ConnectRequest> for ConnectResponse {
-    fn from(ConnectRequest { user_id, roles, groups, .. }: ConnectRequest) -> Self {
-        Self { user_id, roles, groups, subprotocol: None, state: None }
+    fn from(
+        ConnectRequest {
+            user_id,
+            roles,
+            groups,
+            ..
+        }: ConnectRequest,
+    ) -> Self {
+        Self {
+            user_id,
+            roles,
+            groups,
+            subprotocol: None,
+            state: None,
+        }
     }
 }
 
@@ -134,7 +162,10 @@ impl EventHandlers for NoEventHandlers {
         false
     }
 
-    fn connect(&self, request: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
+    fn connect(
+        &self,
+        request: ConnectRequest,
+    ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
         ready(Ok(request.into())).boxed()
     }
 

@@ -82,7 +82,10 @@ impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let cause = StoreErrorCause::Fatal("a task of the engine has panicked".to_owned());
-            self.0.raise(StoreError { certainty: FailureCertainty::Indefinite, cause });
+            self.0.raise(StoreError {
+                certainty: FailureCertainty::Indefinite,
+                cause,
+            });
         }
     }
 }

@@ -29,22 +29,34 @@ impl Engine {
         start: PageStart,
         messages_max: usize,
     ) -> Result<HistoryPage, ReadHistoryError> {
-        hub.catch_up_with_publishes().await.map_err(|_| ReadHistoryError::Unavailable)?;
-        let mut reader = PageReader::new(group, start, messages_max, hub.epoch(), hub.0.clock.now());
+        hub.catch_up_with_publishes()
+            .await
+            .map_err(|_| ReadHistoryError::Unavailable)?;
+        let mut reader =
+            PageReader::new(group, start, messages_max, hub.epoch(), hub.0.clock.now());
         // A page may need several scans. Keep the scanner's permit between them, so that the limit on
         // concurrent scans also limits the number of unfinished pages in memory.
         let mut permit = None;
         loop {
             let plan = move |shard: &Shard| (shard.plan_page(&mut reader), reader);
             let scan_start;
-            (scan_start, reader) =
-                hub.query_shard(&hub.0.shards[0], plan).await.map_err(|_| ReadHistoryError::Unavailable)?;
-            let Some(from) = scan_start.map_err(ReadHistoryError::Page)? else { break };
+            (scan_start, reader) = hub
+                .query_shard(&hub.0.shards[0], plan)
+                .await
+                .map_err(|_| ReadHistoryError::Unavailable)?;
+            let Some(from) = scan_start.map_err(ReadHistoryError::Page)? else {
+                break;
+            };
             let permit = match &permit {
                 Some(permit) => permit,
                 None => permit.insert(self.0.scanner.acquire().await),
             };
-            match permit.scan(&*hub.0.log, from, |offset, record| reader.read(offset, record)).await {
+            match permit
+                .scan(&*hub.0.log, from, |offset, record| {
+                    reader.read(offset, record)
+                })
+                .await
+            {
                 Ok(()) => {}
                 Err(ScanError::Trimmed { first }) => reader.on_trimmed(first),
                 Err(error) => {
@@ -54,7 +66,11 @@ impl Engine {
             }
         }
         let page = reader.finish();
-        self.0.counters.metrics.history_scanned_bytes.inc_by(page.scanned_bytes);
+        self.0
+            .counters
+            .metrics
+            .history_scanned_bytes
+            .inc_by(page.scanned_bytes);
         Ok(page)
     }
 }

@@ -41,12 +41,15 @@ mod unavailable;
 pub use audit::DeliveryAudit;
 pub use clock::{HubClock, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
-pub use event_handlers::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers};
+pub use event_handlers::{
+    ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,
+};
 pub use fatal::FatalError;
 pub use handle::{AttachedSocket, CommandTarget, HubHandle, ScanThrottle};
 pub use history_pages::ReadHistoryError;
 pub use hubs::{
-    HUBS_PER_SWEEP_MAX, HubRetention, StartingHubs, TOO_MANY_HUBS_RETRY_SECONDS, descriptor_limit, restore,
+    HUBS_PER_SWEEP_MAX, HubRetention, StartingHubs, TOO_MANY_HUBS_RETRY_SECONDS, descriptor_limit,
+    restore,
 };
 pub use oncewire_protocol::hub::{
     Action, CommandError, CommandOutcome, ConnectedEvent, EventError, HandlerResponse,
@@ -176,12 +179,23 @@ impl Engine {
         boot: BootId,
         options: EngineOptions,
     ) -> Self {
-        let EngineOptions { event_handlers, counters, checkpoint_config, hub_retention, start_time } =
-            options;
+        let EngineOptions {
+            event_handlers,
+            counters,
+            checkpoint_config,
+            hub_retention,
+            start_time,
+        } = options;
         let bytes_max = usize::try_from(config.message_memory_bytes_max).unwrap_or(usize::MAX);
-        let budget = Arc::new(MemoryBudget::with_session_overhead(bytes_max, SESSION_OVERHEAD_BYTES));
+        let budget = Arc::new(MemoryBudget::with_session_overhead(
+            bytes_max,
+            SESSION_OVERHEAD_BYTES,
+        ));
         Self(Arc::new(EngineState {
-            node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
+            node: config
+                .node()
+                .zip(store.cluster())
+                .map(|(name, cluster)| Node::new(name, cluster, boot)),
             current_config: ActiveConfig::new(Arc::clone(&config)),
             hubs: Mutex::new(HubRegistry::new(&config)),
             pulls: Pulls::new(&config),
@@ -267,8 +281,15 @@ impl Engine {
     /// # Errors
     /// Fails if a log can't be closed cleanly. The next start then recovers as it does after a crash.
     pub async fn close(&self) -> Result<(), StoreError> {
-        let timeout = if self.0.node.is_some() { CLUSTER_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
-        if tokio::time::timeout(timeout, self.drain_hubs()).await.is_err() {
+        let timeout = if self.0.node.is_some() {
+            CLUSTER_DRAIN_TIMEOUT
+        } else {
+            DRAIN_TIMEOUT
+        };
+        if tokio::time::timeout(timeout, self.drain_hubs())
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "shutdown timed out before all pending records and `disconnected` events were handled"
             );
@@ -299,7 +320,9 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
         },
         ack_window_ids: saturating_u32(hub_config.ack_window_ids as u64),
         session_retention_seconds: saturating_u32(hub_config.session_retention_seconds),
-        retention_after_close_seconds: saturating_u32(hub_config.session_retention_after_close_seconds),
+        retention_after_close_seconds: saturating_u32(
+            hub_config.session_retention_after_close_seconds,
+        ),
         sessions: SessionLimits {
             sessions_max: config.sessions_max.unwrap_or(usize::MAX),
             per_user: config.sessions_per_user_max.map(UserSessions::new),

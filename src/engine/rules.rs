@@ -63,7 +63,10 @@ impl RulesDifference {
         let possible = wanted.rules.at_level(level);
         let obstacle = if *rules == wanted.rules {
             return None;
-        } else if level >= LEVEL_EXACTLY_ONCE && rules.loses_data_to(&possible) && !wanted.may_delete {
+        } else if level >= LEVEL_EXACTLY_ONCE
+            && rules.loses_data_to(&possible)
+            && !wanted.may_delete
+        {
             let data = deleted_data(rules, &possible);
             format!(
                 "the change deletes {data}: correct the configuration, or confirm it with `oncewire rules apply`"
@@ -78,7 +81,10 @@ impl RulesDifference {
         } else {
             return None;
         };
-        Some(Self { changes: describe_rule_changes(rules, &wanted.rules), obstacle })
+        Some(Self {
+            changes: describe_rule_changes(rules, &wanted.rules),
+            obstacle,
+        })
     }
 }
 
@@ -121,10 +127,19 @@ impl Engine {
         let check = async |name: HubName| {
             let is_done = match self.peek_hub(&name) {
                 Ok(Some(hub)) => {
-                    matches!(timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await, Ok(Ok(_)))
+                    matches!(
+                        timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await,
+                        Ok(Ok(_))
+                    )
                 }
                 Ok(None) => {
-                    if let Some(ObservedRules { level, rules, log_bytes_max, .. }) = self.last_rules(&name) {
+                    if let Some(ObservedRules {
+                        level,
+                        rules,
+                        log_bytes_max,
+                        ..
+                    }) = self.last_rules(&name)
+                    {
                         let wanted = self.wanted_rules(&config, &name, log_bytes_max);
                         self.report_rules(&name, level, &rules, log_bytes_max, wanted.as_ref());
                     }
@@ -132,9 +147,13 @@ impl Engine {
                 }
                 Err(_) => false,
             };
-            self.0.rules_need_retry.fetch_or(!is_done, Ordering::Relaxed);
+            self.0
+                .rules_need_retry
+                .fetch_or(!is_done, Ordering::Relaxed);
         };
-        stream::iter(self.hub_names()).for_each_concurrent(CONCURRENT_HUBS_MAX, check).await;
+        stream::iter(self.hub_names())
+            .for_each_concurrent(CONCURRENT_HUBS_MAX, check)
+            .await;
     }
 
     /// Waits until all shards of a starting hub have the rules that it must be served with. Returns the hub's
@@ -154,7 +173,10 @@ impl Engine {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
             let is_stuck = outcome == Err(CommandError::Unavailable) || Instant::now() >= deadline;
-            if is_stuck && self.is_storage_full() || self.is_shutting_down() || hub.0.shards[0].is_closed() {
+            if is_stuck && self.is_storage_full()
+                || self.is_shutting_down()
+                || hub.0.shards[0].is_closed()
+            {
                 hub.0.awaits_rules.store(true, Ordering::Release);
                 self.0.rules_need_retry.store(true, Ordering::Relaxed);
                 break;
@@ -180,10 +202,18 @@ impl Engine {
             let config = self.0.current_config.get();
             let log_bytes_max = hub.0.log.bytes_max();
             let known = self.wanted_rules(&config, name, log_bytes_max);
-            self.report_rules(name, status.level, &status.rules, log_bytes_max, known.as_ref());
+            self.report_rules(
+                name,
+                status.level,
+                &status.rules,
+                log_bytes_max,
+                known.as_ref(),
+            );
             // Until this gateway has heard from all others, it issues no command. If its own configuration
             // asks for no change, the hub can still be served.
-            let wanted = known.clone().unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
+            let wanted = known
+                .clone()
+                .unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
             match status.next_action(&wanted) {
                 None => {
                     let is_ready = !awaits_first_rules(&status, wanted.level);
@@ -192,7 +222,8 @@ impl Engine {
                 }
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
                 Some(action) => {
-                    if matches!(action, Action::Configure { .. }) && status.rules.loses_data_to(&wanted.rules)
+                    if matches!(action, Action::Configure { .. })
+                        && status.rules.loses_data_to(&wanted.rules)
                     {
                         let data = deleted_data(&status.rules, &wanted.rules);
                         tracing::warn!(hub = %name, "the new rules delete {data}; only `oncewire dev` does that unasked");
@@ -205,12 +236,23 @@ impl Engine {
 
     /// Returns the level and rules that a hub should have, or `None` if this gateway has not been in its
     /// cluster long enough to have heard from all other gateways.
-    fn wanted_rules(&self, config: &Config, name: &HubName, log_bytes_max: u64) -> Option<WantedRules> {
+    fn wanted_rules(
+        &self,
+        config: &Config,
+        name: &HubName,
+        log_bytes_max: u64,
+    ) -> Option<WantedRules> {
         let own = self.own_rules(config, name, log_bytes_max);
-        let Some(node) = &self.0.node else { return Some(own) };
+        let Some(node) = &self.0.node else {
+            return Some(own);
+        };
         let (level, common_hash) = node.common_level_and_rules()?;
         let is_agreed = common_hash == Some(self.0.current_config.rules_hash(config));
-        Some(WantedRules { level: own.level.min(level), is_agreed, ..own })
+        Some(WantedRules {
+            level: own.level.min(level),
+            is_agreed,
+            ..own
+        })
     }
 
     /// Returns the level and rules that a hub would get if this were its only gateway.
@@ -219,7 +261,12 @@ impl Engine {
         if let Some(retention) = &mut rules.log_retention {
             retention.bytes_max = self.retained_bytes_max(config, name, log_bytes_max);
         }
-        WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
+        WantedRules {
+            level,
+            rules,
+            is_agreed: true,
+            may_delete: config.confirms_rule_changes,
+        }
     }
 
     /// Returns the size limit of a hub's retained log, in bytes. Unless the log is in memory, the configured
@@ -230,7 +277,11 @@ impl Engine {
             return configured;
         }
         let measured = self.0.store.capacity_bytes();
-        let capacity = self.0.store_capacity_bytes.fetch_min(measured, Ordering::Relaxed).min(measured);
+        let capacity = self
+            .0
+            .store_capacity_bytes
+            .fetch_min(measured, Ordering::Relaxed)
+            .min(measured);
         configured.min(capacity.min(log_bytes_max) / LOG_RETENTION_DIVISOR)
     }
 
@@ -238,7 +289,8 @@ impl Engine {
     /// twice the size limit of log retention. A subscription that begins at the log start has the whole
     /// retained log as its backlog, so with equal limits it could be full from the moment it is created.
     pub fn backlog_bytes_max(&self, name: &HubName, hub: &HubHandle) -> u64 {
-        self.retained_bytes_max(&self.0.current_config.get(), name, hub.0.log.bytes_max()).saturating_mul(2)
+        self.retained_bytes_max(&self.0.current_config.get(), name, hub.0.log.bytes_max())
+            .saturating_mul(2)
     }
 
     /// Stores a hub's level and rules as its `ObservedRules`, and logs the changes since the last call. Warns
@@ -290,16 +342,26 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
-    pub async fn plan_rules_change(&self, name: &HubName) -> Result<Option<RulesChange>, CommandError> {
+    pub async fn plan_rules_change(
+        &self,
+        name: &HubName,
+    ) -> Result<Option<RulesChange>, CommandError> {
         let config = self.0.current_config.get();
         let own_rules = |log_bytes_max| self.own_rules(&config, name, log_bytes_max).rules;
         if self.0.node.is_none()
-            && self.last_rules(name).is_some_and(|last| last.rules == own_rules(last.log_bytes_max))
+            && self
+                .last_rules(name)
+                .is_some_and(|last| last.rules == own_rules(last.log_bytes_max))
         {
             return Ok(None);
         }
-        let target = self.command_target(name).await.map_err(|_| CommandError::Unavailable)?;
-        let CommandTarget::Hub(hub) = target else { return Ok(None) };
+        let target = self
+            .command_target(name)
+            .await
+            .map_err(|_| CommandError::Unavailable)?;
+        let CommandTarget::Hub(hub) = target else {
+            return Ok(None);
+        };
         hub.catch_up().await?;
         let status = hub.rules_status().await?;
         let rules = own_rules(hub.0.log.bytes_max());
@@ -310,12 +372,21 @@ impl Engine {
         // change. In that case keep them, so that the command fails with an error that tells the operator
         // that the level is too low.
         let possible = rules.at_level(status.level);
-        let rules = if possible == status.rules { rules } else { possible };
+        let rules = if possible == status.rules {
+            rules
+        } else {
+            possible
+        };
         let count = |shard: &Shard| (shard.message_id_count(), shard.history_size().messages);
         let (ids, messages) = hub.query_shard(&hub.0.shards[0], count).await?;
         let deletes = describe_deletions(&status.rules, &rules, ids, messages);
         let changes = describe_rule_changes(&status.rules, &rules);
-        Ok(Some(RulesChange { changes, deletes, action: status.configure(rules), hub }))
+        Ok(Some(RulesChange {
+            changes,
+            deletes,
+            action: status.configure(rules),
+            hub,
+        }))
     }
 
     /// Makes a change that `plan_rules_change` returned, even if it deletes data or other gateways are
@@ -323,12 +394,18 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the hub is unavailable, its level is too low, or its rules have changed since the plan.
-    pub async fn apply_rules_change(&self, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
+    pub async fn apply_rules_change(
+        &self,
+        name: &HubName,
+        change: &RulesChange,
+    ) -> Result<(), CommandError> {
         change.hub.execute(change.action.clone(), None).await?;
         // Call `update_rules` to report the change in the gateway's log output. If the call fails,
         // `run_rules_task` repeats it.
         let is_reported = self.update_rules(name, &change.hub).await.is_ok();
-        self.0.rules_need_retry.fetch_or(!is_reported, Ordering::Relaxed);
+        self.0
+            .rules_need_retry
+            .fetch_or(!is_reported, Ordering::Relaxed);
         Ok(())
     }
 
@@ -357,7 +434,9 @@ impl Engine {
             Action::ChangeProducer(producer) => !producer.is_removed,
             Action::Send(sent) => {
                 let rules = rules();
-                let id = rules.message_id_key().and_then(|key| sent.metadata.get_ignoring_case(key));
+                let id = rules
+                    .message_id_key()
+                    .and_then(|key| sent.metadata.get_ignoring_case(key));
                 id.is_some_and(|id| !id.is_empty()) || rules.keeps(sent)
             }
             Action::Transact { items, .. } => {
@@ -372,7 +451,10 @@ impl Engine {
 impl HubHandle {
     /// Returns the level and rules of the shard that is furthest behind.
     async fn rules_status(&self) -> Result<RulesStatus, CommandError> {
-        let statuses = self.query_all_shards(Shard::rules_status).await?.into_iter();
+        let statuses = self
+            .query_all_shards(Shard::rules_status)
+            .await?
+            .into_iter();
         statuses
             .min_by_key(|status| (status.level, status.configured_offset))
             .ok_or(CommandError::Unavailable)
@@ -393,26 +475,34 @@ fn deleted_data(old: &Rules, new: &Rules) -> String {
 /// `messages` in its history.
 fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> Option<String> {
     let deletions = [
-        old.loses_message_ids_to(new).then(|| match old.message_id_key() == new.message_id_key() {
-            true => format!("the message ids beyond the new limits (the hub has {ids})"),
-            false => format!("all message ids (the hub has {ids})"),
-        }),
-        old.loses_history_to(new).then(|| match new.history.as_slice() {
-            [] => format!("all history (the hub has {messages} messages)"),
-            _ => format!("the history that the new rules do not keep (the hub has {messages} messages)"),
-        }),
-        old.loses_retained_log_to(new).then(|| match new.log_retention {
-            Some(_) => "the retained log beyond the new limits".to_owned(),
-            None => "the whole retained log".to_owned(),
-        }),
+        old.loses_message_ids_to(new)
+            .then(|| match old.message_id_key() == new.message_id_key() {
+                true => format!("the message ids beyond the new limits (the hub has {ids})"),
+                false => format!("all message ids (the hub has {ids})"),
+            }),
+        old.loses_history_to(new)
+            .then(|| match new.history.as_slice() {
+                [] => format!("all history (the hub has {messages} messages)"),
+                _ => format!(
+                    "the history that the new rules do not keep (the hub has {messages} messages)"
+                ),
+            }),
+        old.loses_retained_log_to(new)
+            .then(|| match new.log_retention {
+                Some(_) => "the retained log beyond the new limits".to_owned(),
+                None => "the whole retained log".to_owned(),
+            }),
     ];
-    Some(Vec::from_iter(deletions.into_iter().flatten()).join(", and ")).filter(|text| !text.is_empty())
+    Some(Vec::from_iter(deletions.into_iter().flatten()).join(", and "))
+        .filter(|text| !text.is_empty())
 }
 
 /// Returns true if a shared log has no rules yet, but has or will get a feature level that supports rules
 /// (`LEVEL_EXACTLY_ONCE` or higher). The hub's leader is then about to append them. `wanted_level` is the
 /// highest level that the gateways' configurations allow.
 fn awaits_first_rules(status: &RulesStatus, wanted_level: u8) -> bool {
-    let next_level = status.readable_max.map(|readable| status.level.max(wanted_level.min(readable)));
+    let next_level = status
+        .readable_max
+        .map(|readable| status.level.max(wanted_level.min(readable)));
     status.configured_offset.is_none() && next_level >= Some(LEVEL_EXACTLY_ONCE)
 }

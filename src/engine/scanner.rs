@@ -45,13 +45,18 @@ pub(super) struct ScanPermit<'a> {
 impl Scanner {
     pub(super) fn new() -> Self {
         let failure_throttle = LogThrottle::new("old records of a log could not be read", "");
-        Self { permits: Semaphore::new(GATEWAY_SCANS_MAX), failure_throttle }
+        Self {
+            permits: Semaphore::new(GATEWAY_SCANS_MAX),
+            failure_throttle,
+        }
     }
 
     /// Waits until fewer than `GATEWAY_SCANS_MAX` permits are in use.
     pub(super) async fn acquire(&self) -> ScanPermit<'_> {
         // This can't fail, because the semaphore is never closed.
-        ScanPermit { _permit: self.permits.acquire().await.ok() }
+        ScanPermit {
+            _permit: self.permits.acquire().await.ok(),
+        }
     }
 
     /// Logs a failed scan, unless others have failed recently.
@@ -74,7 +79,9 @@ impl ScanPermit<'_> {
         let mut tail = log.scan(from);
         while let Ok(Some(records)) = timeout(READ_TIMEOUT, tail.next()).await {
             let records = records.map_err(|error| match error.cause {
-                StoreErrorCause::Trimmed { first } => ScanError::Trimmed { first: Offset(first) },
+                StoreErrorCause::Trimmed { first } => ScanError::Trimmed {
+                    first: Offset(first),
+                },
                 _ => ScanError::Store(error),
             })?;
             if !records.iter().all(|(offset, record)| read(*offset, record)) {

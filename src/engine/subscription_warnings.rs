@@ -33,8 +33,15 @@ impl Observed {
         let eighths = (backlog_bytes.saturating_mul(8) / backlog_bytes_max.max(1)).min(8);
         // Keep the peak, so that a backlog that moves back and forth across a threshold causes only one
         // warning.
-        let backlog_quarters = if eighths == 0 { 0 } else { self.backlog_quarters.max(eighths / 2) };
-        Self { skipped, backlog_quarters }
+        let backlog_quarters = if eighths == 0 {
+            0
+        } else {
+            self.backlog_quarters.max(eighths / 2)
+        };
+        Self {
+            skipped,
+            backlog_quarters,
+        }
     }
 }
 
@@ -60,7 +67,15 @@ impl Engine {
 /// Logs a warning for each of the subscription's `Observed` values that has risen since `before`, and returns
 /// the new values.
 fn check(hub: &HubName, status: &SubscriptionStatus, before: Observed) -> Observed {
-    let SubscriptionStatus { name, settings, counts, backlog_bytes, waiting, workers, .. } = status;
+    let SubscriptionStatus {
+        name,
+        settings,
+        counts,
+        backlog_bytes,
+        waiting,
+        workers,
+        ..
+    } = status;
     let now = before.next(counts.skipped, *backlog_bytes, settings.backlog_bytes_max);
     if now.skipped > before.skipped {
         tracing::warn!(
@@ -101,6 +116,9 @@ mod tests {
             observed.backlog_quarters > before.backlog_quarters
         };
         let backlogs = [24, 25, 24, 26, 50, 13, 51, 99, 100, 200, 12, 30];
-        assert_eq!(Vec::from_iter(backlogs.into_iter().filter(&mut warns)), [25, 50, 99, 100, 30]);
+        assert_eq!(
+            Vec::from_iter(backlogs.into_iter().filter(&mut warns)),
+            [25, 50, 99, 100, 30]
+        );
     }
 }

@@ -43,7 +43,11 @@ pub(super) struct Pulls {
 impl Pulls {
     pub(super) fn new(config: &Config) -> Self {
         let count_max = (config.http_connections_max / 2).max(1);
-        Self { count_max, permits: Semaphore::new(count_max), drain_token: CancellationToken::new() }
+        Self {
+            count_max,
+            permits: Semaphore::new(count_max),
+            drain_token: CancellationToken::new(),
+        }
     }
 }
 
@@ -65,11 +69,17 @@ impl Engine {
         messages_max: u32,
         wait: Duration,
     ) -> Result<Vec<(Message, Time)>, PullError> {
-        let Pulls { count_max, permits, drain_token } = &self.0.pulls;
+        let Pulls {
+            count_max,
+            permits,
+            drain_token,
+        } = &self.0.pulls;
         if drain_token.is_cancelled() {
             return Err(CommandError::Unavailable.into());
         }
-        let _permit = permits.try_acquire().map_err(|_| PullError::TooMany(*count_max))?;
+        let _permit = permits
+            .try_acquire()
+            .map_err(|_| PullError::TooMany(*count_max))?;
         // Check that the subscription exists: first in the records applied so far, and if it is not there,
         // again after catching up with the log. The fold would refuse the pull too, but a worker that
         // misspells the subscription's name would then append a record with each retry.
@@ -79,7 +89,12 @@ impl Engine {
             return Err(CommandError::Subscription(SubscriptionError::NotFound).into());
         }
         let (id, shard) = (CommandId(hub.next_id()), &hub.0.shards[0]);
-        let request = PullRequest { id, subscription, messages_max, wait_ms: wait.as_millis() as u64 };
+        let request = PullRequest {
+            id,
+            subscription,
+            messages_max,
+            wait_ms: wait.as_millis() as u64,
+        };
         let (reply, mut reply_rx) = oneshot::channel();
         shard
             .send(ShardMessage::Pull(Box::new(request), reply))
@@ -113,11 +128,22 @@ impl Engine {
     /// subscriptions are sorted by name. Does not wait for records that this gateway has yet to read.
     pub async fn subscriptions(&self) -> Vec<(HubName, LogEpoch, Vec<SubscriptionStatus>)> {
         let of_hub = async |name: HubName| {
-            let hub = self.peek_hub(&name).ok().flatten().filter(HubHandle::has_subscriptions)?;
-            let subscriptions = hub.query_shard(&hub.0.shards[0], all_subscriptions).await.ok()?;
+            let hub = self
+                .peek_hub(&name)
+                .ok()
+                .flatten()
+                .filter(HubHandle::has_subscriptions)?;
+            let subscriptions = hub
+                .query_shard(&hub.0.shards[0], all_subscriptions)
+                .await
+                .ok()?;
             Some((name, hub.epoch(), subscriptions))
         };
-        join_all(self.hub_names().into_iter().map(of_hub)).await.into_iter().flatten().collect()
+        join_all(self.hub_names().into_iter().map(of_hub))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 }
 
@@ -150,7 +176,8 @@ impl HubHandle {
         name: &SubscriptionName,
     ) -> Result<Option<SubscriptionStatus>, CommandError> {
         let name = name.clone();
-        self.query_shard(&self.0.shards[0], move |shard| shard.subscription(&name)).await
+        self.query_shard(&self.0.shards[0], move |shard| shard.subscription(&name))
+            .await
     }
 
     /// Returns true if the hub had subscriptions at the end of shard 0's last turn.

@@ -53,7 +53,11 @@ impl HubUnavailable {
 
     /// If the hub is unavailable because it belongs to another gateway set, returns the name of that set.
     pub fn other_set(&self) -> Option<&str> {
-        if let Self::Log(error) = self { error.other_set() } else { None }
+        if let Self::Log(error) = self {
+            error.other_set()
+        } else {
+            None
+        }
     }
 
     /// Returns true if the hub's log has lost history.
@@ -75,7 +79,10 @@ impl HubUnavailable {
     pub(super) fn is_newer_version(&self) -> bool {
         match self {
             Self::Log(error) => matches!(error.cause, StoreErrorCause::UnknownVersion { .. }),
-            other => matches!(other, Self::Checkpoint(CheckpointError::UnknownVersion { .. })),
+            other => matches!(
+                other,
+                Self::Checkpoint(CheckpointError::UnknownVersion { .. })
+            ),
         }
     }
 

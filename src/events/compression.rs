@@ -21,22 +21,41 @@ pub(super) async fn decompress(response: HttpResponse) -> Result<HttpResponse, E
     if response.body.is_empty() || !is_gzipped(&response.headers)? {
         return Ok(response);
     }
-    let HttpResponse { status, headers, body, mut reservation } = response;
+    let HttpResponse {
+        status,
+        headers,
+        body,
+        mut reservation,
+    } = response;
     // The output can reach 16 MiB, so keep this work off the threads that serve sockets.
-    let task =
-        tokio::task::spawn_blocking(move || gunzip(&body, &mut reservation).map(|body| (body, reservation)));
+    let task = tokio::task::spawn_blocking(move || {
+        gunzip(&body, &mut reservation).map(|body| (body, reservation))
+    });
     let (body, reservation) = task.await.unwrap_or(Err(ExchangeError::BadEncoding))?;
-    Ok(HttpResponse { status, headers, body, reservation })
+    Ok(HttpResponse {
+        status,
+        headers,
+        body,
+        reservation,
+    })
 }
 
 /// Returns true if the body is gzipped, and false if it is not encoded. Fails for any other encoding.
 fn is_gzipped(headers: &HeaderMap) -> Result<bool, ExchangeError> {
-    let lines = headers.get_all(CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
-    let names = lines.flat_map(|line| line.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
-    let mut names = names.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(b"identity"));
+    let lines = headers
+        .get_all(CONTENT_ENCODING)
+        .iter()
+        .map(HeaderValue::as_bytes);
+    let names = lines
+        .flat_map(|line| line.split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii);
+    let mut names =
+        names.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(b"identity"));
     match (names.next(), names.next()) {
         (None, _) => Ok(false),
-        (Some(name), None) if matches!(&name.to_ascii_lowercase()[..], b"gzip" | b"x-gzip") => Ok(true),
+        (Some(name), None) if matches!(&name.to_ascii_lowercase()[..], b"gzip" | b"x-gzip") => {
+            Ok(true)
+        }
         _ => Err(ExchangeError::UnknownEncoding),
     }
 }
@@ -89,33 +108,70 @@ mod tests {
             body: Bytes::copy_from_slice(body),
             reservation: test_reservation(),
         };
-        decompress(response).await.map(|response| response.body).map_err(|error| error.to_string())
+        decompress(response)
+            .await
+            .map(|response| response.body)
+            .map_err(|error| error.to_string())
     }
 
     #[tokio::test]
     async fn a_gzipped_response_is_decompressed() {
         let body = gzip(b"{\"n\": 1}");
-        for encodings in [&["gzip"][..], &["GZIP"], &["x-gzip"], &["identity, gzip"], &["", "gzip"]] {
-            assert_eq!(read(encodings, &body).await, Ok(Bytes::from_static(b"{\"n\": 1}")), "{encodings:?}");
+        for encodings in [
+            &["gzip"][..],
+            &["GZIP"],
+            &["x-gzip"],
+            &["identity, gzip"],
+            &["", "gzip"],
+        ] {
+            assert_eq!(
+                read(encodings, &body).await,
+                Ok(Bytes::from_static(b"{\"n\": 1}")),
+                "{encodings:?}"
+            );
         }
         let concatenated = [gzip(b"one "), gzip(b"two")].concat();
-        assert_eq!(read(&["gzip"], &concatenated).await, Ok(Bytes::from_static(b"one two")));
+        assert_eq!(
+            read(&["gzip"], &concatenated).await,
+            Ok(Bytes::from_static(b"one two"))
+        );
         for unencoded in [&[][..], &["identity"], &[""]] {
-            assert_eq!(read(unencoded, &body).await, Ok(Bytes::from(body.clone())), "{unencoded:?}");
+            assert_eq!(
+                read(unencoded, &body).await,
+                Ok(Bytes::from(body.clone())),
+                "{unencoded:?}"
+            );
         }
-        assert_eq!(read(&["br"], b"").await, Ok(Bytes::new()), "nothing is nothing in any encoding");
+        assert_eq!(
+            read(&["br"], b"").await,
+            Ok(Bytes::new()),
+            "nothing is nothing in any encoding"
+        );
     }
 
     #[tokio::test]
     async fn an_unknown_encoding_or_corrupt_body_is_an_error() {
         let body = gzip(b"hello");
-        for unsupported in [&["br"][..], &["deflate"], &["gzip, gzip"], &["gzip", "br"], &["zstd"]] {
+        for unsupported in [
+            &["br"][..],
+            &["deflate"],
+            &["gzip, gzip"],
+            &["gzip", "br"],
+            &["zstd"],
+        ] {
             let error = read(unsupported, &body).await.unwrap_err();
             assert!(error.contains("content encoding"), "{error}");
         }
-        for broken in [&b"hello"[..], &body[..body.len() - 1], &[&body[..], b"x"].concat()] {
+        for broken in [
+            &b"hello"[..],
+            &body[..body.len() - 1],
+            &[&body[..], b"x"].concat(),
+        ] {
             let error = read(&["gzip"], broken).await.unwrap_err();
-            assert!(error.contains("does not match its content encoding"), "{broken:?}: {error}");
+            assert!(
+                error.contains("does not match its content encoding"),
+                "{broken:?}: {error}"
+            );
         }
     }
 
@@ -124,8 +180,13 @@ mod tests {
         let largest = vec![0; RESPONSE_BYTES_MAX];
         let body = gzip(&largest);
         assert!(body.len() < RESPONSE_BYTES_MAX / 50);
-        assert_eq!(read(&["gzip"], &body).await.map(|body| body.len()), Ok(RESPONSE_BYTES_MAX));
-        let error = read(&["gzip"], &gzip(&[&largest[..], b"\0"].concat())).await.unwrap_err();
+        assert_eq!(
+            read(&["gzip"], &body).await.map(|body| body.len()),
+            Ok(RESPONSE_BYTES_MAX)
+        );
+        let error = read(&["gzip"], &gzip(&[&largest[..], b"\0"].concat()))
+            .await
+            .unwrap_err();
         assert!(error.contains("larger than"), "{error}");
     }
 }

@@ -38,10 +38,16 @@ impl Certificate {
     const LINE_BYTES: usize = 48;
 
     fn from_der(der: &[u8]) -> Self {
-        let lines: Vec<_> = der.chunks(Self::LINE_BYTES).map(|line| BASE64.encode(line)).collect();
+        let lines: Vec<_> = der
+            .chunks(Self::LINE_BYTES)
+            .map(|line| BASE64.encode(line))
+            .collect();
         Self {
             thumbprint: HEXUPPER.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, der).as_ref()),
-            content: format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----", lines.join("\n")),
+            content: format!(
+                "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----",
+                lines.join("\n")
+            ),
         }
     }
 }
@@ -59,14 +65,21 @@ struct ConnectResponseBody {
 /// Serializes the request body.
 pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json::Error> {
     fn to_map(pairs: &[(String, Vec<String>)]) -> BTreeMap<&str, &[String]> {
-        pairs.iter().map(|(name, values)| (name.as_str(), values.as_slice())).collect()
+        pairs
+            .iter()
+            .map(|(name, values)| (name.as_str(), values.as_slice()))
+            .collect()
     }
     let body = ConnectRequestBody {
         claims: to_map(&request.claims),
         query: to_map(&request.query),
         headers: to_map(&request.headers),
         subprotocols: &request.subprotocols,
-        client_certificates: request.certificate.iter().map(|der| Certificate::from_der(der)).collect(),
+        client_certificates: request
+            .certificate
+            .iter()
+            .map(|der| Certificate::from_der(der))
+            .collect(),
     };
     serde_json::to_vec(&body).map(Bytes::from)
 }
@@ -91,20 +104,40 @@ pub(super) fn parse_response(
         None => request.user_id,
         Some(user_id) if user_id.is_empty() => None,
         // Every later event sends the user id in an HTTP header, so it must be a valid header value.
-        Some(user_id) if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX => {
+        Some(user_id)
+            if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX =>
+        {
             return Err(InvalidResponse::UserId);
         }
         Some(user_id) => Some(UserId::new(&user_id)),
     };
-    let groups = overrides.groups.iter().flatten().map(|group| GroupName::new(group));
-    let groups = groups.collect::<Result<Vec<_>, _>>().map_err(|_| InvalidResponse::Group)?;
-    let groups = if groups.is_empty() { request.groups } else { groups };
-    let subprotocol = overrides.subprotocol.filter(|subprotocol| !subprotocol.is_empty());
+    let groups = overrides
+        .groups
+        .iter()
+        .flatten()
+        .map(|group| GroupName::new(group));
+    let groups = groups
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| InvalidResponse::Group)?;
+    let groups = if groups.is_empty() {
+        request.groups
+    } else {
+        groups
+    };
+    let subprotocol = overrides
+        .subprotocol
+        .filter(|subprotocol| !subprotocol.is_empty());
     if !subprotocol.iter().all(|subprotocol| is_token(subprotocol)) {
         return Err(InvalidResponse::Subprotocol);
     }
     let roles = overrides.roles.unwrap_or(request.roles);
-    Ok(ConnectResponse { user_id, roles, groups, subprotocol, state })
+    Ok(ConnectResponse {
+        user_id,
+        roles,
+        groups,
+        subprotocol,
+        state,
+    })
 }
 
 /// Parses a JSON object. An empty body or `null` overrides nothing.
@@ -123,7 +156,8 @@ fn parse_body(body: &[u8]) -> Result<ConnectResponseBody, InvalidResponse> {
 
 /// Returns true if `text` has only HTTP token characters, as `Sec-WebSocket-Protocol` requires.
 fn is_token(text: &str) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }
 
 #[cfg(test)]
@@ -135,14 +169,22 @@ mod tests {
     use super::*;
 
     fn connect_request() -> ConnectRequest {
-        let values = |values: &[&str]| values.iter().map(|value| (*value).to_owned()).collect::<Vec<_>>();
+        let values = |values: &[&str]| {
+            values
+                .iter()
+                .map(|value| (*value).to_owned())
+                .collect::<Vec<_>>()
+        };
         ConnectRequest {
             hub: HubName::new("chat").unwrap(),
             connection_id: ConnectionId::new("conn-1"),
             user_id: Some(UserId::new("ann")),
             roles: values(&["webpubsub.joinLeaveGroup"]),
             groups: vec![GroupName::new("token").unwrap()],
-            claims: vec![("sub".to_owned(), values(&["ann"])), ("role".to_owned(), values(&["a", "b"]))],
+            claims: vec![
+                ("sub".to_owned(), values(&["ann"])),
+                ("role".to_owned(), values(&["a", "b"])),
+            ],
             query: vec![("room".to_owned(), values(&["7"]))],
             headers: vec![("User-Agent".to_owned(), values(&["demo"]))],
             certificate: None,
@@ -164,8 +206,19 @@ mod tests {
     }
 
     fn token_defaults() -> ConnectResponse {
-        let ConnectRequest { user_id, roles, groups, .. } = connect_request();
-        ConnectResponse { user_id, roles, groups, subprotocol: None, state: None }
+        let ConnectRequest {
+            user_id,
+            roles,
+            groups,
+            ..
+        } = connect_request();
+        ConnectResponse {
+            user_id,
+            roles,
+            groups,
+            subprotocol: None,
+            state: None,
+        }
     }
 
     #[test]
@@ -224,14 +277,47 @@ mod tests {
         let token = token_defaults;
         let group = |name: &str| GroupName::new(name).unwrap();
         for (body, expected) in [
-            (r#"{"userId":"Zoë"}"#, ConnectResponse { user_id: Some(UserId::new("Zoë")), ..token() }),
-            (r#"{"userId":""}"#, ConnectResponse { user_id: None, ..token() }),
-            (r#"{"roles":["r"]}"#, ConnectResponse { roles: vec!["r".to_owned()], ..token() }),
-            (r#"{"roles":[]}"#, ConnectResponse { roles: Vec::new(), ..token() }),
-            (r#"{"groups":["a","b"]}"#, ConnectResponse { groups: vec![group("a"), group("b")], ..token() }),
+            (
+                r#"{"userId":"Zoë"}"#,
+                ConnectResponse {
+                    user_id: Some(UserId::new("Zoë")),
+                    ..token()
+                },
+            ),
+            (
+                r#"{"userId":""}"#,
+                ConnectResponse {
+                    user_id: None,
+                    ..token()
+                },
+            ),
+            (
+                r#"{"roles":["r"]}"#,
+                ConnectResponse {
+                    roles: vec!["r".to_owned()],
+                    ..token()
+                },
+            ),
+            (
+                r#"{"roles":[]}"#,
+                ConnectResponse {
+                    roles: Vec::new(),
+                    ..token()
+                },
+            ),
+            (
+                r#"{"groups":["a","b"]}"#,
+                ConnectResponse {
+                    groups: vec![group("a"), group("b")],
+                    ..token()
+                },
+            ),
             (
                 r#"{"subprotocol":"mine.v1"}"#,
-                ConnectResponse { subprotocol: Some("mine.v1".to_owned()), ..token() },
+                ConnectResponse {
+                    subprotocol: Some("mine.v1".to_owned()),
+                    ..token()
+                },
             ),
         ] {
             assert_eq!(parse(body), Ok(expected), "{body}");
@@ -245,25 +331,58 @@ mod tests {
             reservation: test_reservation(),
         };
         let state = Some(HandlerState(Bytes::from_static(b"e30=")));
-        assert_eq!(parse_response(connect_request(), &response), Ok(ConnectResponse { state, ..token() }));
+        assert_eq!(
+            parse_response(connect_request(), &response),
+            Ok(ConnectResponse { state, ..token() })
+        );
     }
 
     #[test]
     fn a_malformed_response_is_an_error() {
-        for body in
-            ["{", "[]", r#"["ann"]"#, "\"ann\"", "1", "true", "{} {}", r#"{"userId":5}"#, r#"{"roles":"r"}"#]
-        {
+        for body in [
+            "{",
+            "[]",
+            r#"["ann"]"#,
+            "\"ann\"",
+            "1",
+            "true",
+            "{} {}",
+            r#"{"userId":5}"#,
+            r#"{"roles":"r"}"#,
+        ] {
             assert_eq!(parse(body), Err(InvalidResponse::ConnectBody), "{body}");
         }
-        assert_eq!(parse(r#"{"roles":[null]}"#), Err(InvalidResponse::ConnectBody));
-        assert_eq!(parse(r#"{"groups":[null]}"#), Err(InvalidResponse::ConnectBody));
-        assert_eq!(parse(r#"{"groups":["a"," "]}"#), Err(InvalidResponse::Group));
-        assert_eq!(parse(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1025))), Err(InvalidResponse::Group));
+        assert_eq!(
+            parse(r#"{"roles":[null]}"#),
+            Err(InvalidResponse::ConnectBody)
+        );
+        assert_eq!(
+            parse(r#"{"groups":[null]}"#),
+            Err(InvalidResponse::ConnectBody)
+        );
+        assert_eq!(
+            parse(r#"{"groups":["a"," "]}"#),
+            Err(InvalidResponse::Group)
+        );
+        assert_eq!(
+            parse(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1025))),
+            Err(InvalidResponse::Group)
+        );
         assert!(parse(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1024))).is_ok());
         for user in [r"a\r\nb", r"\u0000", r"\u0085"] {
-            assert_eq!(parse(&format!(r#"{{"userId":"{user}"}}"#)), Err(InvalidResponse::UserId), "{user}");
+            assert_eq!(
+                parse(&format!(r#"{{"userId":"{user}"}}"#)),
+                Err(InvalidResponse::UserId),
+                "{user}"
+            );
         }
-        assert_eq!(parse(r#"{"subprotocol":"a b"}"#), Err(InvalidResponse::Subprotocol));
-        assert_eq!(parse(r#"{"subprotocol":"é"}"#), Err(InvalidResponse::Subprotocol));
+        assert_eq!(
+            parse(r#"{"subprotocol":"a b"}"#),
+            Err(InvalidResponse::Subprotocol)
+        );
+        assert_eq!(
+            parse(r#"{"subprotocol":"é"}"#),
+            Err(InvalidResponse::Subprotocol)
+        );
     }
 }

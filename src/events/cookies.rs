@@ -54,8 +54,14 @@ struct Jar {
 impl Default for CookieJars {
     fn default() -> Self {
         // A cache with a fixed capacity would allocate all of it up front.
-        let cache = JarCache { by_session: LruCache::unbounded(), bytes: 0 };
-        Self { is_used: AtomicBool::default(), cache: Mutex::new(cache) }
+        let cache = JarCache {
+            by_session: LruCache::unbounded(),
+            bytes: 0,
+        };
+        Self {
+            is_used: AtomicBool::default(),
+            cache: Mutex::new(cache),
+        }
     }
 }
 
@@ -73,7 +79,11 @@ impl CookieJars {
             let separator = if text.is_empty() { "" } else { "; " };
             text.extend([separator, name, "=", value]);
         }
-        if text.is_empty() { None } else { HeaderValue::from_maybe_shared(Bytes::from(text)).ok() }
+        if text.is_empty() {
+            None
+        } else {
+            HeaderValue::from_maybe_shared(Bytes::from(text)).ok()
+        }
     }
 
     /// Stores the cookies that a response from `uri` sets. Then enforces the limits, which may empty this jar
@@ -82,18 +92,28 @@ impl CookieJars {
         if !headers.contains_key(SET_COOKIE) {
             return;
         }
-        let Ok(url) = Url::parse(&uri.to_string()) else { return };
+        let Ok(url) = Url::parse(&uri.to_string()) else {
+            return;
+        };
         self.is_used.store(true, Ordering::Relaxed);
         let mut cache = self.cache.lock();
-        let jar = cache.by_session.get_or_insert_mut_ref(session, Jar::default);
-        for line in headers.get_all(SET_COOKIE).iter().filter(|line| line.len() <= COOKIE_BYTES_MAX) {
+        let jar = cache
+            .by_session
+            .get_or_insert_mut_ref(session, Jar::default);
+        for line in headers
+            .get_all(SET_COOKIE)
+            .iter()
+            .filter(|line| line.len() <= COOKIE_BYTES_MAX)
+        {
             if let Ok(line) = std::str::from_utf8(line.as_bytes()) {
                 // Cookies that are malformed or not valid for this URL are ignored.
                 let _ = jar.cookies.parse(line, &url);
             }
         }
         let cookies = jar.cookies.iter_any();
-        let mut bytes = cookies.map(|cookie| COOKIE_OVERHEAD_BYTES + cookie.to_string().len()).sum();
+        let mut bytes = cookies
+            .map(|cookie| COOKIE_OVERHEAD_BYTES + cookie.to_string().len())
+            .sum();
         if bytes > JAR_BYTES_MAX {
             jar.cookies = CookieStore::default();
             bytes = 0;
@@ -101,7 +121,9 @@ impl CookieJars {
         let old_bytes = std::mem::replace(&mut jar.bytes, bytes);
         cache.bytes = cache.bytes - old_bytes + bytes;
         while cache.by_session.len() > JARS_MAX || cache.bytes > TOTAL_BYTES_MAX {
-            let Some((_, jar)) = cache.by_session.pop_lru() else { break };
+            let Some((_, jar)) = cache.by_session.pop_lru() else {
+                break;
+            };
             cache.bytes -= jar.bytes;
         }
     }
@@ -135,7 +157,8 @@ mod tests {
     }
 
     fn cookie_header(jars: &CookieJars, id: &str, url: &str) -> Option<String> {
-        jars.header(&session_key(id), &url.parse().unwrap()).map(|value| value.to_str().unwrap().to_owned())
+        jars.header(&session_key(id), &url.parse().unwrap())
+            .map(|value| value.to_str().unwrap().to_owned())
     }
 
     #[test]
@@ -146,17 +169,37 @@ mod tests {
             &jars,
             "a",
             URL,
-            &["node=1", "deep=2; Path=/hooks/message", "safe=3; Secure", "gone=4; Max-Age=0"],
+            &[
+                "node=1",
+                "deep=2; Path=/hooks/message",
+                "safe=3; Secure",
+                "gone=4; Max-Age=0",
+            ],
         );
-        set(&jars, "b", URL, &["node=9", "other=8; Domain=other.example"]);
+        set(
+            &jars,
+            "b",
+            URL,
+            &["node=9", "other=8; Domain=other.example"],
+        );
         let cookies = cookie_header(&jars, "a", URL).unwrap();
         let mut cookies: Vec<_> = cookies.split("; ").collect();
         cookies.sort_unstable();
         assert_eq!(cookies, ["deep=2", "node=1"]);
-        assert_eq!(cookie_header(&jars, "a", "http://app.example/hooks/other").as_deref(), Some("node=1"));
-        assert_eq!(cookie_header(&jars, "a", "http://other.example/hooks/message"), None);
+        assert_eq!(
+            cookie_header(&jars, "a", "http://app.example/hooks/other").as_deref(),
+            Some("node=1")
+        );
+        assert_eq!(
+            cookie_header(&jars, "a", "http://other.example/hooks/message"),
+            None
+        );
         assert_eq!(cookie_header(&jars, "b", URL).as_deref(), Some("node=9"));
-        assert!(cookie_header(&jars, "a", "https://app.example/hooks/x").unwrap().contains("safe=3"));
+        assert!(
+            cookie_header(&jars, "a", "https://app.example/hooks/x")
+                .unwrap()
+                .contains("safe=3")
+        );
         set(&jars, "b", URL, &["node=; Max-Age=0"]);
         assert_eq!(cookie_header(&jars, "b", URL), None);
         jars.remove(&session_key("a"));
@@ -169,15 +212,26 @@ mod tests {
         let jars = CookieJars::default();
         let max_value = "v".repeat(COOKIE_BYTES_MAX - 2);
         set(&jars, "a", URL, &[&format!("n={max_value}v")]);
-        assert_eq!(cookie_header(&jars, "a", URL), None, "longer than a cookie may be");
+        assert_eq!(
+            cookie_header(&jars, "a", URL),
+            None,
+            "longer than a cookie may be"
+        );
         set(&jars, "a", URL, &[&format!("n={max_value}")]);
         assert!(cookie_header(&jars, "a", URL).is_some());
         set(&jars, "a", URL, &[&format!("m={max_value}")]);
-        assert_eq!(cookie_header(&jars, "a", URL), None, "both together are too much");
+        assert_eq!(
+            cookie_header(&jars, "a", URL),
+            None,
+            "both together are too much"
+        );
         let long_path = format!("Path=/hooks/{}", "d".repeat(COOKIE_BYTES_MAX / 2));
         for number in 0..1_000 {
             set(&jars, "a", URL, &[&format!("c{number}=; {long_path}")]);
-            assert!(jars.cache.lock().bytes <= JAR_BYTES_MAX, "paths counted for nothing");
+            assert!(
+                jars.cache.lock().bytes <= JAR_BYTES_MAX,
+                "paths counted for nothing"
+            );
         }
     }
 
@@ -192,7 +246,13 @@ mod tests {
         assert_eq!(cookie_header(&jars, "0", URL), None);
         let last = 2 * TOTAL_BYTES_MAX / COOKIE_BYTES_MAX - 1;
         assert!(cookie_header(&jars, &last.to_string(), URL).is_some());
-        let total_bytes: usize = jars.cache.lock().by_session.iter().map(|(_, jar)| jar.bytes).sum();
+        let total_bytes: usize = jars
+            .cache
+            .lock()
+            .by_session
+            .iter()
+            .map(|(_, jar)| jar.bytes)
+            .sum();
         assert_eq!(jars.cache.lock().bytes, total_bytes);
     }
 
@@ -209,7 +269,11 @@ mod tests {
             set(&jars, &format!("new {number}"), URL, &["n=1"]);
             assert_eq!(cookie_header(&jars, &number.to_string(), URL), None);
         }
-        assert!(["used", "10", "new 9"].iter().all(|id| cookie_header(&jars, id, URL).is_some()));
+        assert!(
+            ["used", "10", "new 9"]
+                .iter()
+                .all(|id| cookie_header(&jars, id, URL).is_some())
+        );
         assert_eq!(jars.cache.lock().by_session.len(), JARS_MAX);
     }
 }

@@ -61,13 +61,23 @@ pub(super) async fn send(
         let _ = Limited::new(body, DISCARDED_BYTES_MAX).collect().await;
         Bytes::new()
     };
-    Ok(HttpResponse { status: parts.status, headers: parts.headers, body, reservation })
+    Ok(HttpResponse {
+        status: parts.status,
+        headers: parts.headers,
+        body,
+        reservation,
+    })
 }
 
-async fn read_body(mut body: Body, reservation: &mut ResponseReservation) -> Result<Bytes, ExchangeError> {
+async fn read_body(
+    mut body: Body,
+    reservation: &mut ResponseReservation,
+) -> Result<Bytes, ExchangeError> {
     let mut buffer = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(NetworkError::from)?.into_data() else { continue };
+        let Ok(data) = frame.map_err(NetworkError::from)?.into_data() else {
+            continue;
+        };
         let total_bytes = buffer.len() + data.len();
         if total_bytes > RESPONSE_BYTES_MAX {
             return Err(ExchangeError::TooLarge);

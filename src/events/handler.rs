@@ -95,15 +95,22 @@ impl DeliveryError {
             Self::TimedOut(_) => EventFailure::TimedOut,
             Self::Exchange(ExchangeError::Network(_)) => EventFailure::Network,
             Self::Exchange(
-                ExchangeError::TooLarge | ExchangeError::UnknownEncoding | ExchangeError::BadEncoding,
+                ExchangeError::TooLarge
+                | ExchangeError::UnknownEncoding
+                | ExchangeError::BadEncoding,
             ) => EventFailure::InvalidResponse,
-            Self::BadUrl | Self::Exchange(ExchangeError::InvalidRequest(_)) => EventFailure::InvalidRequest,
+            Self::BadUrl | Self::Exchange(ExchangeError::InvalidRequest(_)) => {
+                EventFailure::InvalidRequest
+            }
         }
     }
 
     /// Returns true if a retry can't succeed.
     fn is_permanent(&self) -> bool {
-        matches!(self.label(), EventFailure::InvalidResponse | EventFailure::InvalidRequest)
+        matches!(
+            self.label(),
+            EventFailure::InvalidResponse | EventFailure::InvalidRequest
+        )
     }
 }
 
@@ -117,14 +124,28 @@ impl Handler {
         context: &Arc<SenderContext>,
         clients: &mut ClientCache,
     ) -> Result<Self, WebhookConfigError> {
-        let bad_url = || WebhookConfigError::BadUrl { key: config_key.to_owned() };
-        let url = settings.url_template.for_hub(hub.as_str()).map_err(|_| bad_url())?;
-        let validation_uri = Uri::try_from(url.for_event(VALIDATION_EVENT)).map_err(|_| bad_url())?;
+        let bad_url = || WebhookConfigError::BadUrl {
+            key: config_key.to_owned(),
+        };
+        let url = settings
+            .url_template
+            .for_hub(hub.as_str())
+            .map_err(|_| bad_url())?;
+        let validation_uri =
+            Uri::try_from(url.for_event(VALIDATION_EVENT)).map_err(|_| bad_url())?;
         let client = clients
             .get_or_create(url.is_https(), settings.tls_ca.as_deref())
-            .map_err(|source| WebhookConfigError::Client { key: config_key.to_owned(), source })?;
-        let retry_delays =
-            Vec::from_iter(settings.retry_after_seconds.iter().copied().map(Duration::from_secs));
+            .map_err(|source| WebhookConfigError::Client {
+                key: config_key.to_owned(),
+                source,
+            })?;
+        let retry_delays = Vec::from_iter(
+            settings
+                .retry_after_seconds
+                .iter()
+                .copied()
+                .map(Duration::from_secs),
+        );
         let validation = ValidationRequest {
             client: client.clone(),
             uri: validation_uri.clone(),
@@ -132,8 +153,10 @@ impl Handler {
             context: Arc::clone(context),
         };
         let masked_url = settings.url_template.to_string();
-        let failure_throttle =
-            LogThrottle::new("an event handler call failed", format!("hub {hub}, handler {masked_url}"));
+        let failure_throttle = LogThrottle::new(
+            "an event handler call failed",
+            format!("hub {hub}, handler {masked_url}"),
+        );
         let notifications_max = NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX.min(settings.requests_max);
         Ok(Self {
             settings: settings.clone(),
@@ -142,8 +165,13 @@ impl Handler {
             url,
             client,
             context: Arc::clone(context),
-            authorization: settings.bearer_token.as_ref().and_then(authorization_header),
-            validator: settings.abuse_protection.then(|| validation.into_validator(hub.clone(), masked_url)),
+            authorization: settings
+                .bearer_token
+                .as_ref()
+                .and_then(authorization_header),
+            validator: settings
+                .abuse_protection
+                .then(|| validation.into_validator(hub.clone(), masked_url)),
             retry_delays,
             timeout: Duration::from_secs(settings.timeout_seconds),
             request_permits: Arc::new(Semaphore::new(settings.requests_max)),
@@ -162,7 +190,10 @@ impl Handler {
 
     /// Returns true if the handler accepts user events with this name.
     pub(super) fn accepts_user_event(&self, name: &str) -> bool {
-        self.settings.user_event_pattern.as_ref().is_some_and(|pattern| pattern.matches(name))
+        self.settings
+            .user_event_pattern
+            .as_ref()
+            .is_some_and(|pattern| pattern.matches(name))
     }
 
     /// Returns true if the handler accepts this system event.
@@ -172,13 +203,19 @@ impl Handler {
 
     /// Returns true if the handler accepts this presence event.
     pub(super) fn accepts_presence_event(&self, event: &PresenceNotification) -> bool {
-        self.settings.accepts_presence_event(event.kind, event.group.as_str())
+        self.settings
+            .accepts_presence_event(event.kind, event.group.as_str())
     }
 
     /// Reserves a concurrency permit and memory for an event that a client waits for. `bytes` is its size,
     /// and `event` its name. Reports a failure and returns `None` if either is unavailable.
     pub(super) fn try_reserve(&self, event: &str, bytes: usize) -> Option<EventPermit> {
-        self.try_reserve_from(&self.request_permits, event, bytes, "requests_max events are in flight")
+        self.try_reserve_from(
+            &self.request_permits,
+            event,
+            bytes,
+            "requests_max events are in flight",
+        )
     }
 
     /// Reserves memory and a place among the pending `connected` notifications for one of size `bytes`.
@@ -210,7 +247,11 @@ impl Handler {
             },
             Err(_) => busy_reason,
         };
-        self.report_failure(event, EventFailure::Busy, &format_args!("{reason}: the event is not sent"));
+        self.report_failure(
+            event,
+            EventFailure::Busy,
+            &format_args!("{reason}: the event is not sent"),
+        );
         None
     }
 
@@ -220,21 +261,26 @@ impl Handler {
     /// If there is no usable response, logs and counts the failure. The error is `UnusableResponse` if the
     /// handler responded with 2xx but the body can't be used, and otherwise `Failed`.
     pub(super) async fn send(&self, event: &Event<'_>) -> Result<HttpResponse, EventError> {
-        self.deliver(event, &self.retry_delays).await.map_err(|failure| {
-            self.report_failure(event.kind.name(), failure.label(), &failure);
-            match failure.label() {
-                // Here `Busy` means that the memory budget had no room for the body. `Busy` and
-                // `InvalidResponse` both come from collecting or decompressing the body. That is done only
-                // for a 2xx response, so the handler has processed the event.
-                EventFailure::Busy | EventFailure::InvalidResponse => EventError::UnusableResponse,
-                _ => EventError::Failed,
-            }
-        })
+        self.deliver(event, &self.retry_delays)
+            .await
+            .map_err(|failure| {
+                self.report_failure(event.kind.name(), failure.label(), &failure);
+                match failure.label() {
+                    // Here `Busy` means that the memory budget had no room for the body. `Busy` and
+                    // `InvalidResponse` both come from collecting or decompressing the body. That is done only
+                    // for a 2xx response, so the handler has processed the event.
+                    EventFailure::Busy | EventFailure::InvalidResponse => {
+                        EventError::UnusableResponse
+                    }
+                    _ => EventError::Failed,
+                }
+            })
     }
 
     /// Sends a `connected` notification with the configured retries, after waiting for a concurrency permit.
     pub(super) async fn notify_connected(&self, event: &Event<'_>) {
-        self.notify(event, &self.connected_permits, &self.retry_delays).await;
+        self.notify(event, &self.connected_permits, &self.retry_delays)
+            .await;
     }
 
     /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
@@ -254,7 +300,12 @@ impl Handler {
 
     /// Waits for one of `permits`, sends a notification, and reports it if it fails. Returns false if it
     /// failed and a later attempt may succeed. Returns true if it succeeded or failed permanently.
-    async fn notify(&self, event: &Event<'_>, permits: &Semaphore, retry_delays: &[Duration]) -> bool {
+    async fn notify(
+        &self,
+        event: &Event<'_>,
+        permits: &Semaphore,
+        retry_delays: &[Duration],
+    ) -> bool {
         // The semaphore is never closed.
         let _permit = permits.acquire().await;
         match self.deliver(event, retry_delays).await {
@@ -272,7 +323,12 @@ impl Handler {
 
     /// Counts and logs a failed event. The failure is logged as a warning, or at debug level while warnings
     /// are throttled. `event` is the event's name, `cause` the metric label, and `failure` the text to log.
-    pub(super) fn report_failure(&self, event: &str, cause: EventFailure, failure: &dyn fmt::Display) {
+    pub(super) fn report_failure(
+        &self,
+        event: &str,
+        cause: EventFailure,
+        failure: &dyn fmt::Display,
+    ) {
         self.context.counters.events_failed.inc(cause);
         let (hub, handler) = (&self.hub, &self.settings.url_template);
         if self.failure_throttle.should_log(Instant::now()) {
@@ -292,12 +348,22 @@ impl Handler {
         event: &Event<'_>,
         retry_delays: &[Duration],
     ) -> Result<HttpResponse, DeliveryError> {
-        let uri = self.fixed_uri.clone().or_else(|| self.url.for_event(event.kind.name()).try_into().ok());
+        let uri = self
+            .fixed_uri
+            .clone()
+            .or_else(|| self.url.for_event(event.kind.name()).try_into().ok());
         let uri = uri.ok_or(DeliveryError::BadUrl)?;
         let session = (event.hub.clone(), event.connection_id.clone());
         let metrics = CallMetrics::start(event);
         let jars = &self.context.jars;
-        let send = || self.attempt(event, uri.clone(), jars.header(&session, &uri), metrics.as_parent());
+        let send = || {
+            self.attempt(
+                event,
+                uri.clone(),
+                jars.header(&session, &uri),
+                metrics.as_parent(),
+            )
+        };
         let delivery = async {
             if let Some(validator) = &self.validator
                 && !validator.is_allowed().await
@@ -308,7 +374,10 @@ impl Handler {
         };
         let outcome = tokio::time::timeout(self.timeout, delivery).await;
         let outcome = outcome.unwrap_or(Err(DeliveryError::TimedOut(self.timeout)));
-        let status = outcome.as_ref().map(|response| response.status).map_err(DeliveryError::label);
+        let status = outcome
+            .as_ref()
+            .map(|response| response.status)
+            .map_err(DeliveryError::label);
         metrics.finish(&self.context.counters.metrics, status);
         let response = outcome?;
         if response.status.is_success() {
@@ -340,10 +409,18 @@ impl Handler {
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
         let started_at = Instant::now();
-        let outcome = exchange::send(&self.client, request, self.context.memory.response_reservation()).await;
+        let outcome = exchange::send(
+            &self.client,
+            request,
+            self.context.memory.response_reservation(),
+        )
+        .await;
         let elapsed_ms = started_at.elapsed().as_millis() as u64;
         let (hub, handler, event) = (&self.hub, &self.settings.url_template, event.kind.name());
-        let status = outcome.as_ref().ok().map(|response| response.status.as_u16());
+        let status = outcome
+            .as_ref()
+            .ok()
+            .map(|response| response.status.as_u16());
         let error = outcome.as_ref().err().map(tracing::field::display);
         tracing::debug!(%hub, %handler, event, status, error, elapsed_ms, "event handler called");
         outcome

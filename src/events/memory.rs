@@ -54,9 +54,11 @@ impl EventMemory {
         let units = |bytes: u64| u32::try_from(bytes / UNIT_BYTES as u64).unwrap_or(u32::MAX);
         let event_budget_units =
             units((message_memory_bytes_max / EVENT_BUDGET_DIVISOR).max(EVENT_BUDGET_BYTES_MIN));
-        let response_budget_units =
-            units((message_memory_bytes_max / RESPONSE_BUDGET_DIVISOR).max(RESPONSE_BUDGET_BYTES_MIN));
-        let semaphore = |units: u32| Arc::new(Semaphore::new((units as usize).min(Semaphore::MAX_PERMITS)));
+        let response_budget_units = units(
+            (message_memory_bytes_max / RESPONSE_BUDGET_DIVISOR).max(RESPONSE_BUDGET_BYTES_MIN),
+        );
+        let semaphore =
+            |units: u32| Arc::new(Semaphore::new((units as usize).min(Semaphore::MAX_PERMITS)));
         Self {
             event_budget: semaphore(event_budget_units),
             event_budget_units,
@@ -68,14 +70,20 @@ impl EventMemory {
     /// too little is free. An event whose total exceeds the whole budget reserves all of it, so it is
     /// admitted only when no other event holds a reservation.
     pub(super) fn try_reserve_event(&self, bytes: usize) -> Option<EventReservation> {
-        let total_bytes = EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
+        let total_bytes =
+            EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
         let units = units_of(total_bytes).min(self.event_budget_units);
-        Arc::clone(&self.event_budget).try_acquire_many_owned(units).ok()
+        Arc::clone(&self.event_budget)
+            .try_acquire_many_owned(units)
+            .ok()
     }
 
     /// Returns an empty reservation for a response.
     pub(super) fn response_reservation(&self) -> ResponseReservation {
-        ResponseReservation { budget: Arc::clone(&self.response_budget), permit: None }
+        ResponseReservation {
+            budget: Arc::clone(&self.response_budget),
+            permit: None,
+        }
     }
 }
 
@@ -97,10 +105,14 @@ impl ResponseReservation {
         }
         // A buffer that grows incrementally can have twice the capacity that it needs.
         let units = units_of(bytes.saturating_mul(2));
-        let held_units = self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let held_units = self
+            .permit
+            .as_ref()
+            .map_or(0, OwnedSemaphorePermit::num_permits);
         let extra_units = units.saturating_sub(u32::try_from(held_units).unwrap_or(u32::MAX));
-        let extra_permit =
-            Arc::clone(&self.budget).try_acquire_many_owned(extra_units).map_err(|_| BudgetExhausted)?;
+        let extra_permit = Arc::clone(&self.budget)
+            .try_acquire_many_owned(extra_units)
+            .map_err(|_| BudgetExhausted)?;
         match &mut self.permit {
             Some(permit) => permit.merge(extra_permit),
             None => self.permit = Some(extra_permit),
@@ -127,11 +139,15 @@ mod tests {
     #[test]
     fn events_stay_within_their_budget_and_release_it() {
         let memory = EventMemory::new(64 << 20);
-        let reservations: Vec<_> = std::iter::from_fn(|| memory.try_reserve_event(30_000)).collect();
+        let reservations: Vec<_> =
+            std::iter::from_fn(|| memory.try_reserve_event(30_000)).collect();
         let bytes = reservations.len() * (30_000 * COPIES_PER_EVENT + EVENT_OVERHEAD_BYTES);
         assert!((7 << 20..=8 << 20).contains(&bytes), "{bytes}");
         drop(reservations);
-        assert!(memory.try_reserve_event(usize::MAX).is_some(), "alone it may be of any size");
+        assert!(
+            memory.try_reserve_event(usize::MAX).is_some(),
+            "alone it may be of any size"
+        );
         assert!(memory.try_reserve_event(30_000).is_some());
     }
 
@@ -146,7 +162,10 @@ mod tests {
         second.grow_to(RESPONSE_BYTES_MAX).unwrap();
         let mut third = memory.response_reservation();
         third.grow_to(SMALL_RESPONSE_BYTES).unwrap();
-        assert!(matches!(third.grow_to(SMALL_RESPONSE_BYTES + 1), Err(BudgetExhausted)));
+        assert!(matches!(
+            third.grow_to(SMALL_RESPONSE_BYTES + 1),
+            Err(BudgetExhausted)
+        ));
         drop(largest);
         third.grow_to(RESPONSE_BYTES_MAX).unwrap();
     }

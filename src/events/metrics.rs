@@ -34,7 +34,11 @@ impl CallMetrics {
             span.error = Some("the call was cancelled");
             Box::new(span)
         });
-        Self { event_label: label, started_at: Instant::now(), span }
+        Self {
+            event_label: label,
+            started_at: Instant::now(),
+            span,
+        }
     }
 
     /// Returns the ids of the call's span, which the handler receives as the parent of its own spans. Returns
@@ -51,8 +55,14 @@ impl CallMetrics {
             Ok(_) => Some(EventFailure::Status.as_str()),
             Err(failure) => Some(failure.as_str()),
         };
-        let labels = [("event", self.event_label), ("result", error.unwrap_or("success"))];
-        metrics.handler_seconds.get_or_create(&labels).observe(self.started_at.elapsed().as_secs_f64());
+        let labels = [
+            ("event", self.event_label),
+            ("result", error.unwrap_or("success")),
+        ];
+        metrics
+            .handler_seconds
+            .get_or_create(&labels)
+            .observe(self.started_at.elapsed().as_secs_f64());
         if let Some(mut span) = self.span {
             span.error = error;
             if let Ok(status) = outcome {

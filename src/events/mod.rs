@@ -109,11 +109,17 @@ impl Webhooks {
         access_keys: AccessKeys,
         counters: Arc<Counters>,
     ) -> Result<Self, WebhookConfigError> {
-        let origin =
-            HeaderValue::try_from(config.public_host()).map_err(|_| WebhookConfigError::BadOrigin)?;
+        let origin = HeaderValue::try_from(config.public_host())
+            .map_err(|_| WebhookConfigError::BadOrigin)?;
         let memory = EventMemory::new(config.message_memory_bytes_max);
         let jars = CookieJars::default();
-        let context = Arc::new(SenderContext { origin, access_keys, counters, memory, jars });
+        let context = Arc::new(SenderContext {
+            origin,
+            access_keys,
+            counters,
+            memory,
+            jars,
+        });
         let routes = Routes::build(config, &context, &Routes::default())?;
         Ok(Self(Arc::new(WebhooksState {
             context,
@@ -142,7 +148,11 @@ impl Webhooks {
     ///
     /// # Errors
     /// Fails like `reload`, without calling `on_reload`.
-    pub fn reload_with(&self, config: &Config, on_reload: impl FnOnce()) -> Result<bool, WebhookConfigError> {
+    pub fn reload_with(
+        &self,
+        config: &Config,
+        on_reload: impl FnOnce(),
+    ) -> Result<bool, WebhookConfigError> {
         let _guard = self.0.reload_lock.lock();
         let old_routes = self.routes();
         let routes = Routes::build(config, &self.0.context, &old_routes)?;
@@ -163,7 +173,11 @@ impl Webhooks {
 
     /// Counts and logs a user event that matches no handler, which is a configuration or client error.
     fn report_unhandled(&self, hub: &HubName, event: &str) {
-        self.0.context.counters.events_failed.inc(EventFailure::NoHandler);
+        self.0
+            .context
+            .counters
+            .events_failed
+            .inc(EventFailure::NoHandler);
         let reason = if self.routes().has_handlers(hub) {
             "the event matches no user_event_pattern of the hub"
         } else {
@@ -183,18 +197,29 @@ impl EventHandlers for Webhooks {
     }
 
     fn has_connect_handler(&self, hub: &HubName) -> bool {
-        self.routes().system_event_handler(hub, SystemEvent::Connect).is_some()
+        self.routes()
+            .system_event_handler(hub, SystemEvent::Connect)
+            .is_some()
     }
 
     fn has_disconnected_handler(&self, hub: &HubName) -> bool {
-        self.routes().system_event_handler(hub, SystemEvent::Disconnected).is_some()
+        self.routes()
+            .system_event_handler(hub, SystemEvent::Disconnected)
+            .is_some()
     }
 
-    fn connect(&self, request: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
-        let Some(handler) = self.routes().system_event_handler(&request.hub, SystemEvent::Connect) else {
+    fn connect(
+        &self,
+        request: ConnectRequest,
+    ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
+        let Some(handler) = self
+            .routes()
+            .system_event_handler(&request.hub, SystemEvent::Connect)
+        else {
             return ready(Ok(request.into())).boxed();
         };
-        let Some(permit) = handler.try_reserve(SystemEvent::Connect.name(), request.size_bytes()) else {
+        let Some(permit) = handler.try_reserve(SystemEvent::Connect.name(), request.size_bytes())
+        else {
             return ready(Err(ConnectError::Busy)).boxed();
         };
         async move {
@@ -205,8 +230,15 @@ impl EventHandlers for Webhooks {
     }
 
     fn connected(&self, hub: &HubName, connected: ConnectedEvent) {
-        let Some(handler) = self.routes().system_event_handler(hub, SystemEvent::Connected) else { return };
-        let Some(permit) = handler.try_reserve_connected(connected.subject.size_bytes()) else { return };
+        let Some(handler) = self
+            .routes()
+            .system_event_handler(hub, SystemEvent::Connected)
+        else {
+            return;
+        };
+        let Some(permit) = handler.try_reserve_connected(connected.subject.size_bytes()) else {
+            return;
+        };
         let hub = hub.clone();
         tokio::spawn(async move {
             let _permit = permit;
@@ -242,29 +274,58 @@ impl EventHandlers for Webhooks {
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {
         let (webhooks, hub) = (self.clone(), hub.clone());
         async move {
-            let handler = webhooks.routes().system_event_handler(&hub, SystemEvent::Disconnected);
+            let handler = webhooks
+                .routes()
+                .system_event_handler(&hub, SystemEvent::Disconnected);
             if let Some(handler) = handler
                 && !send_disconnected(&handler, &hub, &disconnected).await
             {
                 return false;
             }
-            webhooks.0.context.jars.remove(&(hub, disconnected.subject.identity.connection_id));
+            webhooks
+                .0
+                .context
+                .jars
+                .remove(&(hub, disconnected.subject.identity.connection_id));
             true
         }
         .boxed()
     }
 
-    fn presence_event(&self, hub: &HubName, event: PresenceNotification) -> BoxFuture<'static, bool> {
+    fn presence_event(
+        &self,
+        hub: &HubName,
+        event: PresenceNotification,
+    ) -> BoxFuture<'static, bool> {
         let Some(handler) = self.routes().presence_handler(hub, &event) else {
-            self.0.context.counters.events_failed.inc(EventFailure::NoHandler);
+            self.0
+                .context
+                .counters
+                .events_failed
+                .inc(EventFailure::NoHandler);
             return ready(true).boxed();
         };
         let hub = hub.clone();
         async move {
-            let body =
-                (request::JSON, serde_json::json!({ "group": event.group.as_str() }).to_string().into());
-            let (kind, id_and_time) = (EventKind::Presence(event.kind), (event.event_id(), event.time));
-            handler.notify_presence(&Event::for_session(kind, &hub, &event.subject, id_and_time, body)).await
+            let body = (
+                request::JSON,
+                serde_json::json!({ "group": event.group.as_str() })
+                    .to_string()
+                    .into(),
+            );
+            let (kind, id_and_time) = (
+                EventKind::Presence(event.kind),
+                (event.event_id(), event.time),
+            );
+            handler
+                .notify_presence(&Event::for_session(
+                    kind,
+                    &hub,
+                    &event.subject,
+                    id_and_time,
+                    body,
+                ))
+                .await
         }
         .boxed()
     }
@@ -272,7 +333,10 @@ impl EventHandlers for Webhooks {
 
 /// Sends a `connect` event, and converts the response into the decision to accept or refuse the client. Logs
 /// and counts every failure except a deliberate refusal.
-async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<ConnectResponse, ConnectError> {
+async fn send_connect(
+    handler: &Handler,
+    request: ConnectRequest,
+) -> Result<ConnectResponse, ConnectError> {
     let report = |cause, failure: &dyn fmt::Display| {
         handler.report_failure(SystemEvent::Connect.name(), cause, failure);
         ConnectError::Failed
@@ -291,7 +355,10 @@ async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<Conn
         body: connect::request_body(&request)
             .map_err(|error| report(EventFailure::InvalidRequest, &error))?,
     };
-    let response = handler.send(&event).await.map_err(|_| ConnectError::Failed)?;
+    let response = handler
+        .send(&event)
+        .await
+        .map_err(|_| ConnectError::Failed)?;
     let status = response.status;
     if status.is_success() {
         let accepted = connect::parse_response(request, &response);
@@ -311,7 +378,11 @@ async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<Conn
 /// except 404, 405 and 408. Those three, like all other error statuses, mean that the handler failed or that
 /// there is none at its URL.
 fn is_deliberate_refusal(status: StatusCode) -> bool {
-    let faults = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::REQUEST_TIMEOUT];
+    let faults = [
+        StatusCode::NOT_FOUND,
+        StatusCode::METHOD_NOT_ALLOWED,
+        StatusCode::REQUEST_TIMEOUT,
+    ];
     status.is_client_error() && !faults.contains(&status)
 }
 
@@ -322,7 +393,14 @@ async fn send_user_event(
     hub: &HubName,
     event: UserEvent,
 ) -> Result<HandlerResponse, EventError> {
-    let UserEvent { subject, id, time, event: name, payload, metadata } = &event;
+    let UserEvent {
+        subject,
+        id,
+        time,
+        event: name,
+        payload,
+        metadata,
+    } = &event;
     let body = (request::content_type(payload.kind), payload.bytes.clone());
     let mut event = Event::for_session(EventKind::User(name), hub, subject, (*id, *time), body);
     event.metadata = Some(metadata);
@@ -339,15 +417,35 @@ async fn send_user_event(
     // `UnusableResponse` says that the handler has executed the event, although its response can't be used.
     // Only an invocation needs to know that: the hub then stores the invocation's id, so that a retry does
     // not execute it again. For any other event, every error becomes `Failed`.
-    outcome.map_err(|error| if matches!(id, EventId::FromInvocation(_)) { error } else { EventError::Failed })
+    outcome.map_err(|error| {
+        if matches!(id, EventId::FromInvocation(_)) {
+            error
+        } else {
+            EventError::Failed
+        }
+    })
 }
 
 /// Makes one attempt to send a `disconnected` notification. Returns false if it must be retried.
 async fn send_disconnected(handler: &Handler, hub: &HubName, disconnected: &Disconnected) -> bool {
-    let Disconnected { subject, time, reason, .. } = disconnected;
-    let body = (request::JSON, Bytes::from(serde_json::json!({ "reason": reason }).to_string()));
+    let Disconnected {
+        subject,
+        time,
+        reason,
+        ..
+    } = disconnected;
+    let body = (
+        request::JSON,
+        Bytes::from(serde_json::json!({ "reason": reason }).to_string()),
+    );
     let kind = EventKind::System(SystemEvent::Disconnected);
     handler
-        .notify_disconnected(&Event::for_session(kind, hub, subject, (disconnected.id(), *time), body))
+        .notify_disconnected(&Event::for_session(
+            kind,
+            hub,
+            subject,
+            (disconnected.id(), *time),
+            body,
+        ))
         .await
 }

@@ -156,13 +156,19 @@ impl<'a> Event<'a> {
         headers.insert(AWPS_VERSION, VERSION);
         for (name, value) in [
             ("ce-type", event_type),
-            ("ce-source", format!("/hubs/{}/client/{connection_id}", self.hub)),
+            (
+                "ce-source",
+                format!("/hubs/{}/client/{connection_id}", self.hub),
+            ),
             ("ce-id", self.id.to_string()),
             ("ce-time", timestamp(self.time).ok_or(BadHeader("ce-time"))?),
             ("ce-connectionid", connection_id.to_owned()),
             ("ce-hub", self.hub.to_string()),
             ("ce-eventname", self.kind.name().to_owned()),
-            ("ce-signature", context.access_keys.event_signature(connection_id)),
+            (
+                "ce-signature",
+                context.access_keys.event_signature(connection_id),
+            ),
             ("x-ms-client-request-id", self.request_id()),
         ] {
             headers.insert(name, ascii_header(name, value)?);
@@ -174,12 +180,21 @@ impl<'a> Event<'a> {
             let value = HeaderValue::from_bytes(user_id.as_str().as_bytes());
             headers.insert("ce-userid", value.map_err(|_| BadHeader("ce-userId"))?);
         }
-        if let Some(subprotocol) = self.subprotocol.filter(|subprotocol| !subprotocol.is_empty()) {
-            headers.insert("ce-subprotocol", ascii_header("ce-subprotocol", subprotocol.to_owned())?);
+        if let Some(subprotocol) = self
+            .subprotocol
+            .filter(|subprotocol| !subprotocol.is_empty())
+        {
+            headers.insert(
+                "ce-subprotocol",
+                ascii_header("ce-subprotocol", subprotocol.to_owned())?,
+            );
         }
         if let Some(HandlerState(state)) = self.state {
             let value = HeaderValue::from_maybe_shared(state.clone());
-            headers.insert(CONNECTION_STATE, value.map_err(|_| BadHeader("ce-connectionState"))?);
+            headers.insert(
+                CONNECTION_STATE,
+                value.map_err(|_| BadHeader("ce-connectionState"))?,
+            );
         }
         for (key, value) in self.metadata.into_iter().flat_map(Metadata::iter) {
             let error = BadHeader(METADATA_PREFIX);
@@ -226,7 +241,10 @@ pub(super) fn content_type(kind: PayloadKind) -> &'static str {
 /// Converts `value` to a header value, and fails unless it is valid and all ASCII. `name` is used only in the
 /// error.
 fn ascii_header(name: &'static str, value: String) -> Result<HeaderValue, BadHeader> {
-    HeaderValue::try_from(value).ok().filter(|value| value.as_bytes().is_ascii()).ok_or(BadHeader(name))
+    HeaderValue::try_from(value)
+        .ok()
+        .filter(|value| value.as_bytes().is_ascii())
+        .ok_or(BadHeader(name))
 }
 
 /// Formats a time as RFC 3339, in UTC and whole seconds. Returns `None` if the time is out of range.
@@ -234,7 +252,9 @@ fn timestamp(time: Time) -> Option<String> {
     let utc = OffsetDateTime::from_unix_timestamp(i64::try_from(time.unix_seconds()).ok()?).ok()?;
     let (date, (hour, minute, second)) = (utc.date(), utc.to_hms());
     let (year, month, day) = (date.year(), u8::from(date.month()), date.day());
-    Some(format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z"))
+    Some(format!(
+        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z"
+    ))
 }
 
 #[cfg(test)]
@@ -247,7 +267,8 @@ mod tests {
     const OLD_KEY: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789ABCDEFGH";
 
     fn sender_context() -> SenderContext {
-        let access_keys = AccessKeys::new("0123456789abcdef0123456789abcdef", Some(OLD_KEY)).unwrap();
+        let access_keys =
+            AccessKeys::new("0123456789abcdef0123456789abcdef", Some(OLD_KEY)).unwrap();
         let origin = HeaderValue::from_static("gateway.example.net");
         SenderContext {
             origin,
@@ -272,7 +293,10 @@ mod tests {
 
     /// Returns the headers of a user event from this session.
     fn headers(subject: &EventSubject, metadata: &[(&str, &str)]) -> Result<HeaderMap, BadHeader> {
-        let (hub, name) = (HubName::new("Lobby").unwrap(), EventName::new("Chat.say").unwrap());
+        let (hub, name) = (
+            HubName::new("Lobby").unwrap(),
+            EventName::new("Chat.say").unwrap(),
+        );
         let event_metadata = Metadata::new(metadata.iter().copied()).unwrap();
         let id = (EventId::FromAckId(7), Time(1_769_851_800_999));
         let body = (TEXT, Bytes::from_static(b"hi"));
@@ -282,7 +306,11 @@ mod tests {
     }
 
     fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
-        headers.get(name).unwrap_or_else(|| panic!("no {name}")).to_str().unwrap()
+        headers
+            .get(name)
+            .unwrap_or_else(|| panic!("no {name}"))
+            .to_str()
+            .unwrap()
     }
 
     #[test]
@@ -317,7 +345,10 @@ mod tests {
         let headers = headers(&subject(), &[]).unwrap();
         let signature = text(&headers, "ce-signature");
         let (first, second) = signature.split_once(',').unwrap();
-        assert_eq!(second, "sha256=261f7f58ff9fb9bb8be7e4951a807fe6091e5c074885bf63b865eccd28728881");
+        assert_eq!(
+            second,
+            "sha256=261f7f58ff9fb9bb8be7e4951a807fe6091e5c074885bf63b865eccd28728881"
+        );
         assert_eq!((first.len(), &first[..7]), (71, "sha256="));
         assert!(!signature.contains(' '));
     }
@@ -332,11 +363,18 @@ mod tests {
             (SystemEvent::Disconnected, "disconnected"),
         ] {
             let body = (JSON, Bytes::new());
-            let event = Event::for_session(EventKind::System(event), &hub, &subject, id_and_time, body);
+            let event =
+                Event::for_session(EventKind::System(event), &hub, &subject, id_and_time, body);
             let headers = event.headers(&sender_context()).unwrap();
-            assert_eq!(text(&headers, "ce-type"), format!("azure.webpubsub.sys.{name}"));
+            assert_eq!(
+                text(&headers, "ce-type"),
+                format!("azure.webpubsub.sys.{name}")
+            );
             assert_eq!(text(&headers, "ce-eventName"), name);
-            assert_eq!((text(&headers, "ce-id"), text(&headers, "ce-time")), ("0", "1970-01-01T00:00:00Z"));
+            assert_eq!(
+                (text(&headers, "ce-id"), text(&headers, "ce-time")),
+                ("0", "1970-01-01T00:00:00Z")
+            );
         }
     }
 
@@ -362,16 +400,29 @@ mod tests {
     fn only_the_user_id_header_may_be_non_ascii() {
         let mut subject = subject();
         subject.identity.user_id = Some(UserId::new("Zoë 🦀"));
-        assert_eq!(headers(&subject, &[]).unwrap()["ce-userId"].as_bytes(), "Zoë 🦀".as_bytes());
+        assert_eq!(
+            headers(&subject, &[]).unwrap()["ce-userId"].as_bytes(),
+            "Zoë 🦀".as_bytes()
+        );
         for bad in ["a\r\nce-type: x", "a\n", "\0"] {
             subject.identity.user_id = Some(UserId::new(bad));
-            assert_eq!(headers(&subject, &[]).err(), Some(BadHeader("ce-userId")), "{bad:?}");
+            assert_eq!(
+                headers(&subject, &[]).err(),
+                Some(BadHeader("ce-userId")),
+                "{bad:?}"
+            );
         }
         subject.identity.user_id = None;
         subject.identity.custom_subprotocol = Some("é".to_owned());
-        assert_eq!(headers(&subject, &[]).err(), Some(BadHeader("ce-subprotocol")));
+        assert_eq!(
+            headers(&subject, &[]).err(),
+            Some(BadHeader("ce-subprotocol"))
+        );
         subject.identity.custom_subprotocol = None;
-        assert_eq!(headers(&subject, &[("k", "a\nb")]).err(), Some(BadHeader("x-webpubsub-metadata-")));
+        assert_eq!(
+            headers(&subject, &[("k", "a\nb")]).err(),
+            Some(BadHeader("x-webpubsub-metadata-"))
+        );
     }
 
     #[test]
@@ -389,7 +440,10 @@ mod tests {
             );
             event.request_id()
         };
-        assert_eq!(id("a", EventId::FromAckId(1)), id("a", EventId::FromAckId(1)));
+        assert_eq!(
+            id("a", EventId::FromAckId(1)),
+            id("a", EventId::FromAckId(1))
+        );
         let different = [
             id("a", EventId::FromAckId(1)),
             id("b", EventId::FromAckId(1)),

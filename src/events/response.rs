@@ -48,21 +48,31 @@ pub(super) enum InvalidResponse {
 
 /// Parses a 2xx response to a user event into the reply for the client and the new connection state. There is
 /// no reply if the response has neither a body nor metadata.
-pub(super) fn parse_user_event_response(response: HttpResponse) -> Result<HandlerResponse, InvalidResponse> {
+pub(super) fn parse_user_event_response(
+    response: HttpResponse,
+) -> Result<HandlerResponse, InvalidResponse> {
     let HttpResponse { headers, body, .. } = response;
     let metadata = parse_metadata(&headers)?;
     let payload = match body.is_empty() {
         true if metadata.is_empty() => None,
-        true => Some(Payload { kind: PayloadKind::Text, bytes: Bytes::new() }),
+        true => Some(Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::new(),
+        }),
         false => Some(parse_payload(&headers, body)?),
     };
     let reply = payload.map(|payload| HandlerReply { payload, metadata });
-    Ok(HandlerResponse { reply, state: parse_state(&headers)? })
+    Ok(HandlerResponse {
+        reply,
+        state: parse_state(&headers)?,
+    })
 }
 
 /// Returns the connection state that the response sets, if any. If the header is repeated, the last one wins.
 pub(super) fn parse_state(headers: &HeaderMap) -> Result<Option<HandlerState>, InvalidResponse> {
-    let Some(last) = headers.get_all(CONNECTION_STATE).iter().next_back() else { return Ok(None) };
+    let Some(last) = headers.get_all(CONNECTION_STATE).iter().next_back() else {
+        return Ok(None);
+    };
     if last.len() > STATE_BYTES_MAX {
         return Err(InvalidResponse::StateTooLarge);
     }
@@ -73,9 +83,18 @@ pub(super) fn parse_state(headers: &HeaderMap) -> Result<Option<HandlerState>, I
 fn parse_metadata(headers: &HeaderMap) -> Result<Metadata, InvalidResponse> {
     let mut metadata = MetadataBuilder::default();
     for name in headers.keys() {
-        let Some(key) = name.as_str().strip_prefix(METADATA_PREFIX) else { continue };
-        let value = headers.get_all(name).iter().next_back().map_or(&b""[..], |value| value.as_bytes());
-        metadata.insert(key, std::str::from_utf8(value).map_err(|_| MetadataError::Value)?)?;
+        let Some(key) = name.as_str().strip_prefix(METADATA_PREFIX) else {
+            continue;
+        };
+        let value = headers
+            .get_all(name)
+            .iter()
+            .next_back()
+            .map_or(&b""[..], |value| value.as_bytes());
+        metadata.insert(
+            key,
+            std::str::from_utf8(value).map_err(|_| MetadataError::Value)?,
+        )?;
     }
     Ok(metadata.build())
 }
@@ -84,17 +103,28 @@ fn parse_metadata(headers: &HeaderMap) -> Result<Metadata, InvalidResponse> {
 /// binary.
 fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, InvalidResponse> {
     // Treat an empty header as absent.
-    let value = headers.get(CONTENT_TYPE).filter(|value| !value.as_bytes().trim_ascii().is_empty());
+    let value = headers
+        .get(CONTENT_TYPE)
+        .filter(|value| !value.as_bytes().trim_ascii().is_empty());
     let Some(value) = value else {
-        return Ok(Payload { kind: PayloadKind::Binary, bytes: body });
+        return Ok(Payload {
+            kind: PayloadKind::Binary,
+            bytes: body,
+        });
     };
     let value = value.to_str().map_err(|_| InvalidResponse::ContentType)?;
     let media_type = value.split(';').next().unwrap_or_default().trim();
     match media_type.to_ascii_lowercase().as_str() {
         "application/json" => Payload::json(strip_bom(body)).ok_or(InvalidResponse::Body),
         "text/plain" => Payload::text(body).ok_or(InvalidResponse::Body),
-        "application/octet-stream" => Ok(Payload { kind: PayloadKind::Binary, bytes: body }),
-        "application/x-protobuf" => Ok(Payload { kind: PayloadKind::Any, bytes: body }),
+        "application/octet-stream" => Ok(Payload {
+            kind: PayloadKind::Binary,
+            bytes: body,
+        }),
+        "application/x-protobuf" => Ok(Payload {
+            kind: PayloadKind::Any,
+            bytes: body,
+        }),
         _ => Err(InvalidResponse::ContentType),
     }
 }
@@ -102,7 +132,11 @@ fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, InvalidRes
 /// Strips the UTF-8 byte order mark that some applications put before their JSON.
 pub(super) fn strip_bom(text: Bytes) -> Bytes {
     const BOM: &[u8] = "\u{FEFF}".as_bytes();
-    if text.starts_with(BOM) { text.slice(BOM.len()..) } else { text }
+    if text.starts_with(BOM) {
+        text.slice(BOM.len()..)
+    } else {
+        text
+    }
 }
 
 #[cfg(test)]
@@ -143,12 +177,19 @@ mod tests {
             ("application/octet-stream", PayloadKind::Binary),
             ("application/x-protobuf", PayloadKind::Any),
         ] {
-            assert_eq!(reply(content_type, b"[1]"), Ok((kind, Bytes::from_static(b"[1]"))), "{content_type}");
+            assert_eq!(
+                reply(content_type, b"[1]"),
+                Ok((kind, Bytes::from_static(b"[1]"))),
+                "{content_type}"
+            );
         }
         let untyped = parse(&[], b"\xFF").unwrap().reply.unwrap();
         assert_eq!(
             untyped.payload,
-            Payload { kind: PayloadKind::Binary, bytes: Bytes::from_static(b"\xFF") }
+            Payload {
+                kind: PayloadKind::Binary,
+                bytes: Bytes::from_static(b"\xFF")
+            }
         );
         assert!(untyped.metadata.is_empty());
     }
@@ -169,16 +210,29 @@ mod tests {
         let json = reply("application/json", "\u{FEFF}[1]".as_bytes());
         assert_eq!(json, Ok((PayloadKind::Json, Bytes::from_static(b"[1]"))));
         let text = reply("text/plain", "\u{FEFF}hi".as_bytes());
-        assert_eq!(text, Ok((PayloadKind::Text, Bytes::from_static("\u{FEFF}hi".as_bytes()))));
+        assert_eq!(
+            text,
+            Ok((
+                PayloadKind::Text,
+                Bytes::from_static("\u{FEFF}hi".as_bytes())
+            ))
+        );
     }
 
     #[test]
     fn an_unsupported_or_mismatched_content_type_is_an_error() {
         for other in ["text/html", "application/xml", "application/json2", "é"] {
-            assert_eq!(reply(other, b"{}"), Err(InvalidResponse::ContentType), "{other}");
+            assert_eq!(
+                reply(other, b"{}"),
+                Err(InvalidResponse::ContentType),
+                "{other}"
+            );
         }
         assert_eq!(reply("application/json", b"{"), Err(InvalidResponse::Body));
-        assert_eq!(reply("application/json", b"\xFF"), Err(InvalidResponse::Body));
+        assert_eq!(
+            reply("application/json", b"\xFF"),
+            Err(InvalidResponse::Body)
+        );
         assert_eq!(reply("text/plain", b"\xFF"), Err(InvalidResponse::Body));
     }
 
@@ -195,49 +249,93 @@ mod tests {
 
     #[test]
     fn metadata_without_a_body_produces_an_empty_text_reply() {
-        let reply = parse(&[("x-webpubsub-metadata-Trace", "7")], b"").unwrap().reply.unwrap();
-        assert_eq!(reply.payload, Payload { kind: PayloadKind::Text, bytes: Bytes::new() });
+        let reply = parse(&[("x-webpubsub-metadata-Trace", "7")], b"")
+            .unwrap()
+            .reply
+            .unwrap();
+        assert_eq!(
+            reply.payload,
+            Payload {
+                kind: PayloadKind::Text,
+                bytes: Bytes::new()
+            }
+        );
         assert_eq!(reply.metadata.iter().collect::<Vec<_>>(), [("trace", "7")]);
     }
 
     #[test]
     fn the_last_of_duplicate_metadata_headers_wins() {
-        let lines =
-            [("x-webpubsub-metadata-k", "first"), ("x-webpubsub-metadata-k", "a, b"), ("x-other", "c")];
+        let lines = [
+            ("x-webpubsub-metadata-k", "first"),
+            ("x-webpubsub-metadata-k", "a, b"),
+            ("x-other", "c"),
+        ];
         let reply = parse(&lines, b"x").unwrap().reply.unwrap();
         assert_eq!(reply.metadata.iter().collect::<Vec<_>>(), [("k", "a, b")]);
     }
 
     #[test]
     fn metadata_limits_are_enforced() {
-        let (key, value) = (format!("{METADATA_PREFIX}{}", "k".repeat(256)), "v".repeat(1024));
+        let (key, value) = (
+            format!("{METADATA_PREFIX}{}", "k".repeat(256)),
+            "v".repeat(1024),
+        );
         assert!(parse(&[(&key, &value)], b"").is_ok());
         assert_eq!(
             parse(&[(&format!("{key}k"), "v")], b""),
             Err(InvalidResponse::Metadata(MetadataError::Key))
         );
-        assert_eq!(parse(&[(METADATA_PREFIX, "v")], b""), Err(InvalidResponse::Metadata(MetadataError::Key)));
+        assert_eq!(
+            parse(&[(METADATA_PREFIX, "v")], b""),
+            Err(InvalidResponse::Metadata(MetadataError::Key))
+        );
         let long = format!("{value}v");
         let short_key = format!("{METADATA_PREFIX}k");
-        assert_eq!(parse(&[(&short_key, &long)], b""), Err(InvalidResponse::Metadata(MetadataError::Value)));
-        assert_eq!(parse(&[(&short_key, "é")], b""), Err(InvalidResponse::Metadata(MetadataError::Value)));
-        let keys: Vec<String> = (0..8).map(|number| format!("{METADATA_PREFIX}{number}")).collect();
-        let headers: Vec<(&str, &str)> = keys.iter().map(|key| (key.as_str(), value.as_str())).collect();
+        assert_eq!(
+            parse(&[(&short_key, &long)], b""),
+            Err(InvalidResponse::Metadata(MetadataError::Value))
+        );
+        assert_eq!(
+            parse(&[(&short_key, "é")], b""),
+            Err(InvalidResponse::Metadata(MetadataError::Value))
+        );
+        let keys: Vec<String> = (0..8)
+            .map(|number| format!("{METADATA_PREFIX}{number}"))
+            .collect();
+        let headers: Vec<(&str, &str)> = keys
+            .iter()
+            .map(|key| (key.as_str(), value.as_str()))
+            .collect();
         assert!(parse(&headers[..7], b"").is_ok());
-        assert_eq!(parse(&headers, b""), Err(InvalidResponse::Metadata(MetadataError::TooLarge)));
+        assert_eq!(
+            parse(&headers, b""),
+            Err(InvalidResponse::Metadata(MetadataError::TooLarge))
+        );
     }
 
     #[test]
     fn connection_state_is_stored_verbatim_up_to_its_limit() {
         let state = |values: &[&str]| {
-            let lines: Vec<_> = values.iter().map(|value| ("ce-connectionState", *value)).collect();
+            let lines: Vec<_> = values
+                .iter()
+                .map(|value| ("ce-connectionState", *value))
+                .collect();
             parse(&lines, b"").map(|handled| handled.state.map(|HandlerState(bytes)| bytes))
         };
         assert_eq!(state(&[]), Ok(None));
         assert_eq!(state(&[""]), Ok(Some(Bytes::new())));
-        assert_eq!(state(&["a", "e30= é"]), Ok(Some(Bytes::from_static("e30= é".as_bytes()))));
+        assert_eq!(
+            state(&["a", "e30= é"]),
+            Ok(Some(Bytes::from_static("e30= é".as_bytes())))
+        );
         let largest = "s".repeat(STATE_BYTES_MAX);
-        assert_eq!(state(&[&largest]).unwrap().map(|bytes| bytes.len()), Some(STATE_BYTES_MAX));
-        assert_eq!(state(&[&format!("{largest}s")]), Err(InvalidResponse::StateTooLarge));
+        assert_eq!(
+            state(&[&largest]).unwrap().map(|bytes| bytes.len()),
+            Some(STATE_BYTES_MAX)
+        );
+        assert_eq!(
+            state(&[&format!("{largest}s")]),
+            Err(InvalidResponse::StateTooLarge)
+        );
     }
 }

@@ -39,7 +39,11 @@ mod tests {
     use super::super::memory::test_reservation;
     use super::*;
 
-    const DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(5)];
+    const DELAYS: [Duration; 3] = [
+        Duration::from_secs(1),
+        Duration::from_secs(3),
+        Duration::from_secs(5),
+    ];
 
     /// Runs attempts with these results in turn, where `None` is a network error. Returns the last result and
     /// the time of each attempt, in seconds.
@@ -62,23 +66,36 @@ mod tests {
             })
         })
         .await;
-        (result.ok().map(|response| response.status.as_u16()), attempt_seconds)
+        (
+            result.ok().map(|response| response.status.as_u16()),
+            attempt_seconds,
+        )
     }
 
     #[tokio::test(start_paused = true)]
     async fn retryable_failures_are_retried_after_each_delay() {
-        assert_eq!(run(&DELAYS, &[Some(503), Some(503), Some(200)]).await, (Some(200), vec![0, 1, 4]));
+        assert_eq!(
+            run(&DELAYS, &[Some(503), Some(503), Some(200)]).await,
+            (Some(200), vec![0, 1, 4])
+        );
         assert_eq!(
             run(&DELAYS, &[Some(408), None, Some(500), Some(599)]).await,
             (Some(599), vec![0, 1, 4, 9])
         );
-        assert_eq!(run(&DELAYS, &[None, None, None, None]).await, (None, vec![0, 1, 4, 9]));
+        assert_eq!(
+            run(&DELAYS, &[None, None, None, None]).await,
+            (None, vec![0, 1, 4, 9])
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn other_statuses_are_not_retried() {
         for status in [200, 204, 302, 400, 401, 404, 429] {
-            assert_eq!(run(&DELAYS, &[Some(status)]).await, (Some(status), vec![0]), "{status}");
+            assert_eq!(
+                run(&DELAYS, &[Some(status)]).await,
+                (Some(status), vec![0]),
+                "{status}"
+            );
         }
         assert_eq!(run(&[], &[Some(503)]).await, (Some(503), vec![0]));
     }

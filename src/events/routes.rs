@@ -28,7 +28,8 @@ impl Routes {
         let mut clients = ClientCache::default();
         let mut hubs = HashMap::new();
         for (name, hub_config) in &config.hubs {
-            let hub = HubName::new(name).map_err(|_| WebhookConfigError::BadHub { hub: name.clone() })?;
+            let hub =
+                HubName::new(name).map_err(|_| WebhookConfigError::BadHub { hub: name.clone() })?;
             let mut handlers = Vec::new();
             for (index, settings) in hub_config.event_handlers.iter().enumerate() {
                 handlers.push(match previous.find_by_settings(&hub, settings) {
@@ -52,18 +53,31 @@ impl Routes {
             && self.0.iter().all(|(hub, handlers)| {
                 let other_handlers = other.handlers_of(hub);
                 handlers.len() == other_handlers.len()
-                    && handlers.iter().zip(other_handlers).all(|(handler, other)| Arc::ptr_eq(handler, other))
+                    && handlers
+                        .iter()
+                        .zip(other_handlers)
+                        .all(|(handler, other)| Arc::ptr_eq(handler, other))
             })
     }
 
     /// Returns the first handler that accepts the user event `name`.
     pub(super) fn user_event_handler(&self, hub: &HubName, name: &str) -> Option<Arc<Handler>> {
-        self.handlers_of(hub).iter().find(|handler| handler.accepts_user_event(name)).cloned()
+        self.handlers_of(hub)
+            .iter()
+            .find(|handler| handler.accepts_user_event(name))
+            .cloned()
     }
 
     /// Returns the first handler that accepts this system event.
-    pub(super) fn system_event_handler(&self, hub: &HubName, event: SystemEvent) -> Option<Arc<Handler>> {
-        self.handlers_of(hub).iter().find(|handler| handler.accepts_system_event(event)).cloned()
+    pub(super) fn system_event_handler(
+        &self,
+        hub: &HubName,
+        event: SystemEvent,
+    ) -> Option<Arc<Handler>> {
+        self.handlers_of(hub)
+            .iter()
+            .find(|handler| handler.accepts_system_event(event))
+            .cloned()
     }
 
     /// Returns the first handler that accepts this presence event.
@@ -72,7 +86,10 @@ impl Routes {
         hub: &HubName,
         event: &PresenceNotification,
     ) -> Option<Arc<Handler>> {
-        self.handlers_of(hub).iter().find(|handler| handler.accepts_presence_event(event)).cloned()
+        self.handlers_of(hub)
+            .iter()
+            .find(|handler| handler.accepts_presence_event(event))
+            .cloned()
     }
 
     /// Returns true if the hub has at least one handler.
@@ -85,6 +102,8 @@ impl Routes {
     }
 
     fn find_by_settings(&self, hub: &HubName, settings: &EventHandler) -> Option<&Arc<Handler>> {
-        self.handlers_of(hub).iter().find(|handler| handler.has_settings(settings))
+        self.handlers_of(hub)
+            .iter()
+            .find(|handler| handler.has_settings(settings))
     }
 }

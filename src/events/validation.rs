@@ -104,7 +104,10 @@ impl ValidationRequest {
         }
         let origin = self.context.origin.to_str().unwrap_or_default();
         if !is_origin_allowed(&response.headers, origin) {
-            return Err(ValidationError::MissingAllowedOrigin(origin.to_owned(), response.status));
+            return Err(ValidationError::MissingAllowedOrigin(
+                origin.to_owned(),
+                response.status,
+            ));
         }
         Ok(response.status)
     }
@@ -114,27 +117,48 @@ impl ValidationRequest {
             let mut request = Request::new(Bytes::new());
             *request.method_mut() = method.clone();
             *request.uri_mut() = self.uri.clone();
-            request.headers_mut().insert(REQUEST_ORIGIN, self.context.origin.clone());
+            request
+                .headers_mut()
+                .insert(REQUEST_ORIGIN, self.context.origin.clone());
             request.headers_mut().insert(AWPS_VERSION, VERSION);
-            exchange::send(&self.client, request, self.context.memory.response_reservation())
+            exchange::send(
+                &self.client,
+                request,
+                self.context.memory.response_reservation(),
+            )
         };
-        let timed_out =
-            |_| ValidationError::Failed(format!("no response in {} s", VALIDATION_TIMEOUT.as_secs()));
-        let outcome =
-            tokio::time::timeout(VALIDATION_TIMEOUT, send_with_retries(&self.retry_delays, send)).await;
-        outcome.map_err(timed_out)?.map_err(|error| ValidationError::Failed(error.to_string()))
+        let timed_out = |_| {
+            ValidationError::Failed(format!("no response in {} s", VALIDATION_TIMEOUT.as_secs()))
+        };
+        let outcome = tokio::time::timeout(
+            VALIDATION_TIMEOUT,
+            send_with_retries(&self.retry_delays, send),
+        )
+        .await;
+        outcome
+            .map_err(timed_out)?
+            .map_err(|error| ValidationError::Failed(error.to_string()))
     }
 }
 
 /// Returns true if `WebHook-Allowed-Origin` lists `*`, or this gateway's `host` with or without a port.
 /// Values are split at commas, because proxies may join header lines and an origin never contains a comma.
 fn is_origin_allowed(headers: &HeaderMap, host: &str) -> bool {
-    let lines = headers.get_all(ALLOWED_ORIGIN).iter().filter_map(|line| line.to_str().ok());
+    let lines = headers
+        .get_all(ALLOWED_ORIGIN)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
     let is_host = |origin: &str| {
-        let Some((name, port)) = origin.split_at_checked(host.len()) else { return false };
-        name.eq_ignore_ascii_case(host) && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
+        let Some((name, port)) = origin.split_at_checked(host.len()) else {
+            return false;
+        };
+        name.eq_ignore_ascii_case(host)
+            && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
     };
-    lines.flat_map(|line| line.split(',')).map(str::trim).any(|origin| origin == "*" || is_host(origin))
+    lines
+        .flat_map(|line| line.split(','))
+        .map(str::trim)
+        .any(|origin| origin == "*" || is_host(origin))
 }
 
 fn is_port(text: &str) -> bool {
@@ -169,7 +193,10 @@ enum Outcome {
 impl Validator {
     /// Creates a validator that calls `validate` to validate the handler.
     fn new(validate: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
-        Self { validate: Box::new(validate), state: Arc::default() }
+        Self {
+            validate: Box::new(validate),
+            state: Arc::default(),
+        }
     }
 
     /// Returns true if an event may be sent to the handler. That depends on the last completed validation:
@@ -195,7 +222,10 @@ impl Validator {
             }
         };
         // The sender is dropped without a result only if its task panics or the runtime shuts down.
-        result_rx.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
+        result_rx
+            .wait_for(Option::is_some)
+            .await
+            .is_ok_and(|outcome| *outcome == Some(true))
     }
 
     /// Returns a receiver for the result of the validation in flight, and starts one if there is none. The
@@ -250,8 +280,10 @@ mod tests {
 
     impl Fixture {
         fn new(is_allowed: bool) -> Self {
-            let (validations, is_allowed) =
-                (Arc::<AtomicUsize>::default(), Arc::new(AtomicBool::new(is_allowed)));
+            let (validations, is_allowed) = (
+                Arc::<AtomicUsize>::default(),
+                Arc::new(AtomicBool::new(is_allowed)),
+            );
             let (counter, decision) = (Arc::clone(&validations), Arc::clone(&is_allowed));
             let validator = Validator::new(move || {
                 counter.fetch_add(1, Ordering::SeqCst);
@@ -262,7 +294,11 @@ mod tests {
                 }
                 .boxed()
             });
-            Self { validator, validations, is_allowed }
+            Self {
+                validator,
+                validations,
+                is_allowed,
+            }
         }
 
         fn validations(&self) -> usize {
@@ -272,7 +308,10 @@ mod tests {
         /// Returns the validator's decision for one event and the time it took, in milliseconds.
         async fn event(&self) -> (bool, u128) {
             let start = Instant::now();
-            (self.validator.is_allowed().await, start.elapsed().as_millis())
+            (
+                self.validator.is_allowed().await,
+                start.elapsed().as_millis(),
+            )
         }
     }
 
@@ -296,7 +335,10 @@ mod tests {
         let waiting = tokio::time::timeout(Duration::from_millis(10), fixture.event());
         assert!(waiting.await.is_err());
         sleep_ms(1000).await;
-        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 1));
+        assert_eq!(
+            (fixture.event().await, fixture.validations()),
+            ((true, 0), 1)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -304,14 +346,26 @@ mod tests {
         let fixture = Fixture::new(true);
         fixture.event().await;
         sleep_ms(59_999).await;
-        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 1));
+        assert_eq!(
+            (fixture.event().await, fixture.validations()),
+            ((true, 0), 1)
+        );
         sleep_ms(1).await;
-        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 2));
-        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 2));
+        assert_eq!(
+            (fixture.event().await, fixture.validations()),
+            ((true, 0), 2)
+        );
+        assert_eq!(
+            (fixture.event().await, fixture.validations()),
+            ((true, 0), 2)
+        );
         sleep_ms(2000).await;
         fixture.is_allowed.store(false, Ordering::SeqCst);
         sleep_ms(60_000).await;
-        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 3));
+        assert_eq!(
+            (fixture.event().await, fixture.validations()),
+            ((true, 0), 3)
+        );
         sleep_ms(1001).await;
         assert_eq!(fixture.event().await, (false, 0));
     }

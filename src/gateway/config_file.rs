@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::auth::{AccessKeyError, AccessKeys, DEVELOPMENT_KEY};
-use crate::config::{ActiveConfig, Config, ConfigError, Overrides, ReloadOutcome, Secret, read_secret_file};
+use crate::config::{
+    ActiveConfig, Config, ConfigError, Overrides, ReloadOutcome, Secret, read_secret_file,
+};
 use crate::events::{WebhookConfigError, Webhooks};
 use crate::reload::Reloadable;
 use crate::telemetry::{AuditEntry, LogFilter, TelemetryError};
@@ -77,7 +79,9 @@ impl ConfigReloader {
         events: Webhooks,
     ) -> Self {
         Self {
-            was_empty: path.as_ref().is_none_or(|path| path.metadata().is_ok_and(|file| file.len() == 0)),
+            was_empty: path
+                .as_ref()
+                .is_none_or(|path| path.metadata().is_ok_and(|file| file.len() == 0)),
             path,
             overrides,
             secret_files: BTreeSet::new(),
@@ -90,7 +94,9 @@ impl ConfigReloader {
     }
 
     fn read_text(&self) -> Result<String, ConfigError> {
-        self.path.as_deref().map_or(Ok(String::new()), Config::read_file)
+        self.path
+            .as_deref()
+            .map_or(Ok(String::new()), Config::read_file)
     }
 
     fn load(&self, text: &str) -> Result<Config, ConfigError> {
@@ -101,7 +107,11 @@ impl ConfigReloader {
     /// log entry that lists `applied_keys`, the names of the settings that change. Logs those of the
     /// configuration's warnings that the previous one did not have. On error, nothing changes.
     fn activate(&self, config: Config, applied_keys: &[String]) -> Result<(), ReloadError> {
-        let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
+        let primary = config
+            .access_key
+            .as_ref()
+            .ok_or(ReloadError::NoAccessKey)?
+            .expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
         if !config.is_key_public && [Some(primary), secondary].contains(&Some(DEVELOPMENT_KEY)) {
             return Err(ReloadError::DevelopmentKey);
@@ -110,13 +120,24 @@ impl ConfigReloader {
         let filter = LogFilter::parse(&config.log)?;
         let previous_warnings = self.active_config.get().warnings();
         // This is the last step that can fail, and the first that changes something.
-        self.events.reload_with(&config, || self.active_config.set(config.clone()))?;
+        self.events
+            .reload_with(&config, || self.active_config.set(config.clone()))?;
         self.access_keys.replace(&access_keys);
         // Write the audit entry before the log filter changes, so that a reload that disables the audit log
         // is still audited.
-        AuditEntry::start("configuration file", None, "reload", applied_keys.join(", ")).succeeded();
+        AuditEntry::start(
+            "configuration file",
+            None,
+            "reload",
+            applied_keys.join(", "),
+        )
+        .succeeded();
         filter.install();
-        for warning in config.warnings().iter().filter(|warning| !previous_warnings.contains(warning)) {
+        for warning in config
+            .warnings()
+            .iter()
+            .filter(|warning| !previous_warnings.contains(warning))
+        {
             tracing::warn!("{warning}");
         }
         Ok(())
@@ -130,12 +151,18 @@ impl Reloadable for ConfigReloader {
 
     fn read(&self) -> Result<Self::Contents, ReloadError> {
         // Ignore unreadable secret files here. `apply` fails if the new configuration still names one.
-        let secrets = self.secret_files.iter().map(|path| read_secret_file(path).unwrap_or_default());
+        let secrets = self
+            .secret_files
+            .iter()
+            .map(|path| read_secret_file(path).unwrap_or_default());
         Ok((self.read_text()?, secrets.collect()))
     }
 
     fn file_bytes((text, secrets): &Self::Contents) -> Vec<&[u8]> {
-        std::iter::once(text).chain(secrets).map(String::as_bytes).collect()
+        std::iter::once(text)
+            .chain(secrets)
+            .map(String::as_bytes)
+            .collect()
     }
 
     fn apply(&mut self, (text, _): Self::Contents) -> Result<bool, ReloadError> {
@@ -144,8 +171,11 @@ impl Reloadable for ConfigReloader {
         }
         let new_config = self.load(&text)?;
         let secret_files = new_config.flatten()?.secret_files();
-        let ReloadOutcome { config, applied_keys, restart_keys } =
-            self.active_config.get().reload(new_config.clone())?;
+        let ReloadOutcome {
+            config,
+            applied_keys,
+            restart_keys,
+        } = self.active_config.get().reload(new_config.clone())?;
         if !applied_keys.is_empty() {
             std::thread::sleep(DEBOUNCE);
             if self.load(&self.read_text()?)? != new_config {
@@ -153,8 +183,13 @@ impl Reloadable for ConfigReloader {
             }
             self.activate(config, &applied_keys)?;
         }
-        if !restart_keys.is_empty() && (restart_keys != self.restart_keys || !applied_keys.is_empty()) {
-            tracing::warn!(keys = restart_keys.join(", "), "these changes need a restart");
+        if !restart_keys.is_empty()
+            && (restart_keys != self.restart_keys || !applied_keys.is_empty())
+        {
+            tracing::warn!(
+                keys = restart_keys.join(", "),
+                "these changes need a restart"
+            );
         }
         self.was_empty = text.is_empty();
         (self.secret_files, self.applied_keys, self.restart_keys) =
@@ -163,7 +198,10 @@ impl Reloadable for ConfigReloader {
     }
 
     fn log_applied(&self) {
-        tracing::info!(keys = self.applied_keys.join(", "), "configuration reloaded");
+        tracing::info!(
+            keys = self.applied_keys.join(", "),
+            "configuration reloaded"
+        );
     }
 
     fn log_refused(&self, error: &ReloadError) {

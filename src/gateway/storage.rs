@@ -28,7 +28,12 @@ impl Storage {
     /// Wraps `store` with a random reconnection secret. Sessions can be resumed only on gateways that use the
     /// returned `Storage` or a clone of it.
     pub fn new(store: Arc<dyn Store>) -> Self {
-        Self { store, reconnection_secret: rand::random(), directory: None, disk_store: None }
+        Self {
+            store,
+            reconnection_secret: rand::random(),
+            directory: None,
+            disk_store: None,
+        }
     }
 
     /// Opens the configured store. The reconnection secret is derived from the secret in the configuration if
@@ -47,14 +52,23 @@ impl Storage {
                 }
                 (store.clone(), Some(store))
             }
-            ConfiguredStore::Nats => (Arc::new(NatsStore::connect(nats_settings(config), boot).await?), None),
+            ConfiguredStore::Nats => (
+                Arc::new(NatsStore::connect(nats_settings(config), boot).await?),
+                None,
+            ),
         };
         let reconnection_secret = match &config.reconnection_secret {
             Some(secret) => Sha256::digest(secret.expose()).into(),
             None => store.secret().await?,
         };
         let directory = disk_store.is_some().then(|| config.data_dir.clone());
-        Self { store, reconnection_secret, directory, disk_store }.with_faults()
+        Self {
+            store,
+            reconnection_secret,
+            directory,
+            disk_store,
+        }
+        .with_faults()
     }
 
     #[cfg(not(feature = "fault-injection"))]
@@ -82,7 +96,10 @@ pub fn nats_settings(config: &Config) -> NatsSettings {
         credentials: config.nats_credentials.clone(),
         user_and_password: config.nats_user.clone().zip(config.nats_password.clone()),
         tls_ca: config.nats_tls_ca.clone(),
-        tls_cert_and_key: config.nats_tls_cert.clone().zip(config.nats_tls_key.clone()),
+        tls_cert_and_key: config
+            .nats_tls_cert
+            .clone()
+            .zip(config.nats_tls_key.clone()),
         replicas: config.nats_replicas,
         allow_single_replica: config.allow_single_replica,
         prefix: config.nats_prefix.clone(),

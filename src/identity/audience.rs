@@ -11,7 +11,10 @@ use crate::config::Oidc;
 /// other services.
 pub(super) fn check(settings: &Oidc, claims: &IssuedClaims) -> Result<(), TokenError> {
     let is_known_client = |id: &str| settings.client_ids.iter().any(|known| known == id);
-    match claims.audiences().map(|mut audiences| audiences.any(|aud| settings.has_audience(aud))) {
+    match claims
+        .audiences()
+        .map(|mut audiences| audiences.any(|aud| settings.has_audience(aud)))
+    {
         Some(true) => {}
         Some(false) if settings.audiences.is_empty() => return Err(TokenError::UnexpectedAudience),
         Some(false) => {
@@ -21,7 +24,11 @@ pub(super) fn check(settings: &Oidc, claims: &IssuedClaims) -> Result<(), TokenE
         None if claims.client_id().is_some_and(is_known_client) => {}
         None => return Err(TokenError::NoAudience),
     }
-    match settings.required_claims.iter().find(|(name, value)| !claims.contains(name, value)) {
+    match settings
+        .required_claims
+        .iter()
+        .find(|(name, value)| !claims.contains(name, value))
+    {
         Some((name, _)) => Err(TokenError::RequiredClaim(name.as_str().into())),
         None => Ok(()),
     }

@@ -90,7 +90,12 @@ impl Right {
             ]
             .iter()
             .any(|right| right.is_granted_by(claimed_right)),
-            _ => claimed_right.strip_prefix(AZURE_PREFIX).unwrap_or(claimed_right) == self.name(),
+            _ => {
+                claimed_right
+                    .strip_prefix(AZURE_PREFIX)
+                    .unwrap_or(claimed_right)
+                    == self.name()
+            }
         }
     }
 }
@@ -130,8 +135,14 @@ impl Caller {
         Self(Credential::AccessKey(key))
     }
 
-    pub(super) fn from_issued_claims(settings: &Oidc, claims: &IssuedClaims) -> Result<Self, TokenError> {
-        let (claim, prefix) = (settings.rights_claim.as_str(), settings.rights_prefix.as_deref());
+    pub(super) fn from_issued_claims(
+        settings: &Oidc,
+        claims: &IssuedClaims,
+    ) -> Result<Self, TokenError> {
+        let (claim, prefix) = (
+            settings.rights_claim.as_str(),
+            settings.rights_prefix.as_deref(),
+        );
         let rights = claims.list_with_prefix(claim, prefix);
         if rights.is_empty() {
             tracing::debug!(rights_claim = claim, rights_prefix = prefix, %claims, "an issuer's token lists no rights");
@@ -177,7 +188,11 @@ impl Caller {
             }
             Credential::IssuedToken { rights, .. } if rights.iter().any(grants_right) => Ok(()),
             Credential::IssuedToken { rights, .. } => {
-                tracing::debug!(needed = right.name(), ?rights, "an issuer's token lacks a right");
+                tracing::debug!(
+                    needed = right.name(),
+                    ?rights,
+                    "an issuer's token lacks a right"
+                );
                 Err(Forbidden::Right(right))
             }
         }
@@ -212,8 +227,10 @@ impl AllowedHubs {
     }
 
     pub(super) fn contains(&self, hub: &str) -> bool {
-        let contains_hub =
-            |hubs: &[String]| hubs.iter().any(|entry| entry == "*" || entry.eq_ignore_ascii_case(hub));
+        let contains_hub = |hubs: &[String]| {
+            hubs.iter()
+                .any(|entry| entry == "*" || entry.eq_ignore_ascii_case(hub))
+        };
         contains_hub(&self.configured) && self.claimed.as_deref().is_none_or(contains_hub)
     }
 }

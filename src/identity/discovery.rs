@@ -14,7 +14,10 @@ use crate::config::{KeySource, Oidc};
 use crate::http::{FetchError, HttpClient, Limits};
 
 /// The limits of a request for the discovery document or the key set.
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 256 * 1024 };
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(10),
+    body_bytes_max: 256 * 1024,
+};
 
 /// An error fetching an issuer's keys. In the messages, "its" refers to the issuer. The `&str` of a variant
 /// names the document that was requested, and the `String` is the origin that it was requested from.
@@ -26,7 +29,9 @@ pub(super) enum DiscoveryError {
     Status(&'static str, StatusCode, String),
     #[error("its discovery document is not JSON with issuer and jwks_uri")]
     BadDocument,
-    #[error("its discovery document names the issuer {0:.256}: the configured issuer must match exactly")]
+    #[error(
+        "its discovery document names the issuer {0:.256}: the configured issuer must match exactly"
+    )]
     IssuerMismatch(String),
     #[error("its jwks_uri must be https, without a user: set jwks_url, or allow_insecure_http")]
     InsecureJwksUri,
@@ -64,7 +69,9 @@ impl Discovery {
         let Document { issuer, jwks_uri } =
             serde_json::from_slice(&document).map_err(|_| DiscoveryError::BadDocument)?;
         if issuer != settings.issuer {
-            return Err(DiscoveryError::IssuerMismatch(issuer.escape_debug().to_string()));
+            return Err(DiscoveryError::IssuerMismatch(
+                issuer.escape_debug().to_string(),
+            ));
         }
         let is_downgrade = url.scheme() == "https" && jwks_uri.scheme() != "https";
         if !settings.may_fetch(&jwks_uri) || (is_downgrade && !settings.allow_insecure_http) {
@@ -83,7 +90,11 @@ impl Discovery {
             .header(USER_AGENT, "oncewire")
             .body(Bytes::new())
             .map_err(|_| fetch_error(FetchError::BadUrl))?;
-        let response = self.client.fetch(request, LIMITS).await.map_err(fetch_error)?;
+        let response = self
+            .client
+            .fetch(request, LIMITS)
+            .await
+            .map_err(fetch_error)?;
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
             status => Err(DiscoveryError::Status(resource, status, origin())),

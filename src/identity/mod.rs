@@ -16,8 +16,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use crate::auth::{
-    AccessKeyError, AccessKeys, ClientAudience, ClientClaims, IssuedClaims, IssuedToken, RestAudience,
-    TokenError,
+    AccessKeyError, AccessKeys, ClientAudience, ClientClaims, IssuedClaims, IssuedToken,
+    RestAudience, TokenError,
 };
 use crate::config::{Config, Oidc, TokenUse};
 use crate::http::{ClientCache, ClientError};
@@ -68,7 +68,11 @@ struct Issuer {
 impl From<AccessKeys> for Authenticator {
     /// Accepts only tokens that are signed with these keys.
     fn from(local_keys: AccessKeys) -> Self {
-        Self { local_keys, local_auth: true, issuers: Arc::default() }
+        Self {
+            local_keys,
+            local_auth: true,
+            issuers: Arc::default(),
+        }
     }
 }
 
@@ -91,7 +95,9 @@ impl Authenticator {
         let mut clients = ClientCache::default();
         let mut issuers = Vec::new();
         for (index, settings) in config.oidc.iter().enumerate() {
-            let source = settings.key_source().ok_or(AuthenticatorError::BadIssuer(index))?;
+            let source = settings
+                .key_source()
+                .ok_or(AuthenticatorError::BadIssuer(index))?;
             // Ask for an HTTP client with TLS even if the URL is `http`, because a discovery document may
             // name a key set on `https`. For an `http` URL, do without TLS if the system has no CA
             // certificates.
@@ -108,15 +114,27 @@ impl Authenticator {
                 keys: KeyCache::new(settings, KEY_WAITERS_MAX / config.oidc.len()),
             });
         }
-        let local_keys =
-            if config.local_auth { access_keys } else { AccessKeys::derive(reconnection_secret)? };
-        Ok(Self { local_keys, local_auth: config.local_auth, issuers: issuers.into() })
+        let local_keys = if config.local_auth {
+            access_keys
+        } else {
+            AccessKeys::derive(reconnection_secret)?
+        };
+        Ok(Self {
+            local_keys,
+            local_auth: config.local_auth,
+            issuers: issuers.into(),
+        })
     }
 
     /// Fetches and refreshes the keys of all issuers until the future is dropped.
     pub async fn fetch_keys(self, counters: Arc<Counters>) {
         let mut refresh_loops = Vec::new();
-        for Issuer { settings, discovery, keys } in self.issuers.iter() {
+        for Issuer {
+            settings,
+            discovery,
+            keys,
+        } in self.issuers.iter()
+        {
             refresh_loops.push(keys.refresh_loop(|| discovery.fetch(settings), &counters));
         }
         join_all(refresh_loops).await;
@@ -138,11 +156,16 @@ impl Authenticator {
         audience: &RestAudience<'_>,
         now_unix_seconds: u64,
     ) -> Result<Caller, TokenError> {
-        match self.verify_issued_token(token, TokenUse::Rest, now_unix_seconds).await? {
+        match self
+            .verify_issued_token(token, TokenUse::Rest, now_unix_seconds)
+            .await?
+        {
             Some((settings, claims)) => Caller::from_issued_claims(settings, &claims),
             None if !self.local_auth => Err(TokenError::LocalAuthOff),
             None => {
-                let key = self.local_keys.verify_rest_token(token, audience, now_unix_seconds)?;
+                let key = self
+                    .local_keys
+                    .verify_rest_token(token, audience, now_unix_seconds)?;
                 Ok(Caller::from_access_key(key))
             }
         }
@@ -159,10 +182,14 @@ impl Authenticator {
         audience: &ClientAudience<'_>,
         now_unix_seconds: u64,
     ) -> Result<ClientClaims, TokenError> {
-        let Some((settings, claims)) =
-            self.verify_issued_token(token, TokenUse::Clients, now_unix_seconds).await?
+        let Some((settings, claims)) = self
+            .verify_issued_token(token, TokenUse::Clients, now_unix_seconds)
+            .await?
         else {
-            return match self.local_keys.verify_client_token(token, audience, now_unix_seconds) {
+            return match self
+                .local_keys
+                .verify_client_token(token, audience, now_unix_seconds)
+            {
                 Err(TokenError::BadSignature) if !self.local_auth => Err(TokenError::LocalAuthOff),
                 verified => verified,
             };
@@ -195,16 +222,20 @@ impl Authenticator {
         if self.issuers.is_empty() {
             return Ok(None);
         }
-        let Some(token) = IssuedToken::parse(token)? else { return Ok(None) };
-        let (settings, claims) =
-            self.verify_signature(&token, token_use, now_unix_seconds).await.inspect_err(|error| {
+        let Some(token) = IssuedToken::parse(token)? else {
+            return Ok(None);
+        };
+        let (settings, claims) = self
+            .verify_signature(&token, token_use, now_unix_seconds)
+            .await
+            .inspect_err(|error| {
                 tracing::debug!(%error, header = %token, "an issuer's token is refused");
             })?;
-        audience::check(settings, &claims).and_then(|()| claims.user(&settings.user_claim)).inspect_err(
-            |error| {
+        audience::check(settings, &claims)
+            .and_then(|()| claims.user(&settings.user_claim))
+            .inspect_err(|error| {
                 tracing::debug!(%error, header = %token, %claims, "an issuer's token is refused");
-            },
-        )?;
+            })?;
         Ok(Some((settings, claims)))
     }
 

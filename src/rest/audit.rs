@@ -43,7 +43,9 @@ impl RequestAudit {
             | OperationKind::ReadHistory
             | OperationKind::ListConnections => return,
             OperationKind::Close => ("close", &["excluded"]),
-            OperationKind::AddToGroup | OperationKind::BulkAddToGroups => ("add_to_group", &["rewind"]),
+            OperationKind::AddToGroup | OperationKind::BulkAddToGroups => {
+                ("add_to_group", &["rewind"])
+            }
             OperationKind::RemoveFromGroup
             | OperationKind::RemoveFromAllGroups
             | OperationKind::BulkRemoveFromGroups => ("remove_from_group", &[]),
@@ -54,14 +56,22 @@ impl RequestAudit {
             OperationKind::RemoveProducer => ("remove_producer", &[]),
             OperationKind::PutSubscription => ("put_subscription", &[]),
             OperationKind::DeleteSubscription => ("delete_subscription", &[]),
-            OperationKind::GenerateToken => {
-                ("generate_token", &["userId", "minutesToExpire", "role", "group"])
-            }
+            OperationKind::GenerateToken => (
+                "generate_token",
+                &["userId", "minutesToExpire", "role", "group"],
+            ),
         };
-        let peer = head.extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.ip());
+        let peer = head
+            .extensions
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|peer| peer.ip());
         let audit = AuditEntry::start(actor, peer, action, head.uri.path());
         self.0 = Some(if is_routine { audit.routine() } else { audit });
-        self.set_details(parameters.iter().flat_map(|name| query.get_all(name).map(|value| (*name, value))));
+        self.set_details(
+            parameters
+                .iter()
+                .flat_map(|name| query.get_all(name).map(|value| (*name, value))),
+        );
     }
 
     /// Sets the entry's details to the filter and the groups of an `:addToGroups` or `:removeFromGroups`
@@ -83,8 +93,9 @@ impl RequestAudit {
     /// Sets the details, formatted as a query string. Only `&` is escaped, which keeps the pairs apart
     /// without inflating the entry.
     pub(super) fn set_details<'a>(&mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) {
-        let pairs: Vec<_> =
-            pairs.map(|(name, value)| format!("{name}={}", value.replace('&', "%26"))).collect();
+        let pairs: Vec<_> = pairs
+            .map(|(name, value)| format!("{name}={}", value.replace('&', "%26")))
+            .collect();
         if let Some(audit) = self.0.as_mut().filter(|_| !pairs.is_empty()) {
             audit.set_details(pairs.join("&"));
         }

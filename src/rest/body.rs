@@ -17,7 +17,9 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use mime::Mime;
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
-use oncewire_protocol::wire::{GroupName, HubName, Metadata, MetadataBuilder, Payload, PayloadKind};
+use oncewire_protocol::wire::{
+    GroupName, HubName, Metadata, MetadataBuilder, Payload, PayloadKind,
+};
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -42,13 +44,19 @@ impl MediaType {
     /// Parses `Content-Type`. A missing header means binary, and so does an empty one, which the Java server
     /// SDK sends.
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, RestError> {
-        let mut values = headers.get_all(CONTENT_TYPE).iter().filter(|value| !is_blank(value));
+        let mut values = headers
+            .get_all(CONTENT_TYPE)
+            .iter()
+            .filter(|value| !is_blank(value));
         let value = match (values.next(), values.next()) {
             (None, _) => return Ok(Self::Binary),
             (Some(value), None) => value,
             (Some(_), Some(_)) => return Err(RestError::unsupported_media_type()),
         };
-        let media = value.to_str().ok().and_then(|text| text.parse::<Mime>().ok());
+        let media = value
+            .to_str()
+            .ok()
+            .and_then(|text| text.parse::<Mime>().ok());
         let media = media.ok_or_else(RestError::unsupported_media_type)?;
         let charset = match media.get_param(mime::CHARSET) {
             None => UTF_8,
@@ -66,15 +74,24 @@ impl MediaType {
     /// Validates a body and converts it to a message payload. Text and JSON are transcoded to UTF-8.
     pub(super) fn into_payload(self, body: Bytes) -> Result<Payload, RestError> {
         match self {
-            Self::Binary => Ok(Payload { kind: PayloadKind::Binary, bytes: body }),
+            Self::Binary => Ok(Payload {
+                kind: PayloadKind::Binary,
+                bytes: body,
+            }),
             Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
-            Self::Json(charset) => Payload::json(json_to_utf8(charset, body)?).ok_or_else(invalid_json),
+            Self::Json(charset) => {
+                Payload::json(json_to_utf8(charset, body)?).ok_or_else(invalid_json)
+            }
         }
     }
 
     /// Returns the charset of a body that must be JSON. Fails for another media type.
     pub(super) fn json_charset(self) -> Result<&'static Encoding, RestError> {
-        if let Self::Json(charset) = self { Ok(charset) } else { Err(RestError::unsupported_media_type()) }
+        if let Self::Json(charset) = self {
+            Ok(charset)
+        } else {
+            Err(RestError::unsupported_media_type())
+        }
     }
 }
 
@@ -86,7 +103,10 @@ fn checked_json(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestEr
 }
 
 fn invalid_text() -> RestError {
-    RestError::bad_request("Request", "The request body is not valid text of its charset.")
+    RestError::bad_request(
+        "Request",
+        "The request body is not valid text of its charset.",
+    )
 }
 
 fn invalid_json() -> RestError {
@@ -101,7 +121,11 @@ pub(super) fn is_blank(value: &HeaderValue) -> bool {
 /// Transcodes a JSON body to UTF-8 and strips the byte order mark that some applications add.
 fn json_to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
     let text = to_utf8(charset, body)?;
-    Ok(if text.starts_with(BYTE_ORDER_MARK) { text.slice(BYTE_ORDER_MARK.len()..) } else { text })
+    Ok(if text.starts_with(BYTE_ORDER_MARK) {
+        text.slice(BYTE_ORDER_MARK.len()..)
+    } else {
+        text
+    })
 }
 
 fn to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
@@ -119,7 +143,11 @@ fn check_not_encoded(headers: &HeaderMap) -> Result<(), RestError> {
         value.is_empty() || value.eq_ignore_ascii_case(b"identity")
     };
     let is_plain = headers.get_all(CONTENT_ENCODING).iter().all(is_identity);
-    if is_plain { Ok(()) } else { Err(RestError::unsupported_content_encoding()) }
+    if is_plain {
+        Ok(())
+    } else {
+        Err(RestError::unsupported_content_encoding())
+    }
 }
 
 /// Reads a body of at most `bytes_max` bytes, with or without `Content-Length`. It is charged to the memory
@@ -136,13 +164,18 @@ pub(super) async fn read(
     let mut collected = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| read_error(&*error, bytes_max))?;
-        let Ok(data) = frame.into_data() else { continue };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         // Copy even a body of one frame. The frame is a slice of the connection's read buffer, all of which
         // would stay allocated for as long as the message is kept.
         collected.extend_from_slice(&data);
         charge.grow_to(collected.capacity())?;
     }
-    Ok(ChargedBody { bytes: collected.freeze(), charge })
+    Ok(ChargedBody {
+        bytes: collected.freeze(),
+        charge,
+    })
 }
 
 /// A request body and its charge to the memory budget.
@@ -159,14 +192,17 @@ impl ChargedBody {
         charset: &'static Encoding,
         size_factor: usize,
     ) -> Result<Bytes, RestError> {
-        self.charge.grow_to(self.bytes.len().saturating_mul(1 + size_factor))?;
+        self.charge
+            .grow_to(self.bytes.len().saturating_mul(1 + size_factor))?;
         checked_json(charset, self.bytes.clone())
     }
 }
 
 /// Deserializes a JSON object. serde alone would also accept an array of the field values.
 pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> {
-    serde_json::from_slice(json).ok().filter(|_| json.trim_ascii_start().starts_with(b"{"))
+    serde_json::from_slice(json)
+        .ok()
+        .filter(|_| json.trim_ascii_start().starts_with(b"{"))
 }
 
 /// Like [`parse_object`], but returns an error message, which names the property that is unknown, missing or
@@ -175,11 +211,15 @@ pub(super) fn parse_fields<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, 
     if !json.trim_ascii_start().starts_with(b"{") {
         return Err("expected a JSON object".to_owned());
     }
-    serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(json)).map_err(|error| {
-        // Leave out the line and column, which are misleading if `json` is only a part of the body.
-        let text = error.to_string();
-        text.rsplit_once(" at line ").map_or(text.as_str(), |(reason, _)| reason).to_owned()
-    })
+    serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(json)).map_err(
+        |error| {
+            // Leave out the line and column, which are misleading if `json` is only a part of the body.
+            let text = error.to_string();
+            text.rsplit_once(" at line ")
+                .map_or(text.as_str(), |(reason, _)| reason)
+                .to_owned()
+        },
+    )
 }
 
 fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
@@ -200,7 +240,11 @@ impl MemoryCharge {
     /// Returns a charge of zero bytes. The budget tracks usage by account, and all REST requests to `hub`
     /// share the application's account.
     pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
-        Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
+        Self(PartialCharge::new(
+            budget,
+            Account::application(HubId::of(hub)),
+            None,
+        ))
     }
 
     /// Sets the charge to `bytes`. To make space, this may abort WebSocket messages that have only partly
@@ -210,7 +254,11 @@ impl MemoryCharge {
     /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. Even then, `bytes` stays
     /// charged until this value is dropped.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), RestError> {
-        if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES { Ok(()) } else { Err(RestError::out_of_memory()) }
+        if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES {
+            Ok(())
+        } else {
+            Err(RestError::out_of_memory())
+        }
     }
 }
 
@@ -221,17 +269,27 @@ impl MemoryCharge {
 /// included. Otherwise the ids `a,1` and `b,1` would both become `1`, and one message would be dropped as a
 /// duplicate of the other.
 pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Metadata, RestError> {
-    let invalid =
-        |reason: &str| RestError::bad_request("Request", format!("Invalid message metadata: {reason}."));
+    let invalid = |reason: &str| {
+        RestError::bad_request("Request", format!("Invalid message metadata: {reason}."))
+    };
     let mut metadata = MetadataBuilder::default();
     for name in headers.keys() {
-        let Some(key) = name.as_str().strip_prefix(METADATA_PREFIX) else { continue };
+        let Some(key) = name.as_str().strip_prefix(METADATA_PREFIX) else {
+            continue;
+        };
         let value = headers.get_all(name).iter().next_back();
-        let value =
-            value.and_then(|value| value.to_str().ok()).ok_or_else(|| invalid("a value is not ASCII"))?;
+        let value = value
+            .and_then(|value| value.to_str().ok())
+            .ok_or_else(|| invalid("a value is not ASCII"))?;
         let is_id = id_key.is_some_and(|id_key| id_key.eq_ignore_ascii_case(key));
-        let value = if is_id { value } else { value.rsplit(',').next().unwrap_or_default() };
-        metadata.insert(key, value.trim()).map_err(|error| invalid(&error.to_string()))?;
+        let value = if is_id {
+            value
+        } else {
+            value.rsplit(',').next().unwrap_or_default()
+        };
+        metadata
+            .insert(key, value.trim())
+            .map_err(|error| invalid(&error.to_string()))?;
     }
     Ok(metadata.build())
 }
@@ -239,9 +297,9 @@ pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Meta
 /// Returns true if a metadata header contains a comma. If none does, the `id_key` argument of `metadata`
 /// makes no difference, so the caller need not look it up.
 pub(super) fn has_metadata_list(headers: &HeaderMap) -> bool {
-    headers
-        .iter()
-        .any(|(name, value)| name.as_str().starts_with(METADATA_PREFIX) && value.as_bytes().contains(&b','))
+    headers.iter().any(|(name, value)| {
+        name.as_str().starts_with(METADATA_PREFIX) && value.as_bytes().contains(&b',')
+    })
 }
 
 /// The body of `:addToGroups` or `:removeFromGroups`: the groups, and a filter that selects connections.
@@ -273,7 +331,10 @@ pub(super) struct CappedList<T, const MAX: usize> {
 
 impl<T, const MAX: usize> Default for CappedList<T, MAX> {
     fn default() -> Self {
-        Self { stored: Vec::new(), count: 0 }
+        Self {
+            stored: Vec::new(),
+            count: 0,
+        }
     }
 }
 
@@ -288,10 +349,15 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList
                 f.write_str("a list")
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(
+                self,
+                mut elements: A,
+            ) -> Result<Self::Value, A::Error> {
                 let mut list = CappedList::default();
                 while list.count < MAX {
-                    let Some(element) = elements.next_element()? else { return Ok(list) };
+                    let Some(element) = elements.next_element()? else {
+                        return Ok(list);
+                    };
                     list.stored.push(element);
                     list.count += 1;
                 }
@@ -308,7 +374,10 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList
 
 impl BulkChange {
     /// Parses the body of a bulk operation. The content type must be JSON.
-    pub(super) fn from_body(charset: &'static Encoding, body: &mut ChargedBody) -> Result<Self, RestError> {
+    pub(super) fn from_body(
+        charset: &'static Encoding,
+        body: &mut ChargedBody,
+    ) -> Result<Self, RestError> {
         Self::parse(&body.json(charset, NAMES_SIZE_FACTOR)?)
     }
 
@@ -319,15 +388,26 @@ impl BulkChange {
             RestError::bad_request("Request", message)
         })?;
         if groups.count == 0 {
-            return Err(RestError::bad_request("groups", "At least one group is required."));
+            return Err(RestError::bad_request(
+                "groups",
+                "At least one group is required.",
+            ));
         }
         if groups.count > GROUPS_PER_REQUEST_MAX {
             let message = format!("A request may name {GROUPS_PER_REQUEST_MAX} groups at most.");
             return Err(RestError::bad_request("groups", message));
         }
-        let groups = groups.stored.iter().map(|name| route::parse_group_name("groups", name));
-        let filter = filter.filter(|text| !text.is_empty()).map(|text| query::parse_filter(&text));
-        Ok(Self { groups: groups.collect::<Result<_, _>>()?, filter: filter.transpose()? })
+        let groups = groups
+            .stored
+            .iter()
+            .map(|name| route::parse_group_name("groups", name));
+        let filter = filter
+            .filter(|text| !text.is_empty())
+            .map(|text| query::parse_filter(&text));
+        Ok(Self {
+            groups: groups.collect::<Result<_, _>>()?,
+            filter: filter.transpose()?,
+        })
     }
 }
 
@@ -340,25 +420,42 @@ mod tests {
     }
 
     fn media(content_type: &str) -> Result<MediaType, u16> {
-        let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_str(content_type).unwrap())]);
+        let headers =
+            HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_str(content_type).unwrap())]);
         MediaType::from_headers(&headers).map_err(|error| error.status.as_u16())
     }
 
     #[tokio::test]
     async fn a_body_does_not_keep_the_read_buffer_allocated() {
-        let (buffer, budget) = (Bytes::from(vec![b'x'; 8_192]), Arc::new(MemoryBudget::new(usize::MAX)));
+        let (buffer, budget) = (
+            Bytes::from(vec![b'x'; 8_192]),
+            Arc::new(MemoryBudget::new(usize::MAX)),
+        );
         let charge = MemoryCharge::new(&budget, &HubName::new("chat").unwrap());
-        let body = read(&HeaderMap::new(), Body::from(buffer.slice(..5)), 100, charge).await.unwrap();
+        let body = read(
+            &HeaderMap::new(),
+            Body::from(buffer.slice(..5)),
+            100,
+            charge,
+        )
+        .await
+        .unwrap();
         assert!(body.bytes == "xxxxx" && buffer.is_unique());
     }
 
     #[test]
     fn the_content_type_determines_the_media_type() {
-        assert_eq!(MediaType::from_headers(&HeaderMap::new()).unwrap(), MediaType::Binary);
+        assert_eq!(
+            MediaType::from_headers(&HeaderMap::new()).unwrap(),
+            MediaType::Binary
+        );
         for (content_type, expected) in [
             ("text/plain", Ok(MediaType::Text(UTF_8))),
             ("Text/Plain; charset=UTF-8", Ok(MediaType::Text(UTF_8))),
-            ("text/plain;charset=\"utf-16le\"", Ok(MediaType::Text(encoding_rs::UTF_16LE))),
+            (
+                "text/plain;charset=\"utf-16le\"",
+                Ok(MediaType::Text(encoding_rs::UTF_16LE)),
+            ),
             ("application/json", Ok(MediaType::Json(UTF_8))),
             ("application/octet-stream", Ok(MediaType::Binary)),
             ("text/html", Err(415)),
@@ -381,31 +478,62 @@ mod tests {
         for empty in ["", " ", "\t "] {
             assert_eq!(media(empty), Ok(MediaType::Binary), "{empty:?}");
         }
-        let values = ["", "text/plain"].map(|value| (CONTENT_TYPE, HeaderValue::from_static(value)));
+        let values =
+            ["", "text/plain"].map(|value| (CONTENT_TYPE, HeaderValue::from_static(value)));
         let mut headers = HeaderMap::new();
         for (name, value) in values {
             headers.append(name, value);
         }
-        assert_eq!(MediaType::from_headers(&headers).unwrap(), MediaType::Text(UTF_8));
+        assert_eq!(
+            MediaType::from_headers(&headers).unwrap(),
+            MediaType::Text(UTF_8)
+        );
         headers.append(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-        assert_eq!(MediaType::from_headers(&headers).unwrap_err().status.as_u16(), 415);
+        assert_eq!(
+            MediaType::from_headers(&headers)
+                .unwrap_err()
+                .status
+                .as_u16(),
+            415
+        );
     }
 
     #[test]
     fn a_byte_order_mark_before_json_is_stripped() {
         let payload = |charset, body: &'static [u8]| {
             let payload = MediaType::Json(charset).into_payload(Bytes::from_static(body));
-            payload.map(|payload| payload.bytes.to_vec()).map_err(|error| error.status.as_u16())
+            payload
+                .map(|payload| payload.bytes.to_vec())
+                .map_err(|error| error.status.as_u16())
         };
-        assert_eq!(payload(UTF_8, b"\xEF\xBB\xBF{\"n\": 1.0}"), Ok(b"{\"n\": 1.0}".to_vec()));
-        assert_eq!(payload(encoding_rs::UTF_16LE, b"\xFF\xFE1\0"), Ok(b"1".to_vec()));
-        for bad in [&b"\xEF\xBB\xBF"[..], b"\xEF\xBB\xBF\xEF\xBB\xBF1", b"1\xEF\xBB\xBF", b"\xEF\xBB1"] {
+        assert_eq!(
+            payload(UTF_8, b"\xEF\xBB\xBF{\"n\": 1.0}"),
+            Ok(b"{\"n\": 1.0}".to_vec())
+        );
+        assert_eq!(
+            payload(encoding_rs::UTF_16LE, b"\xFF\xFE1\0"),
+            Ok(b"1".to_vec())
+        );
+        for bad in [
+            &b"\xEF\xBB\xBF"[..],
+            b"\xEF\xBB\xBF\xEF\xBB\xBF1",
+            b"1\xEF\xBB\xBF",
+            b"\xEF\xBB1",
+        ] {
             assert_eq!(payload(UTF_8, bad), Err(400), "{bad:?}");
         }
         let bulk = "\u{FEFF}{\"groups\":[\"g\"]}".as_bytes();
-        assert_eq!(parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(bulk)).unwrap().groups.len(), 1);
+        assert_eq!(
+            parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(bulk))
+                .unwrap()
+                .groups
+                .len(),
+            1
+        );
         // Plain text keeps its byte order mark.
-        let text = MediaType::Text(UTF_8).into_payload(Bytes::from_static("\u{FEFF}hi".as_bytes())).unwrap();
+        let text = MediaType::Text(UTF_8)
+            .into_payload(Bytes::from_static("\u{FEFF}hi".as_bytes()))
+            .unwrap();
         assert_eq!(text.bytes, "\u{FEFF}hi");
     }
 
@@ -421,7 +549,13 @@ mod tests {
         for plain in [&[][..], &[""], &[" "], &["identity"], &["Identity"]] {
             assert_eq!(check(plain), Ok(()), "{plain:?}");
         }
-        for encoded in [&["gzip"][..], &["br"], &["x"], &["identity, gzip"], &["identity", "deflate"]] {
+        for encoded in [
+            &["gzip"][..],
+            &["br"],
+            &["x"],
+            &["identity, gzip"],
+            &["identity", "deflate"],
+        ] {
             assert_eq!(check(encoded), Err(415), "{encoded:?}");
         }
     }
@@ -429,10 +563,15 @@ mod tests {
     #[test]
     fn payloads_are_validated_and_not_reformatted() {
         let payload = |media: MediaType, body: &'static [u8]| {
-            media.into_payload(Bytes::from_static(body)).map_err(|error| error.status.as_u16())
+            media
+                .into_payload(Bytes::from_static(body))
+                .map_err(|error| error.status.as_u16())
         };
         let bytes = |media, body| payload(media, body).map(|payload| payload.bytes.to_vec());
-        assert_eq!(bytes(MediaType::Json(UTF_8), b" {\"n\": 1.0} "), Ok(b" {\"n\": 1.0} ".to_vec()));
+        assert_eq!(
+            bytes(MediaType::Json(UTF_8), b" {\"n\": 1.0} "),
+            Ok(b" {\"n\": 1.0} ".to_vec())
+        );
         for good in [&b"\"hi\""[..], b"1", b"null", b"[]"] {
             assert_eq!(bytes(MediaType::Json(UTF_8), good), Ok(good.to_vec()));
         }
@@ -441,9 +580,18 @@ mod tests {
         }
         assert_eq!(bytes(MediaType::Text(UTF_8), b""), Ok(vec![]));
         assert_eq!(bytes(MediaType::Text(UTF_8), b"\xff"), Err(400));
-        assert_eq!(bytes(MediaType::Text(encoding_rs::UTF_16LE), b"h\0i\0"), Ok(b"hi".to_vec()));
-        assert_eq!(bytes(MediaType::Text(encoding_rs::UTF_16LE), b"h"), Err(400));
-        assert_eq!(bytes(MediaType::Text(encoding_rs::WINDOWS_1252), b"\xe9"), Ok("é".as_bytes().to_vec()));
+        assert_eq!(
+            bytes(MediaType::Text(encoding_rs::UTF_16LE), b"h\0i\0"),
+            Ok(b"hi".to_vec())
+        );
+        assert_eq!(
+            bytes(MediaType::Text(encoding_rs::UTF_16LE), b"h"),
+            Err(400)
+        );
+        assert_eq!(
+            bytes(MediaType::Text(encoding_rs::WINDOWS_1252), b"\xe9"),
+            Ok("é".as_bytes().to_vec())
+        );
         assert_eq!(bytes(MediaType::Binary, b"\xff\0"), Ok(vec![0xff, 0]));
     }
 
@@ -456,7 +604,10 @@ mod tests {
                 headers.append(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
             }
             metadata(&headers, None).map(|metadata| {
-                metadata.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
+                metadata
+                    .iter()
+                    .map(|(key, value)| format!("{key}={value}"))
+                    .collect::<Vec<_>>()
             })
         };
         let read = headers(&[
@@ -483,7 +634,12 @@ mod tests {
         ] {
             assert!(read(everybody).unwrap().filter.is_none(), "{everybody}");
         }
-        assert!(read("{\"groups\":[\"g\"],\"filter\":\"true\"}").unwrap().filter.is_some());
+        assert!(
+            read("{\"groups\":[\"g\"],\"filter\":\"true\"}")
+                .unwrap()
+                .filter
+                .is_some()
+        );
         for bad in [
             "",
             "{}",
@@ -499,11 +655,15 @@ mod tests {
             assert_eq!(read(bad).unwrap_err(), 400, "{bad}");
         }
         let error_message = |body: &'static str| {
-            let error = parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes())).unwrap_err();
+            let error = parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes()))
+                .unwrap_err();
             error.message.into_owned()
         };
         for no_json in ["", "{", "[1", "{\"groups\":[1]", "nul"] {
-            assert!(error_message(no_json).contains("not a valid JSON"), "{no_json}");
+            assert!(
+                error_message(no_json).contains("not a valid JSON"),
+                "{no_json}"
+            );
         }
         for another_shape in [
             "{}",
@@ -513,20 +673,38 @@ mod tests {
             "{\"groups\":[1]}",
             "{\"groups\":[\"g\"],\"filter\":1}",
         ] {
-            assert!(error_message(another_shape).contains("`groups`"), "{another_shape}");
+            assert!(
+                error_message(another_shape).contains("`groups`"),
+                "{another_shape}"
+            );
         }
-        assert_eq!(parse_bulk(MediaType::Binary, Bytes::new()).unwrap_err().status.as_u16(), 415);
+        assert_eq!(
+            parse_bulk(MediaType::Binary, Bytes::new())
+                .unwrap_err()
+                .status
+                .as_u16(),
+            415
+        );
     }
 
     #[test]
     fn a_request_names_no_more_groups_than_a_session_may_be_in() {
         let names = |count: usize| format!("{{\"groups\":[{}]}}", vec!["\"g\""; count].join(","));
         let read = |count: usize| parse_bulk(MediaType::Json(UTF_8), names(count).into());
-        assert_eq!(read(GROUPS_PER_REQUEST_MAX).unwrap().groups.len(), GROUPS_PER_REQUEST_MAX);
+        assert_eq!(
+            read(GROUPS_PER_REQUEST_MAX).unwrap().groups.len(),
+            GROUPS_PER_REQUEST_MAX
+        );
         let error = read(GROUPS_PER_REQUEST_MAX + 1).unwrap_err();
         assert_eq!(error.status.as_u16(), 400);
         assert!(error.message.contains("20000 groups"), "{}", error.message);
         let mixed = names(GROUPS_PER_REQUEST_MAX + 1).replace("]}", ",1]}");
-        assert_eq!(parse_bulk(MediaType::Json(UTF_8), mixed.into()).unwrap_err().status.as_u16(), 400);
+        assert_eq!(
+            parse_bulk(MediaType::Json(UTF_8), mixed.into())
+                .unwrap_err()
+                .status
+                .as_u16(),
+            400
+        );
     }
 }

@@ -9,8 +9,8 @@ use oncewire_protocol::wire::RewindOutcome;
 use super::error::RestError;
 use super::producers::{self, NewEpoch};
 use super::{
-    COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER, Request,
-    RestApi, dedup,
+    COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER,
+    Request, RestApi, dedup,
 };
 use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget};
 
@@ -48,9 +48,17 @@ pub(super) async fn execute(
     action: Action,
     body: &[u8],
 ) -> Result<Result<ActionOutcome, CommandError>, RestError> {
-    let Request { call, head, repeatability, .. } = request;
-    let producer =
-        if call.kind.sends_or_settles() { producers::presented_epoch(&head.headers)? } else { None };
+    let Request {
+        call,
+        head,
+        repeatability,
+        ..
+    } = request;
+    let producer = if call.kind.sends_or_settles() {
+        producers::presented_epoch(&head.headers)?
+    } else {
+        None
+    };
     let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
     // The outcome of a repeatable request is stored in its hub, so such a request creates a missing hub.
     let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
@@ -58,7 +66,10 @@ pub(super) async fn execute(
     let outcome = match target.execute_as(producer, action, key).await {
         Ok(outcome) => outcome,
         Err(CommandError::BacklogFull(full)) => {
-            return Err(RestError::backlog_full(full.limit, target.subscription_name(full.created).await));
+            return Err(RestError::backlog_full(
+                full.limit,
+                target.subscription_name(full.created).await,
+            ));
         }
         Err(error) => return Ok(Err(error)),
     };
@@ -67,7 +78,9 @@ pub(super) async fn execute(
             (None, None, None)
         }
         CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
-        CommandOutcome::Positioned { position, rewind, .. } => (None, Some(position), rewind),
+        CommandOutcome::Positioned {
+            position, rewind, ..
+        } => (None, Some(position), rewind),
     };
     let mut is_duplicate = outcome == outcome.as_duplicate();
     let mut new_epoch = None;
@@ -84,17 +97,25 @@ pub(super) async fn execute(
         }
     }
     let is_created = matches!(outcome, CommandOutcome::Created { .. });
-    Ok(Ok(ActionOutcome { is_duplicate, is_created, new_epoch, position, rewind }))
+    Ok(Ok(ActionOutcome {
+        is_duplicate,
+        is_created,
+        new_epoch,
+        position,
+        rewind,
+    }))
 }
 
 /// Converts the hub's refusal of an action to the HTTP error.
 pub(super) fn response_error(request: &Request, error: CommandError) -> RestError {
     match error {
-        CommandError::IdConflict if request.repeatability.is_some() => RestError::repeatability_rejected(
-            StatusCode::BAD_REQUEST,
-            REPEATABILITY_ID_HEADER,
-            "Another request had this request id.",
-        ),
+        CommandError::IdConflict if request.repeatability.is_some() => {
+            RestError::repeatability_rejected(
+                StatusCode::BAD_REQUEST,
+                REPEATABILITY_ID_HEADER,
+                "Another request had this request id.",
+            )
+        }
         CommandError::UnknownConnection | CommandError::UnknownUser => {
             RestError::from(error).with_name(request.call.addressee())
         }
@@ -107,8 +128,13 @@ pub(super) fn build_response(
     request: &Request,
     outcome: Result<ActionOutcome, CommandError>,
 ) -> Result<Response, RestError> {
-    let ActionOutcome { is_duplicate, new_epoch, position, rewind, .. } =
-        outcome.map_err(|error| response_error(request, error))?;
+    let ActionOutcome {
+        is_duplicate,
+        new_epoch,
+        position,
+        rewind,
+        ..
+    } = outcome.map_err(|error| response_error(request, error))?;
     let mut response = match new_epoch {
         Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),
         None => request.call.operation.success_status.into_response(),
@@ -117,12 +143,21 @@ pub(super) fn build_response(
     if is_duplicate {
         headers.insert(DUPLICATE_HEADER, HeaderValue::from_static("true"));
     }
-    if let Some(position) = position.and_then(|position| HeaderValue::try_from(position.to_string()).ok()) {
+    if let Some(position) =
+        position.and_then(|position| HeaderValue::try_from(position.to_string()).ok())
+    {
         headers.insert(POSITION_HEADER, position);
     }
-    if let Some(RewindOutcome { rewound, is_complete }) = rewind {
+    if let Some(RewindOutcome {
+        rewound,
+        is_complete,
+    }) = rewind
+    {
         headers.insert(REWOUND_HEADER, rewound.into());
-        headers.insert(COMPLETE_HEADER, HeaderValue::from_static(if is_complete { "true" } else { "false" }));
+        headers.insert(
+            COMPLETE_HEADER,
+            HeaderValue::from_static(if is_complete { "true" } else { "false" }),
+        );
     }
     Ok(response)
 }

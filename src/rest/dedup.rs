@@ -74,21 +74,36 @@ impl RepeatabilityHeaders {
         let client_id = single_header(headers, REPEATABILITY_CLIENT_ID_HEADER)?;
         let first_sent = single_header(headers, FIRST_SENT_HEADER)?.and_then(parse_http_date);
         let first_sent = first_sent.ok_or_else(|| malformed(FIRST_SENT_HEADER))?;
-        let window = now.saturating_sub(window_seconds)..=now.saturating_add(CLOCK_AHEAD_SECONDS_MAX);
+        let window =
+            now.saturating_sub(window_seconds)..=now.saturating_add(CLOCK_AHEAD_SECONDS_MAX);
         if !window.contains(&first_sent) {
             let message = format!(
                 "The request was first sent more than {window_seconds} s ago, or more than {CLOCK_AHEAD_SECONDS_MAX} s ahead."
             );
             let status = StatusCode::PRECONDITION_FAILED;
-            return Err(RestError::repeatability_rejected(status, FIRST_SENT_HEADER, message));
+            return Err(RestError::repeatability_rejected(
+                status,
+                FIRST_SENT_HEADER,
+                message,
+            ));
         }
-        Ok(Some(Self { id: id.to_owned(), client_id: client_id.map(str::to_owned), first_sent }))
+        Ok(Some(Self {
+            id: id.to_owned(),
+            client_id: client_id.map(str::to_owned),
+            first_sent,
+        }))
     }
 }
 
 fn has_repeatability_header(headers: &HeaderMap) -> bool {
     let has_header = |name: &str| headers.get_all(name).iter().any(|value| !is_blank(value));
-    [REPEATABILITY_ID_HEADER, REPEATABILITY_CLIENT_ID_HEADER, FIRST_SENT_HEADER].into_iter().any(has_header)
+    [
+        REPEATABILITY_ID_HEADER,
+        REPEATABILITY_CLIENT_ID_HEADER,
+        FIRST_SENT_HEADER,
+    ]
+    .into_iter()
+    .any(has_header)
 }
 
 /// Fails if a pull has a repeatability header. Its response is not stored, so a retry could not get it again.
@@ -98,13 +113,23 @@ pub(super) fn check_not_repeatable(headers: &HeaderMap) -> Result<(), RestError>
     }
     let message = "A pull is not repeatable. If its response is lost, its messages are delivered again when \
                    their leases run out.";
-    Err(RestError::repeatability_rejected(StatusCode::BAD_REQUEST, REPEATABILITY_ID_HEADER, message))
+    Err(RestError::repeatability_rejected(
+        StatusCode::BAD_REQUEST,
+        REPEATABILITY_ID_HEADER,
+        message,
+    ))
 }
 
 /// Returns the value of a header that may appear only once. Blank values are ignored. Fails if the header is
 /// repeated, is not text, or exceeds `REQUEST_ID_BYTES_MAX`.
-fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, RestError> {
-    let mut values = headers.get_all(name).iter().filter(|value| !is_blank(value));
+fn single_header<'a>(
+    headers: &'a HeaderMap,
+    name: &'static str,
+) -> Result<Option<&'a str>, RestError> {
+    let mut values = headers
+        .get_all(name)
+        .iter()
+        .filter(|value| !is_blank(value));
     let value = match (values.next(), values.next()) {
         (None, _) => return Ok(None),
         (Some(value), None) => value.to_str().ok(),
@@ -136,14 +161,23 @@ pub(super) fn idempotency_key(
     settings: &HubSettings,
     body: &[u8],
 ) -> Result<Option<IdempotencyKey>, RestError> {
-    let Request { head, call, caller, repeatability, .. } = request;
+    let Request {
+        head,
+        call,
+        caller,
+        repeatability,
+        ..
+    } = request;
     let headers = identifying_headers(&head.headers);
     let digest = |id: &str, client_id| {
         RequestDigest::of(RequestParts {
             id: &caller.scoped_request_id(id),
             client_id,
             method: head.method.as_str(),
-            target: head.uri.path_and_query().map_or("", |target| target.as_str()),
+            target: head
+                .uri
+                .path_and_query()
+                .map_or("", |target| target.as_str()),
             headers: &headers,
             body,
         })
@@ -151,7 +185,12 @@ pub(super) fn idempotency_key(
     let saturate_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     let window_size = saturate_u32(settings.idempotency_requests_max as u64);
     let window_seconds = saturate_u32(settings.idempotency_window_seconds);
-    if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatability {
+    if let Some(RepeatabilityHeaders {
+        id,
+        client_id,
+        first_sent,
+    }) = repeatability
+    {
         return Ok(Some(IdempotencyKey {
             digest: digest(id, client_id.as_deref()),
             // A retry is accepted until one window after the first-sent time, and that time may be up to
@@ -173,14 +212,32 @@ pub(super) fn idempotency_key(
         Idempotency::All => true,
         Idempotency::Off => false,
     };
-    let id = head.headers.get(CLIENT_REQUEST_ID_HEADER).filter(|id| is_deduplicated && !is_blank(id));
+    let id = head
+        .headers
+        .get(CLIENT_REQUEST_ID_HEADER)
+        .filter(|id| is_deduplicated && !is_blank(id));
     let Some(id) = id else { return Ok(None) };
-    let id = id.to_str().ok().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX).ok_or_else(|| {
-        let message = format!("The request id must be ASCII text of at most {REQUEST_ID_BYTES_MAX} bytes.");
-        RestError::bad_request(CLIENT_REQUEST_ID_HEADER, message)
-    })?;
-    let (digest, is_strict) = (digest(id, None), settings.idempotency == Idempotency::Strict);
-    Ok(Some(IdempotencyKey { digest, window_seconds, window_size, first_sent_at: None, is_strict }))
+    let id = id
+        .to_str()
+        .ok()
+        .filter(|id| id.len() <= REQUEST_ID_BYTES_MAX)
+        .ok_or_else(|| {
+            let message = format!(
+                "The request id must be ASCII text of at most {REQUEST_ID_BYTES_MAX} bytes."
+            );
+            RestError::bad_request(CLIENT_REQUEST_ID_HEADER, message)
+        })?;
+    let (digest, is_strict) = (
+        digest(id, None),
+        settings.idempotency == Idempotency::Strict,
+    );
+    Ok(Some(IdempotencyKey {
+        digest,
+        window_seconds,
+        window_size,
+        first_sent_at: None,
+        is_strict,
+    }))
 }
 
 /// Returns the headers that identify a request together with its method, target and body. They are sorted by
@@ -190,13 +247,19 @@ pub(super) fn idempotency_key(
 /// old one, it is recognized as a duplicate.
 fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     let is_identifying = |name: &str| {
-        name == CONTENT_TYPE.as_str() || name == FIRST_SENT_HEADER || name.starts_with(METADATA_PREFIX)
+        name == CONTENT_TYPE.as_str()
+            || name == FIRST_SENT_HEADER
+            || name.starts_with(METADATA_PREFIX)
     };
     // An empty content type counts as absent, but an empty metadata value is significant.
-    let is_present = |name: &HeaderName, value: &HeaderValue| name != CONTENT_TYPE || !is_blank(value);
-    let selected =
-        headers.iter().filter(|(name, value)| is_identifying(name.as_str()) && is_present(name, value));
-    let mut selected: Vec<_> = selected.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    let is_present =
+        |name: &HeaderName, value: &HeaderValue| name != CONTENT_TYPE || !is_blank(value);
+    let selected = headers
+        .iter()
+        .filter(|(name, value)| is_identifying(name.as_str()) && is_present(name, value));
+    let mut selected: Vec<_> = selected
+        .map(|(name, value)| (name.as_str(), value.as_bytes()))
+        .collect();
     selected.sort_by_key(|(name, _)| *name);
     selected
 }
@@ -204,6 +267,13 @@ fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
 /// Sets `Repeatability-Result` unless it is already set: `rejected` for a 5xx response, otherwise
 /// `accepted`.
 pub(super) fn set_result_header(response: &mut Response) {
-    let result = if response.status().is_server_error() { REJECTED } else { ACCEPTED };
-    response.headers_mut().entry(REPEATABILITY_RESULT_HEADER).or_insert(result);
+    let result = if response.status().is_server_error() {
+        REJECTED
+    } else {
+        ACCEPTED
+    };
+    response
+        .headers_mut()
+        .entry(REPEATABILITY_RESULT_HEADER)
+        .or_insert(result);
 }

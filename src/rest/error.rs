@@ -9,7 +9,9 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER, WWW_AUTHE
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::filter::{FilterError, FilterErrorKind};
-use oncewire_protocol::hub::{BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX};
+use oncewire_protocol::hub::{
+    BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX,
+};
 use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
 use oncewire_protocol::wire::SubscriptionName;
 use serde::Serialize;
@@ -72,11 +74,21 @@ impl RestError {
         target: &'static str,
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
-        Self { status, code, target, message: message.into(), header: None, first: None }
+        Self {
+            status,
+            code,
+            target,
+            message: message.into(),
+            header: None,
+            first: None,
+        }
     }
 
     fn with_header(self, name: HeaderName, value: HeaderValue) -> Self {
-        Self { header: Some(Box::new((name, value))), ..self }
+        Self {
+            header: Some(Box::new((name, value))),
+            ..self
+        }
     }
 
     pub(super) fn bad_request(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
@@ -115,31 +127,58 @@ impl RestError {
     }
 
     pub(super) fn no_such_operation() -> Self {
-        Self::new(StatusCode::NOT_FOUND, "Error.NotFound", "Request", "There is no such operation.")
+        Self::new(
+            StatusCode::NOT_FOUND,
+            "Error.NotFound",
+            "Request",
+            "There is no such operation.",
+        )
     }
 
     /// Creates the 404 response to a request for the API of Azure's chat service, which is not implemented.
     pub(super) fn no_chat_service() -> Self {
-        Self { message: "Azure's chat service is not supported.".into(), ..Self::no_such_operation() }
+        Self {
+            message: "Azure's chat service is not supported.".into(),
+            ..Self::no_such_operation()
+        }
     }
 
     /// Creates a 405 response. `allowed` is the value of its `Allow` header.
     pub(super) fn method_not_allowed(allowed: &str) -> Self {
-        let (status, message) = (StatusCode::METHOD_NOT_ALLOWED, "The method is not allowed here.");
-        let header = HeaderValue::from_str(allowed).ok().map(|allowed| Box::new((ALLOW, allowed)));
-        Self { header, ..Self::new(status, "Error.MethodNotAllowed", "Request", message) }
+        let (status, message) = (
+            StatusCode::METHOD_NOT_ALLOWED,
+            "The method is not allowed here.",
+        );
+        let header = HeaderValue::from_str(allowed)
+            .ok()
+            .map(|allowed| Box::new((ALLOW, allowed)));
+        Self {
+            header,
+            ..Self::new(status, "Error.MethodNotAllowed", "Request", message)
+        }
     }
 
     /// Creates the response to a refused token, with the same reason that a WebSocket client would get.
     /// `None` means that the request had no token. The status is 401, or 503 if the token can't be checked
     /// because its identity provider's keys are unavailable.
     pub(super) fn from_token_error(error: Option<TokenError>) -> Self {
-        let message = error.as_ref().map_or_else(|| "An access token is needed.".to_owned(), to_sentence);
+        let message = error
+            .as_ref()
+            .map_or_else(|| "An access token is needed.".to_owned(), to_sentence);
         if matches!(error, Some(TokenError::IssuerUnavailable)) {
-            return Self { target: "Authorization", message: message.into(), ..Self::unavailable() };
+            return Self {
+                target: "Authorization",
+                message: message.into(),
+                ..Self::unavailable()
+            };
         }
-        Self::new(StatusCode::UNAUTHORIZED, "Error.Unauthorized", "Authorization", message)
-            .with_header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+        Self::new(
+            StatusCode::UNAUTHORIZED,
+            "Error.Unauthorized",
+            "Authorization",
+            message,
+        )
+        .with_header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
     }
 
     pub(super) fn unsupported_media_type() -> Self {
@@ -147,25 +186,51 @@ impl RestError {
                        application/octet-stream, every other body is \
                        application/json; a charset has to be a known one.";
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        Self::new(status, "Error.UnsupportedMediaType", "Content-Type", message)
+        Self::new(
+            status,
+            "Error.UnsupportedMediaType",
+            "Content-Type",
+            message,
+        )
     }
 
     pub(super) fn unsupported_content_encoding() -> Self {
-        let (status, message) = (StatusCode::UNSUPPORTED_MEDIA_TYPE, "The body must not be encoded.");
-        Self::new(status, "Error.UnsupportedMediaType", "Content-Encoding", message)
+        let (status, message) = (
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "The body must not be encoded.",
+        );
+        Self::new(
+            status,
+            "Error.UnsupportedMediaType",
+            "Content-Encoding",
+            message,
+        )
     }
 
     pub(super) fn body_too_large(bytes_max: usize) -> Self {
         let message = format!("The request body is larger than {bytes_max} bytes.");
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "Error.BadRequest", "Request", message)
+        Self::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "Error.BadRequest",
+            "Request",
+            message,
+        )
     }
 
     pub(super) fn not_implemented(target: &'static str, message: &'static str) -> Self {
-        Self::new(StatusCode::NOT_IMPLEMENTED, "Error.NotImplemented", target, message)
+        Self::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "Error.NotImplemented",
+            target,
+            message,
+        )
     }
 
     pub(super) fn unavailable() -> Self {
-        let (status, message) = (StatusCode::SERVICE_UNAVAILABLE, "The hub is not available now.");
+        let (status, message) = (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "The hub is not available now.",
+        );
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
@@ -173,26 +238,45 @@ impl RestError {
     fn other_set(set: &str) -> Self {
         let message = format!("The hub belongs to the gateway set {set}.");
         let name = HeaderName::from_static(GATEWAY_SET_HEADER);
-        let header = HeaderValue::from_str(set).ok().map(|set| Box::new((name, set)));
-        Self { header, ..Self::new(StatusCode::MISDIRECTED_REQUEST, "Error.Hub.OtherSet", "Hub", message) }
+        let header = HeaderValue::from_str(set)
+            .ok()
+            .map(|set| Box::new((name, set)));
+        Self {
+            header,
+            ..Self::new(
+                StatusCode::MISDIRECTED_REQUEST,
+                "Error.Hub.OtherSet",
+                "Hub",
+                message,
+            )
+        }
     }
 
     /// Creates the 503 response for a body, filter or page of results that the memory budget has no room for.
     pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message)
-            .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Error.ServiceUnavailable",
+            "Request",
+            message,
+        )
+        .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
     /// Creates the response to a publish that was refused because the backlog of `subscription` has reached
     /// `limit`. `subscription` is `None` if its name is unknown, as when it has been deleted since.
-    pub(super) fn backlog_full(limit: BacklogLimit, subscription: Option<SubscriptionName>) -> Self {
+    pub(super) fn backlog_full(
+        limit: BacklogLimit,
+        subscription: Option<SubscriptionName>,
+    ) -> Self {
         let (status, code) = match limit {
             BacklogLimit::Messages => (StatusCode::TOO_MANY_REQUESTS, "Error.TooManyRequests"),
             BacklogLimit::Bytes => (StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable"),
         };
-        let message =
-            subscription.map_or("A subscription's backlog is full.".to_owned(), |name| limit.explain(&name));
+        let message = subscription.map_or("A subscription's backlog is full.".to_owned(), |name| {
+            limit.explain(&name)
+        });
         Self::new(status, code, "Subscription", message)
             .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
@@ -200,14 +284,22 @@ impl RestError {
     /// Creates a 404 response. `target` is the kind of resource that is missing, such as `Connection`. `code`
     /// must tell that too, because a response to `HEAD` carries only the code.
     pub(super) fn not_found(code: &'static str, target: &'static str) -> Self {
-        Self::new(StatusCode::NOT_FOUND, code, target, format!("{target} is not found."))
+        Self::new(
+            StatusCode::NOT_FOUND,
+            code,
+            target,
+            format!("{target} is not found."),
+        )
     }
 
     /// Adds the `name` of the missing resource to the message of a [`Self::not_found`] error, as Azure does.
     /// Does nothing if `name` is `None`.
     pub(super) fn with_name(self, name: Option<&str>) -> Self {
         let Some(name) = name else { return self };
-        Self { message: format!("{} `{name}` is not found.", self.target).into(), ..self }
+        Self {
+            message: format!("{} `{name}` is not found.", self.target).into(),
+            ..self
+        }
     }
 
     /// Creates a response with `Repeatability-Result: rejected`, for a repeatable request that is refused
@@ -227,21 +319,40 @@ impl RestError {
     /// Creates the 410 response for a read or a rewind from a position that is too old, or is not from this
     /// log. `first` is the position right before the oldest message that is kept.
     fn compacted(target: &'static str, first: Position) -> Self {
-        let message = "The messages after this position are no longer all kept, or it is from another log.";
-        Self { first: Some(first), ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message) }
+        let message =
+            "The messages after this position are no longer all kept, or it is from another log.";
+        Self {
+            first: Some(first),
+            ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message)
+        }
     }
 
     fn too_many_requests(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, "Error.TooManyRequests", target, message)
-            .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
+        Self::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "Error.TooManyRequests",
+            target,
+            message,
+        )
+        .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
     pub(super) fn subscription_conflict(message: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(StatusCode::CONFLICT, "Error.Subscription.Conflict", "Subscription", message)
+        Self::new(
+            StatusCode::CONFLICT,
+            "Error.Subscription.Conflict",
+            "Subscription",
+            message,
+        )
     }
 
     fn conflict(message: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(StatusCode::CONFLICT, "Error.Connection.Conflict", "Connection", message)
+        Self::new(
+            StatusCode::CONFLICT,
+            "Error.Connection.Conflict",
+            "Connection",
+            message,
+        )
     }
 }
 
@@ -252,13 +363,21 @@ fn to_sentence(error: &TokenError) -> String {
         first_letter.make_ascii_uppercase();
     }
     // Omit the full stop after a URL, where it would look like part of the URL.
-    let ends_with_url = matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_));
+    let ends_with_url = matches!(
+        error,
+        TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_)
+    );
     if ends_with_url { text } else { text + "." }
 }
 
 impl From<Forbidden> for RestError {
     fn from(error: Forbidden) -> Self {
-        Self::new(StatusCode::FORBIDDEN, "Error.Forbidden", "Authorization", error.to_string())
+        Self::new(
+            StatusCode::FORBIDDEN,
+            "Error.Forbidden",
+            "Authorization",
+            error.to_string(),
+        )
     }
 }
 
@@ -278,7 +397,9 @@ impl From<HubUnavailable> for RestError {
             HubUnavailable::TooMany(_) => {
                 Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())
             }
-            _ => error.other_set().map_or_else(Self::unavailable, Self::other_set),
+            _ => error
+                .other_set()
+                .map_or_else(Self::unavailable, Self::other_set),
         }
     }
 }
@@ -286,7 +407,9 @@ impl From<HubUnavailable> for RestError {
 impl From<ReadHistoryError> for RestError {
     fn from(error: ReadHistoryError) -> Self {
         match error {
-            ReadHistoryError::Page(PageError::Compacted(first)) => Self::compacted("History", first),
+            ReadHistoryError::Page(PageError::Compacted(first)) => {
+                Self::compacted("History", first)
+            }
             ReadHistoryError::Page(PageError::NotKept) => Self::new(
                 StatusCode::NOT_FOUND,
                 "Error.History.NotKept",
@@ -308,10 +431,14 @@ impl From<SubscriptionError> for RestError {
                 "A lease has run out or was already settled, or its subscription does not exist. Nothing was \
                  settled or published.",
             ),
-            SubscriptionError::NotFound => Self::not_found("Error.Subscription.NotExisted", "Subscription"),
+            SubscriptionError::NotFound => {
+                Self::not_found("Error.Subscription.NotExisted", "Subscription")
+            }
             SubscriptionError::TooManyWorkers => Self::too_many_requests(
                 "Subscription",
-                format!("The subscription has {WORKERS_MAX} workers already, counting pulls that wait."),
+                format!(
+                    "The subscription has {WORKERS_MAX} workers already, counting pulls that wait."
+                ),
             ),
             SubscriptionError::TooManySubscriptions => Self::subscription_conflict(format!(
                 "The hub has {SUBSCRIPTIONS_MAX} subscriptions already. Delete those that are no longer used."
@@ -343,7 +470,9 @@ impl From<PullError> for RestError {
         match error {
             PullError::TooMany(limit) => Self::too_many_requests(
                 "Request",
-                format!("The gateway has {limit} pulls in progress, which is half of http_connections_max."),
+                format!(
+                    "The gateway has {limit} pulls in progress, which is half of http_connections_max."
+                ),
             ),
             PullError::Command(error) => error.into(),
         }
@@ -354,7 +483,9 @@ impl From<CommandError> for RestError {
     fn from(error: CommandError) -> Self {
         match error {
             CommandError::BacklogFull(full) => Self::backlog_full(full.limit, None),
-            CommandError::UnknownConnection => Self::not_found("Error.Connection.NotExisted", "Connection"),
+            CommandError::UnknownConnection => {
+                Self::not_found("Error.Connection.NotExisted", "Connection")
+            }
             CommandError::UnknownUser => Self::not_found("Warning.User.NotExisted", "User"),
             CommandError::Permission(error) => Self::conflict(error.to_string()),
             CommandError::TooManyGroups => Self::conflict(
@@ -403,7 +534,10 @@ impl From<CommandError> for RestError {
             CommandError::BelowLevel => {
                 let message = "The hub's feature level is too low for this request. It rises when all gateways are \
                                upgraded, unless feature_level_max holds it back.";
-                Self { message: message.into(), ..Self::unavailable() }
+                Self {
+                    message: message.into(),
+                    ..Self::unavailable()
+                }
             }
             CommandError::Unavailable | CommandError::Outdated => Self::unavailable(),
         }
@@ -412,17 +546,37 @@ impl From<CommandError> for RestError {
 
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
-        let Self { status, code, target, message, header, first } = self;
+        let Self {
+            status,
+            code,
+            target,
+            message,
+            header,
+            first,
+        } = self;
         let mut response = if target == FILTER_TARGET {
             validation_problem(status, code, target, &message)
         } else {
             let first = first.map(|position| position.to_string());
-            (status, Json(ErrorDetail { code, message: &message, target, details: [], first }))
+            (
+                status,
+                Json(ErrorDetail {
+                    code,
+                    message: &message,
+                    target,
+                    details: [],
+                    first,
+                }),
+            )
                 .into_response()
         };
         response.headers_mut().extend(header.map(|header| *header));
-        response.headers_mut().insert("x-ms-error-code", HeaderValue::from_static(code));
-        response.extensions_mut().insert(ErrorSummary { code, target });
+        response
+            .headers_mut()
+            .insert("x-ms-error-code", HeaderValue::from_static(code));
+        response
+            .extensions_mut()
+            .insert(ErrorSummary { code, target });
         response
     }
 }
@@ -443,5 +597,10 @@ fn validation_problem(status: StatusCode, code: &str, target: &str, message: &st
         "instance": null,
         "extensions": {},
     });
-    (status, [(CONTENT_TYPE, "application/problem+json; charset=utf-8")], Json(problem)).into_response()
+    (
+        status,
+        [(CONTENT_TYPE, "application/problem+json; charset=utf-8")],
+        Json(problem),
+    )
+        .into_response()
 }

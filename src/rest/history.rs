@@ -54,10 +54,18 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     let mut start = parse_start(query)?;
     if let Some(token) = query.get("continuationToken")? {
         let cursor = tokens.verify(token, call.hub.as_str(), group.as_str());
-        let invalid = || RestError::bad_request("continuationToken", "The continuation token is not valid.");
-        start = PageStart::Continue(cursor.as_deref().and_then(Cursor::parse).ok_or_else(invalid)?);
+        let invalid =
+            || RestError::bad_request("continuationToken", "The continuation token is not valid.");
+        start = PageStart::Continue(
+            cursor
+                .as_deref()
+                .and_then(Cursor::parse)
+                .ok_or_else(invalid)?,
+        );
     }
-    let messages_max = page_size.unwrap_or(PAGE_MESSAGES_MAX).min(top.unwrap_or(u32::MAX));
+    let messages_max = page_size
+        .unwrap_or(PAGE_MESSAGES_MAX)
+        .min(top.unwrap_or(u32::MAX));
     // If the hub does not exist but is configured to keep messages, create it. Even an empty page contains
     // positions, and a position needs the epoch of the hub's log.
     let would_keep_messages = || {
@@ -67,14 +75,24 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     let CommandTarget::Hub(hub) = api.find_hub(request, would_keep_messages).await? else {
         return Err(ReadHistoryError::Page(PageError::NotKept).into());
     };
-    let page = api.engine.read_history(&hub, group.clone(), start, messages_max as usize).await?;
+    let page = api
+        .engine
+        .read_history(&hub, group.clone(), start, messages_max as usize)
+        .await?;
     let remaining_top = top.map(|top| top.saturating_sub(page.messages.len() as u32));
-    let next_link = page.next.filter(|_| remaining_top != Some(0)).map(|cursor| {
-        let token = tokens.issue(call.hub.as_str(), group.as_str(), &cursor.to_string());
-        next_link(api, request, page_size, remaining_top, &token)
-    });
+    let next_link = page
+        .next
+        .filter(|_| remaining_top != Some(0))
+        .map(|cursor| {
+            let token = tokens.issue(call.hub.as_str(), group.as_str(), &cursor.to_string());
+            next_link(api, request, page_size, remaining_top, &token)
+        });
     let page = Page {
-        value: page.messages.into_iter().map(to_entry).collect::<Result<_, _>>()?,
+        value: page
+            .messages
+            .into_iter()
+            .map(to_entry)
+            .collect::<Result<_, _>>()?,
         first: page.first.to_string(),
         end: page.end.to_string(),
         next_link: next_link.transpose()?,
@@ -86,16 +104,29 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
 /// Without them, the listing starts at the oldest kept message. Fails if more than one is given, or a value
 /// is invalid.
 fn parse_start(query: &Query) -> Result<PageStart, RestError> {
-    match (query.get("from")?, query.get("since")?, query.number("last", 1..=i32::MAX as u32)?) {
+    match (
+        query.get("from")?,
+        query.get("since")?,
+        query.number("last", 1..=i32::MAX as u32)?,
+    ) {
         (None, None, None) => Ok(PageStart::Since(Time(0))),
         (Some(from), None, None) => Position::parse(from).map(PageStart::After).ok_or_else(|| {
-            RestError::bad_request("from", "from must be a position of the form EPOCH.REVISION.")
+            RestError::bad_request(
+                "from",
+                "from must be a position of the form EPOCH.REVISION.",
+            )
         }),
         (None, Some(since), None) => parse_time(since).map(PageStart::Since).ok_or_else(|| {
-            RestError::bad_request("since", "since must be an RFC 3339 time, such as 2026-01-31T12:00:00Z.")
+            RestError::bad_request(
+                "since",
+                "since must be an RFC 3339 time, such as 2026-01-31T12:00:00Z.",
+            )
         }),
         (None, None, Some(count)) => Ok(PageStart::Last(count)),
-        _ => Err(RestError::bad_request("Request", "Give at most one of from, since and last.")),
+        _ => Err(RestError::bad_request(
+            "Request",
+            "Give at most one of from, since and last.",
+        )),
     }
 }
 
@@ -105,14 +136,20 @@ fn parse_time(text: &str) -> Option<Time> {
     // again with the plus sign restored.
     let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
     let time = parse(text).or_else(|| parse(&text.replace(' ', "+")))?;
-    Some(Time(u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0)))
+    Some(Time(
+        u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0),
+    ))
 }
 
 /// Formats a time as RFC 3339, in UTC and with milliseconds.
 fn format_time(Time(ms): Time) -> String {
     let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
-    let ((year, month, day), (hour, minute, second, ms)) = (time.to_calendar_date(), time.to_hms_milli());
-    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", u8::from(month))
+    let ((year, month, day), (hour, minute, second, ms)) =
+        (time.to_calendar_date(), time.to_hms_milli());
+    format!(
+        "{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z",
+        u8::from(month)
+    )
 }
 
 /// Returns the JSON form of a message that was published at `time`.
@@ -129,13 +166,21 @@ mod tests {
     fn times_are_rfc_3339_with_milliseconds() {
         let time = Time(1_764_284_400_007);
         assert_eq!(format_time(time), "2025-11-27T23:00:00.007Z");
-        for text in
-            ["2025-11-27T23:00:00.0079Z", "2025-11-28T00:00:00.007+01:00", "2025-11-28T00:00:00.007 01:00"]
-        {
+        for text in [
+            "2025-11-27T23:00:00.0079Z",
+            "2025-11-28T00:00:00.007+01:00",
+            "2025-11-28T00:00:00.007 01:00",
+        ] {
             assert_eq!(parse_time(text), Some(time), "{text}");
         }
         assert_eq!(parse_time("0001-01-01T00:00:00Z"), Some(Time(0)));
-        for text in ["", "90s", "2025-11-27", "2025-11-27T23:00:00", "2025-13-01T00:00:00Z"] {
+        for text in [
+            "",
+            "90s",
+            "2025-11-27",
+            "2025-11-27T23:00:00",
+            "2025-13-01T00:00:00Z",
+        ] {
             assert_eq!(parse_time(text), None, "{text}");
         }
     }

@@ -44,29 +44,51 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     let tokens = &api.continuation_tokens;
     let after = query.get("continuationToken")?.map(|token| {
         let last_id = tokens.verify(token, call.hub.as_str(), group.as_str());
-        last_id.ok_or(RestError::bad_request("continuationToken", "The continuation token is not valid."))
+        last_id.ok_or(RestError::bad_request(
+            "continuationToken",
+            "The continuation token is not valid.",
+        ))
     });
-    let after = after.transpose()?.map(|last_id| ConnectionId::new(&last_id));
-    let page_size = rows_max.unwrap_or(PAGE_ROWS_MAX).min(top.unwrap_or(u32::MAX));
+    let after = after
+        .transpose()?
+        .map(|last_id| ConnectionId::new(&last_id));
+    let page_size = rows_max
+        .unwrap_or(PAGE_ROWS_MAX)
+        .min(top.unwrap_or(u32::MAX));
     let mut members = match api.engine.hub_with_sessions(&call.hub).await? {
         // Fetch one extra row to find out whether there is another page.
-        Some(hub) => hub.members(group.clone(), after, page_size as usize + 1).await?,
+        Some(hub) => {
+            hub.members(group.clone(), after, page_size as usize + 1)
+                .await?
+        }
         None => Vec::new(),
     };
     let count = rows_that_fit(&members).min(page_size as usize);
     let has_more = members.len() > count;
     members.truncate(count);
     let remaining_top = top.map(|top| top.saturating_sub(count as u32));
-    let last = members.last().filter(|_| has_more && remaining_top != Some(0));
+    let last = members
+        .last()
+        .filter(|_| has_more && remaining_top != Some(0));
     let next_link = last.map(|last| {
-        let token = tokens.issue(call.hub.as_str(), group.as_str(), last.connection_id.as_str());
+        let token = tokens.issue(
+            call.hub.as_str(),
+            group.as_str(),
+            last.connection_id.as_str(),
+        );
         next_link(api, request, rows_max, remaining_top, &token)
     });
-    let to_row = |Member { connection_id, user_id }: Member| Row {
+    let to_row = |Member {
+                      connection_id,
+                      user_id,
+                  }: Member| Row {
         connection_id: connection_id.to_string(),
         user_id: user_id.map(|user_id| user_id.to_string()),
     };
-    let page = Page { value: members.into_iter().map(to_row).collect(), next_link: next_link.transpose()? };
+    let page = Page {
+        value: members.into_iter().map(to_row).collect(),
+        next_link: next_link.transpose()?,
+    };
     page_response(api, request, &page)
 }
 
@@ -75,7 +97,10 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
 fn rows_that_fit(members: &[Member]) -> usize {
     let mut bytes = 0;
     let fits = |member: &&Member| {
-        let user_bytes = member.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len());
+        let user_bytes = member
+            .user_id
+            .as_ref()
+            .map_or(0, |user_id| user_id.as_str().len());
         bytes += member.connection_id.as_str().len() + user_bytes;
         bytes <= PAGE_ID_BYTES_MAX
     };

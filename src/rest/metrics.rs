@@ -22,8 +22,9 @@ impl RequestMetrics {
     /// not sampled. Call this only after authentication: a `traceparent` header can force sampling, so anyone
     /// could otherwise flood the trace collector.
     pub(super) fn start_span(&mut self, head: &request::Parts, call: &Call) -> Option<SpanIds> {
-        let span = traces::tracer()?
-            .start_server_span(&head.headers, || format!("rest {}", operation_name(call.kind)))?;
+        let span = traces::tracer()?.start_server_span(&head.headers, || {
+            format!("rest {}", operation_name(call.kind))
+        })?;
         let span = self.span.insert(span);
         span.set_attribute("oncewire.hub", call.hub.to_string());
         span.set_attribute("http.request.method", head.method.to_string());
@@ -35,11 +36,19 @@ impl RequestMetrics {
     /// Counts the request, records its duration, and ends its span.
     pub(super) fn finish(self, metrics: &Metrics, status: StatusCode, elapsed: Duration) {
         let labels = [("operation", self.kind.map_or("unknown", operation_name))];
-        metrics.rest_requests.get_or_create(&(labels, [("status", status.as_u16())])).inc();
-        metrics.rest_seconds.get_or_create(&labels).observe(elapsed.as_secs_f64());
+        metrics
+            .rest_requests
+            .get_or_create(&(labels, [("status", status.as_u16())]))
+            .inc();
+        metrics
+            .rest_seconds
+            .get_or_create(&labels)
+            .observe(elapsed.as_secs_f64());
         if let Some(mut span) = self.span {
             span.set_attribute("http.response.status_code", i64::from(status.as_u16()));
-            span.error = status.canonical_reason().filter(|_| status.is_server_error());
+            span.error = status
+                .canonical_reason()
+                .filter(|_| status.is_server_error());
         }
     }
 }

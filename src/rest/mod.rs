@@ -45,7 +45,9 @@ use oncewire_protocol::wire::UserId;
 use url::Url;
 
 use crate::admin::API_SUPPORTED_VERSIONS;
-use crate::auth::{ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token};
+use crate::auth::{
+    ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token,
+};
 use crate::config::{Config, Scheme};
 use crate::engine::{self, CommandTarget, Engine, Principal};
 use crate::identity::{Authenticator, Caller};
@@ -102,10 +104,22 @@ pub struct RestApi {
 /// Returns the REST API's router. It matches every path under `/api`, so a route that is added elsewhere
 /// under `/api` takes precedence only if it is more specific.
 pub fn router(api: RestApi) -> Router {
-    let token_refusals = TokenRefusalReporter::new("the REST API", Arc::clone(api.engine.counters()));
-    let state = Arc::new(RouterState { api, token_refusals });
-    let openapi = get(async || ([(CONTENT_TYPE, "application/yaml")], include_str!("openapi.yaml")));
-    Router::new().route("/api/openapi.yaml", openapi).route("/api/{*path}", any(serve)).with_state(state)
+    let token_refusals =
+        TokenRefusalReporter::new("the REST API", Arc::clone(api.engine.counters()));
+    let state = Arc::new(RouterState {
+        api,
+        token_refusals,
+    });
+    let openapi = get(async || {
+        (
+            [(CONTENT_TYPE, "application/yaml")],
+            include_str!("openapi.yaml"),
+        )
+    });
+    Router::new()
+        .route("/api/openapi.yaml", openapi)
+        .route("/api/{*path}", any(serve))
+        .with_state(state)
 }
 
 /// A routed, authenticated and authorized request.
@@ -131,23 +145,43 @@ struct RouterState {
 async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request) -> Response {
     let started_at = Instant::now();
     let should_log = tracing::enabled!(tracing::Level::DEBUG);
-    let method_and_path = should_log.then(|| (request.method().clone(), request.uri().path().to_owned()));
+    let method_and_path =
+        should_log.then(|| (request.method().clone(), request.uri().path().to_owned()));
     let mut request_metrics = RequestMetrics::default();
     let mut audit = RequestAudit::default();
-    let mut response = state.handle(request, &mut audit, &mut request_metrics).await.into_response();
+    let mut response = state
+        .handle(request, &mut audit, &mut request_metrics)
+        .await
+        .into_response();
     audit.finish(response.status());
-    request_metrics.finish(&state.api.engine.counters().metrics, response.status(), started_at.elapsed());
+    request_metrics.finish(
+        &state.api.engine.counters().metrics,
+        response.status(),
+        started_at.elapsed(),
+    );
     let error_summary = response.extensions().get::<ErrorSummary>().copied();
     if error_summary.is_some() {
-        state.api.engine.counters().rest_requests_refused.inc(metric_label(response.status()));
+        state
+            .api
+            .engine
+            .counters()
+            .rest_requests_refused
+            .inc(metric_label(response.status()));
     }
     if let Some((method, path)) = method_and_path {
-        let (status, elapsed_ms) = (response.status().as_u16(), started_at.elapsed().as_millis() as u64);
-        let (error, target) = error_summary.map(|ErrorSummary { code, target }| (code, target)).unzip();
+        let (status, elapsed_ms) = (
+            response.status().as_u16(),
+            started_at.elapsed().as_millis() as u64,
+        );
+        let (error, target) = error_summary
+            .map(|ErrorSummary { code, target }| (code, target))
+            .unzip();
         tracing::debug!(%method, path, status, error, target, elapsed_ms, "REST call");
     }
     let versions = HeaderValue::from_static(API_SUPPORTED_VERSIONS);
-    response.headers_mut().insert("api-supported-versions", versions);
+    response
+        .headers_mut()
+        .insert("api-supported-versions", versions);
     response
 }
 
@@ -195,16 +229,30 @@ impl RouterState {
         audit.start(&caller, &head, call.kind, &query);
         caller.authorize(call.operation.right, call.hub.as_str())?;
         if let Some(name) = refused_parameter {
-            return Err(RestError::bad_request(name, format!("This operation has no parameter `{name}`.")));
+            return Err(RestError::bad_request(
+                name,
+                format!("This operation has no parameter `{name}`."),
+            ));
         }
         if call.kind == OperationKind::Pull {
             dedup::check_not_repeatable(&head.headers)?;
         }
         let span = request_metrics.start_span(&head, &call);
-        let window_seconds = self.api.config.hub(call.hub.as_str()).idempotency_window_seconds;
+        let window_seconds = self
+            .api
+            .config
+            .hub(call.hub.as_str())
+            .idempotency_window_seconds;
         let now = engine::wall_clock().unix_seconds();
         let repeatability = RepeatabilityHeaders::parse(&head.headers, window_seconds, now)?;
-        let request = Request { head, query, version, call, caller, repeatability };
+        let request = Request {
+            head,
+            query,
+            version,
+            call,
+            caller,
+            repeatability,
+        };
         let operation = operations::run(&self.api, &request, body, audit);
         let mut response = SpanIds::scope(span, operation).await.into_response();
         if request.repeatability.is_some() {
@@ -217,7 +265,11 @@ impl RouterState {
 impl RestApi {
     /// Verifies the bearer token, and returns the caller that it identifies. Returns `Err(None)` if the
     /// request has no token.
-    async fn authenticate(&self, head: &request::Parts, call: &Call) -> Result<Caller, Option<TokenError>> {
+    async fn authenticate(
+        &self,
+        head: &request::Parts,
+        call: &Call,
+    ) -> Result<Caller, Option<TokenError>> {
         let token = bearer_token(&head.headers).ok_or(None)?;
         let audience = RestAudience {
             public_urls: &self.config.public_urls,
@@ -225,8 +277,10 @@ impl RestApi {
             path: head.uri.path(),
             name_indexes: &call.name_segments,
         };
-        let verified =
-            self.identity.authenticate_caller(token, &audience, engine::wall_clock().unix_seconds()).await;
+        let verified = self
+            .identity
+            .authenticate_caller(token, &audience, engine::wall_clock().unix_seconds())
+            .await;
         verified.map_err(|error| {
             tracing::debug!(path = head.uri.path(), %error, "token refused");
             Some(error)
@@ -243,7 +297,10 @@ impl RestApi {
         match self.engine.command_target(&call.hub).await? {
             CommandTarget::NoHub if should_create() => {
                 let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
-                self.engine.open_hub_for(&call.hub, principal, |_| Ok(())).await.map(CommandTarget::Hub)
+                self.engine
+                    .open_hub_for(&call.hub, principal, |_| Ok(()))
+                    .await
+                    .map(CommandTarget::Hub)
             }
             target => Ok(target),
         }
@@ -252,17 +309,32 @@ impl RestApi {
     /// Reads a request's body, within the limits on its size and on memory.
     async fn read_body(&self, request: &Request, body: Body) -> Result<ChargedBody, RestError> {
         let charge = MemoryCharge::new(self.engine.memory_budget(), &request.call.hub);
-        let bytes_max = self.config.http_body_bytes_max.min(self.engine.message_bytes_max(&request.call.hub));
+        let bytes_max = self
+            .config
+            .http_body_bytes_max
+            .min(self.engine.message_bytes_max(&request.call.hub));
         body::read(&request.head.headers, body, bytes_max, charge).await
     }
 
     /// Returns the gateway's base URL: the first configured public URL, or else one built from the `Host`
     /// header.
     fn base_url(&self, head: &request::Parts) -> Result<Url, RestError> {
-        let scheme = head.extensions.get::<Scheme>().copied().unwrap_or(Scheme::Http);
+        let scheme = head
+            .extensions
+            .get::<Scheme>()
+            .copied()
+            .unwrap_or(Scheme::Http);
         let requested_url = || Url::parse(&format!("{scheme}://{}/", host(&head.headers)?)).ok();
-        let url = self.config.public_urls.first().cloned().or_else(requested_url);
-        url.ok_or(RestError::bad_request("Host", "The Host header is missing or not valid."))
+        let url = self
+            .config
+            .public_urls
+            .first()
+            .cloned()
+            .or_else(requested_url);
+        url.ok_or(RestError::bad_request(
+            "Host",
+            "The Host header is missing or not valid.",
+        ))
     }
 }
 

@@ -27,30 +27,47 @@ pub(super) async fn run(
     let selection = || Selection::unfiltered(call.audience());
     let action = match call.kind {
         OperationKind::Close => Action::Close {
-            selection: Selection { excluded: query.excluded(), ..selection() },
+            selection: Selection {
+                excluded: query.excluded(),
+                ..selection()
+            },
             reason: query.get("reason")?.unwrap_or_default().to_owned(),
         },
-        OperationKind::AddToGroup => {
-            Action::Add { selection: selection(), groups: vec![call.group()?], rewind: query.rewind()? }
-        }
-        OperationKind::RemoveFromGroup => {
-            Action::Remove { selection: selection(), groups: vec![call.group()?] }
-        }
-        OperationKind::RemoveFromAllGroups => Action::Remove { selection: selection(), groups: Vec::new() },
+        OperationKind::AddToGroup => Action::Add {
+            selection: selection(),
+            groups: vec![call.group()?],
+            rewind: query.rewind()?,
+        },
+        OperationKind::RemoveFromGroup => Action::Remove {
+            selection: selection(),
+            groups: vec![call.group()?],
+        },
+        OperationKind::RemoveFromAllGroups => Action::Remove {
+            selection: selection(),
+            groups: Vec::new(),
+        },
         OperationKind::DeleteHistory => Action::DeleteHistory(call.group()?),
-        OperationKind::RemoveProducer => {
-            Action::ChangeProducer(Producer { name_hash: call.producer()?.to_hash(), is_removed: true })
+        OperationKind::RemoveProducer => Action::ChangeProducer(Producer {
+            name_hash: call.producer()?.to_hash(),
+            is_removed: true,
+        }),
+        OperationKind::FenceProducer => Action::ChangeProducer(Producer {
+            name_hash: call.producer()?.to_hash(),
+            is_removed: false,
+        }),
+        OperationKind::DeleteSubscription => {
+            Action::DeleteSubscription(call.subscription()?.clone())
         }
-        OperationKind::FenceProducer => {
-            Action::ChangeProducer(Producer { name_hash: call.producer()?.to_hash(), is_removed: false })
+        OperationKind::PutSubscription => {
+            return subscriptions::put(api, request, body, audit).await;
         }
-        OperationKind::DeleteSubscription => Action::DeleteSubscription(call.subscription()?.clone()),
-        OperationKind::PutSubscription => return subscriptions::put(api, request, body, audit).await,
         OperationKind::GetSubscription => return subscriptions::get(api, request).await,
         OperationKind::ListSubscriptions => return subscriptions::list(api, request).await,
         OperationKind::Pull => return subscriptions::pull(api, request, body).await,
         OperationKind::Send => return send(api, request, body).await,
-        OperationKind::Transaction | OperationKind::Settle => return transact(api, request, body).await,
+        OperationKind::Transaction | OperationKind::Settle => {
+            return transact(api, request, body).await;
+        }
         OperationKind::Audit => return delivery_audit(api, call, query).await,
         OperationKind::Exists => return exists(api, call).await,
         OperationKind::BulkAddToGroups | OperationKind::BulkRemoveFromGroups => {
@@ -67,38 +84,64 @@ pub(super) async fn run(
 }
 
 async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
-    let Request { call, query, head, .. } = request;
-    let selection =
-        Selection { audience: call.audience(), excluded: query.excluded(), filter: query.filter()? };
+    let Request {
+        call, query, head, ..
+    } = request;
+    let selection = Selection {
+        audience: call.audience(),
+        excluded: query.excluded(),
+        filter: query.filter()?,
+    };
     let _charge = charge_selection(api, call, &selection)?;
     let ttl_seconds = query.ttl_seconds()?;
     let media = MediaType::from_headers(&head.headers)?;
     let body = api.read_body(request, body).await?;
     let payload = media.into_payload(body.bytes.clone())?;
     let has_list = body::has_metadata_list(&head.headers);
-    let id_key = if has_list { api.engine.message_id_key::<RestError>(&call.hub).await? } else { None };
+    let id_key = if has_list {
+        api.engine.message_id_key::<RestError>(&call.hub).await?
+    } else {
+        None
+    };
     let metadata = body::metadata(&head.headers, id_key.as_deref())?;
-    let action = Action::Send(Sent { selection, ttl_seconds, payload, metadata });
+    let action = Action::Send(Sent {
+        selection,
+        ttl_seconds,
+        payload,
+        metadata,
+    });
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 
 /// Executes `:transaction`, or `:settle`, which is a transaction of one settlement.
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
-    let Request { call, caller, head, .. } = request;
-    if head.headers.keys().any(|name| name.as_str().starts_with(body::METADATA_PREFIX)) {
-        let message =
-            "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";
+    let Request {
+        call, caller, head, ..
+    } = request;
+    if head
+        .headers
+        .keys()
+        .any(|name| name.as_str().starts_with(body::METADATA_PREFIX))
+    {
+        let message = "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";
         return Err(RestError::bad_request("metadata", message));
     }
     let charset = MediaType::from_headers(&head.headers)?.json_charset()?;
     let mut body = api.read_body(request, body).await?;
     let json = body.json(charset, 1)?;
     let (items, settlements) = match call.kind {
-        OperationKind::Settle => (Vec::new(), vec![transaction::parse_settle(&json, call.subscription()?)?]),
+        OperationKind::Settle => (
+            Vec::new(),
+            vec![transaction::parse_settle(&json, call.subscription()?)?],
+        ),
         _ => transaction::parse(&json)?,
     };
     let right_to_settle = (!settlements.is_empty()).then_some(Right::SubscriptionConsume);
-    for right in items.iter().map(transaction::right_for).chain(right_to_settle) {
+    for right in items
+        .iter()
+        .map(transaction::right_for)
+        .chain(right_to_settle)
+    {
         caller.authorize(right, call.hub.as_str())?;
     }
     let action = Action::Transact { items, settlements };
@@ -108,13 +151,18 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
 async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {
     let session = query.get("connectionId")?;
     if session.is_some_and(|id| id.trim().is_empty()) {
-        return Err(RestError::bad_request("connectionId", "Invalid connection id."));
+        return Err(RestError::bad_request(
+            "connectionId",
+            "Invalid connection id.",
+        ));
     }
     // `command_target` starts the hub if it is closed. A closed hub has no sessions, but its log still has
     // the delivery audit's sums for the sessions that have ended.
     let audit = match api.engine.command_target(&call.hub).await? {
         CommandTarget::Hub(hub) => hub.audit(session.map(ConnectionId::new)).await?,
-        CommandTarget::NoHub if session.is_some() => return Err(CommandError::UnknownConnection.into()),
+        CommandTarget::NoHub if session.is_some() => {
+            return Err(CommandError::UnknownConnection.into());
+        }
         CommandTarget::NoHub => DeliveryAudit::default(),
     };
     Ok(Json(audit).into_response())
@@ -131,10 +179,17 @@ async fn change_groups_in_bulk(
     let bulk = BulkChange::from_body(charset, &mut body)?;
     audit.add_bulk(&bulk);
     let BulkChange { groups, filter } = bulk;
-    let selection = Selection { filter, ..Selection::unfiltered(Audience::All) };
+    let selection = Selection {
+        filter,
+        ..Selection::unfiltered(Audience::All)
+    };
     let _charge = charge_selection(api, &request.call, &selection)?;
     let action = match request.call.kind {
-        OperationKind::BulkAddToGroups => Action::Add { selection, groups, rewind: None },
+        OperationKind::BulkAddToGroups => Action::Add {
+            selection,
+            groups,
+            rewind: None,
+        },
         _ => Action::Remove { selection, groups },
     };
     build_response(request, execute(api, request, action, &body.bytes).await?)
@@ -143,7 +198,11 @@ async fn change_groups_in_bulk(
 /// Counts `selection`, which says which connections a request addresses, against the memory budget until the
 /// returned charge is dropped. The selection needs a charge of its own because its filter, once compiled, is
 /// many times larger than the filter's text. Fails if the budget is exhausted, unless the selection is small.
-fn charge_selection(api: &RestApi, call: &Call, selection: &Selection) -> Result<MemoryCharge, RestError> {
+fn charge_selection(
+    api: &RestApi,
+    call: &Call,
+    selection: &Selection,
+) -> Result<MemoryCharge, RestError> {
     let mut charge = MemoryCharge::new(api.engine.memory_budget(), &call.hub);
     charge.grow_to(selection.memory_bytes())?;
     Ok(charge)
@@ -170,7 +229,11 @@ fn target_name(query: &Query) -> Result<GroupName, RestError> {
 }
 
 /// Grants a permission if `allow` is true, and revokes it otherwise.
-async fn change_permission(api: &RestApi, request: &Request, allow: bool) -> Result<Response, RestError> {
+async fn change_permission(
+    api: &RestApi,
+    request: &Request,
+    allow: bool,
+) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let action = Action::ChangePermission {
         connection_id: call.connection_id()?,
@@ -180,22 +243,37 @@ async fn change_permission(api: &RestApi, request: &Request, allow: bool) -> Res
     };
     match execute(api, request, action, &[]).await? {
         // Revoking a permission from an unknown connection succeeds.
-        Err(CommandError::UnknownConnection) if !allow => Ok(call.operation.success_status.into_response()),
-        Err(CommandError::UnknownConnection) => {
-            Err(RestError::not_found("Info.Connection.NotExisted", "Connection").with_name(call.addressee()))
+        Err(CommandError::UnknownConnection) if !allow => {
+            Ok(call.operation.success_status.into_response())
         }
+        Err(CommandError::UnknownConnection) => Err(RestError::not_found(
+            "Info.Connection.NotExisted",
+            "Connection",
+        )
+        .with_name(call.addressee())),
         outcome => build_response(request, outcome),
     }
 }
 
 /// Responds with success if the connection has the permission. Responds with 404 if it lacks the permission
 /// or does not exist.
-async fn check_permission(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {
+async fn check_permission(
+    api: &RestApi,
+    call: &Call,
+    query: &Query,
+) -> Result<Response, RestError> {
     let group = target_name(query)?;
     let is_allowed = match api.engine.hub_with_sessions(&call.hub).await? {
-        Some(hub) => hub.has_permission(call.connection_id()?, call.permission()?, group).await?,
+        Some(hub) => {
+            hub.has_permission(call.connection_id()?, call.permission()?, group)
+                .await?
+        }
         None => false,
     };
     let not_found = || RestError::not_found("Info.Connection.NotExisted", "Connection");
-    if is_allowed { Ok(call.operation.success_status.into_response()) } else { Err(not_found()) }
+    if is_allowed {
+        Ok(call.operation.success_status.into_response())
+    } else {
+        Err(not_found())
+    }
 }

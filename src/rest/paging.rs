@@ -29,7 +29,13 @@ impl ChargedJson {
         let json = serde_json::to_vec(value).map_err(|_| RestError::unavailable())?;
         let mut charge = MemoryCharge::new(api.engine.memory_budget(), &request.call.hub);
         let is_within_budget = charge.grow_to(json.capacity()).is_ok();
-        Ok((Self { json, _charge: charge }, is_within_budget))
+        Ok((
+            Self {
+                json,
+                _charge: charge,
+            },
+            is_within_budget,
+        ))
     }
 }
 
@@ -41,7 +47,11 @@ impl AsRef<[u8]> for ChargedJson {
 
 impl IntoResponse for ChargedJson {
     fn into_response(self) -> Response {
-        ([(CONTENT_TYPE, "application/json")], Bytes::from_owner(self)).into_response()
+        (
+            [(CONTENT_TYPE, "application/json")],
+            Bytes::from_owner(self),
+        )
+            .into_response()
     }
 }
 
@@ -52,7 +62,11 @@ pub(super) fn page_response(
     page: &impl Serialize,
 ) -> Result<Response, RestError> {
     let (json, is_within_budget) = ChargedJson::new(api, request, page)?;
-    if is_within_budget { Ok(json.into_response()) } else { Err(RestError::out_of_memory()) }
+    if is_within_budget {
+        Ok(json.into_response())
+    } else {
+        Err(RestError::out_of_memory())
+    }
 }
 
 /// Builds the URL of the next page from this request's path and API version, and these query parameters:
@@ -68,7 +82,11 @@ pub(super) fn next_link(
     token: &str,
 ) -> Result<Url, RestError> {
     let mut url = api.base_url(&request.head)?;
-    let path = format!("{}{}", url.path().trim_end_matches('/'), request.head.uri.path());
+    let path = format!(
+        "{}{}",
+        url.path().trim_end_matches('/'),
+        request.head.uri.path()
+    );
     url.set_path(&path);
     url.set_query(None);
     let mut query = url.query_pairs_mut();

@@ -22,7 +22,9 @@ pub(super) struct NewEpoch {
 
 impl NewEpoch {
     pub(super) fn new(name: &ProducerName, position: Position) -> Self {
-        Self { producer: format!("{name}@{position}") }
+        Self {
+            producer: format!("{name}@{position}"),
+        }
     }
 }
 
@@ -32,9 +34,15 @@ impl NewEpoch {
 /// an older instance of the producer publish.
 pub(super) fn presented_epoch(headers: &HeaderMap) -> Result<Option<&str>, RestError> {
     let mut values = headers.get_all(PRODUCER_HEADER).iter();
-    let Some(value) = values.next() else { return Ok(None) };
-    let text =
-        value.to_str().ok().filter(|text| ProducerEpoch::is_well_formed(text) && values.next().is_none());
-    let message = "The producer must be given once, as the text NAME@POSITION that :fence has returned.";
-    text.map(Some).ok_or_else(|| RestError::bad_request(PRODUCER_HEADER, message))
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
+    let text = value
+        .to_str()
+        .ok()
+        .filter(|text| ProducerEpoch::is_well_formed(text) && values.next().is_none());
+    let message =
+        "The producer must be given once, as the text NAME@POSITION that :fence has returned.";
+    text.map(Some)
+        .ok_or_else(|| RestError::bad_request(PRODUCER_HEADER, message))
 }

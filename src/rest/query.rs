@@ -19,24 +19,38 @@ pub(super) struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses a raw query string. Fails if it does not decode to UTF-8.
     pub(super) fn parse(query: &str) -> Result<Self, RestError> {
-        let pairs = parameters(query).map(|Parameter { name, value, is_utf8 }| {
-            let pair = (name.into_owned(), value.into_owned());
-            let invalid = || RestError::bad_request("Request", "A part of the query is not UTF-8.");
-            is_utf8.then_some(pair).ok_or_else(invalid)
-        });
+        let pairs = parameters(query).map(
+            |Parameter {
+                 name,
+                 value,
+                 is_utf8,
+             }| {
+                let pair = (name.into_owned(), value.into_owned());
+                let invalid =
+                    || RestError::bad_request("Request", "A part of the query is not UTF-8.");
+                is_utf8.then_some(pair).ok_or_else(invalid)
+            },
+        );
         Ok(Self(pairs.collect::<Result<_, RestError>>()?))
     }
 
     /// Keeps only the parameters in `names`, which are those that the table in `route.rs` lists for the
     /// operation. The operation then cannot read any other.
     pub(super) fn retain(mut self, names: &[&str]) -> Self {
-        self.0.retain(|(name, _)| names.iter().any(|candidate| candidate.eq_ignore_ascii_case(name)));
+        self.0.retain(|(name, _)| {
+            names
+                .iter()
+                .any(|candidate| candidate.eq_ignore_ascii_case(name))
+        });
         self
     }
 
     /// Returns all values of a parameter, in order.
     pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .filter(move |(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.as_str())
     }
 
     /// Returns the value of a parameter, if present. Fails if it appears more than once.
@@ -44,7 +58,10 @@ impl Query {
         let mut values = self.get_all(name);
         match (values.next(), values.next()) {
             (first, None) => Ok(first),
-            _ => Err(RestError::bad_request(name, format!("The parameter {name} appears more than once."))),
+            _ => Err(RestError::bad_request(
+                name,
+                format!("The parameter {name} appears more than once."),
+            )),
         }
     }
 
@@ -54,21 +71,39 @@ impl Query {
         name: &'static str,
         range: RangeInclusive<u32>,
     ) -> Result<Option<u32>, RestError> {
-        let Some(text) = self.get(name)? else { return Ok(None) };
+        let Some(text) = self.get(name)? else {
+            return Ok(None);
+        };
         let is_digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let number = text.parse().ok().filter(|number| is_digits && range.contains(number));
+        let number = text
+            .parse()
+            .ok()
+            .filter(|number| is_digits && range.contains(number));
         let (min, max) = (range.start(), range.end());
-        let invalid =
-            || RestError::bad_request(name, format!("{name} must be an integer from {min} to {max}."));
+        let invalid = || {
+            RestError::bad_request(
+                name,
+                format!("{name} must be an integer from {min} to {max}."),
+            )
+        };
         number.map(Some).ok_or_else(invalid)
     }
 
     /// Returns the requested API version, if any. Fails if it is not supported.
     pub(super) fn api_version(&self) -> Result<Option<String>, RestError> {
-        let invalid = || RestError::bad_request("api-version", "The specified API version is not supported.");
-        let Some(version) = self.get("api-version").map_err(|_| invalid())? else { return Ok(None) };
-        let is_supported = API_SUPPORTED_VERSIONS.split(", ").any(|candidate| candidate == version);
-        if is_supported { Ok(Some(version.to_owned())) } else { Err(invalid()) }
+        let invalid =
+            || RestError::bad_request("api-version", "The specified API version is not supported.");
+        let Some(version) = self.get("api-version").map_err(|_| invalid())? else {
+            return Ok(None);
+        };
+        let is_supported = API_SUPPORTED_VERSIONS
+            .split(", ")
+            .any(|candidate| candidate == version);
+        if is_supported {
+            Ok(Some(version.to_owned()))
+        } else {
+            Err(invalid())
+        }
     }
 
     /// Returns the ids of the connections to exclude.
@@ -78,7 +113,10 @@ impl Query {
 
     /// Returns the filter, or `None` if it is missing or empty, in which case no connection is filtered out.
     pub(super) fn filter(&self) -> Result<Option<Filter>, RestError> {
-        self.get("filter")?.filter(|text| !text.is_empty()).map(parse_filter).transpose()
+        self.get("filter")?
+            .filter(|text| !text.is_empty())
+            .map(parse_filter)
+            .transpose()
     }
 
     /// Returns the `rewind` parameter, if present. It says which of a group's earlier messages a connection
@@ -90,7 +128,9 @@ impl Query {
     /// Returns the message's time to live, in seconds. 0, the default, means that the message never expires.
     pub(super) fn ttl_seconds(&self) -> Result<u16, RestError> {
         let seconds = self.number("messageTtlSeconds", 0..=TTL_SECONDS_MAX)?;
-        Ok(seconds.and_then(|seconds| u16::try_from(seconds).ok()).unwrap_or(0))
+        Ok(seconds
+            .and_then(|seconds| u16::try_from(seconds).ok())
+            .unwrap_or(0))
     }
 }
 
@@ -109,7 +149,8 @@ mod tests {
 
     #[test]
     fn values_are_decoded_once_and_not_split_at_commas() {
-        let query = query("excluded=a%20b&x&excluded=e%2Cf,g&EXCLUDED=+%2B&filter=userId%20eq%20%27x%27");
+        let query =
+            query("excluded=a%20b&x&excluded=e%2Cf,g&EXCLUDED=+%2B&filter=userId%20eq%20%27x%27");
         let excluded: Vec<_> = query.excluded().iter().map(ToString::to_string).collect();
         assert_eq!(excluded, ["a b", "e,f,g", " +"]);
         assert_eq!(query.filter().unwrap().unwrap().as_str(), "userId eq 'x'");
@@ -121,7 +162,10 @@ mod tests {
         assert_eq!(query("").api_version().unwrap(), None);
         for candidate in API_SUPPORTED_VERSIONS.split(", ") {
             assert_eq!(
-                query(&format!("Api-Version={candidate}")).api_version().unwrap().as_deref(),
+                query(&format!("Api-Version={candidate}"))
+                    .api_version()
+                    .unwrap()
+                    .as_deref(),
                 Some(candidate)
             );
         }
@@ -139,11 +183,29 @@ mod tests {
 
     #[test]
     fn numbers_must_be_digits_and_within_range() {
-        for (text, seconds) in [("", 0), ("messageTtlSeconds=0", 0), ("messagettlseconds=300", 300)] {
+        for (text, seconds) in [
+            ("", 0),
+            ("messageTtlSeconds=0", 0),
+            ("messagettlseconds=300", 300),
+        ] {
             assert_eq!(query(text).ttl_seconds().unwrap(), seconds, "{text}");
         }
-        for bad in ["-1", "301", "x", "", "1.0", "%2B1", "99999999999", "1&messageTtlSeconds=1"] {
-            assert!(query(&format!("messageTtlSeconds={bad}")).ttl_seconds().is_err(), "{bad}");
+        for bad in [
+            "-1",
+            "301",
+            "x",
+            "",
+            "1.0",
+            "%2B1",
+            "99999999999",
+            "1&messageTtlSeconds=1",
+        ] {
+            assert!(
+                query(&format!("messageTtlSeconds={bad}"))
+                    .ttl_seconds()
+                    .is_err(),
+                "{bad}"
+            );
         }
     }
 

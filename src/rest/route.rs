@@ -195,7 +195,8 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
     if segments.last() == Some(&"") {
         segments.pop();
     }
-    let ([api, hubs, hub, operation_path @ ..], false) = (&*segments, segments.contains(&"")) else {
+    let ([api, hubs, hub, operation_path @ ..], false) = (&*segments, segments.contains(&""))
+    else {
         return Err(RestError::no_such_operation());
     };
     if !matches_literal(api, "api") || !matches_literal(hubs, "hubs") {
@@ -203,13 +204,22 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
     }
     let mut allowed = Vec::new();
     for operation in OPERATIONS {
-        let Some(path_parameters) = match_pattern(operation.pattern, operation_path) else { continue };
+        let Some(path_parameters) = match_pattern(operation.pattern, operation_path) else {
+            continue;
+        };
         if operation.method == *method {
-            return Ok(RouteMatch { operation, hub, path_parameters });
+            return Ok(RouteMatch {
+                operation,
+                hub,
+                path_parameters,
+            });
         }
         allowed.push(operation.method.as_str());
     }
-    if operation_path.first().is_some_and(|segment| matches_literal(segment, "chat")) {
+    if operation_path
+        .first()
+        .is_some_and(|segment| matches_literal(segment, "chat"))
+    {
         return Err(RestError::no_chat_service());
     }
     if allowed.is_empty() {
@@ -224,8 +234,15 @@ fn match_pattern<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<Path
     let mut path = path.iter();
     for (index, expected) in pattern.split('/').enumerate() {
         let segment = path.next()?;
-        match expected.strip_prefix('{').and_then(|name| name.strip_suffix('}')) {
-            Some(placeholder) => path_parameters.push(PathParameter { placeholder, index, segment }),
+        match expected
+            .strip_prefix('{')
+            .and_then(|name| name.strip_suffix('}'))
+        {
+            Some(placeholder) => path_parameters.push(PathParameter {
+                placeholder,
+                index,
+                segment,
+            }),
             None if matches_literal(segment, expected) => {}
             None => return None,
         }
@@ -239,21 +256,31 @@ fn matches_literal(segment: &str, literal: &str) -> bool {
 }
 
 fn decode_segment(segment: &str) -> Result<Cow<'_, str>, RestError> {
-    let invalid =
-        |expected| RestError::bad_request("Request", format!("A part of the path is not {expected}."));
+    let invalid = |expected| {
+        RestError::bad_request("Request", format!("A part of the path is not {expected}."))
+    };
     let is_escape = |after_percent: &str| {
-        after_percent.as_bytes().get(..2).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+        after_percent
+            .as_bytes()
+            .get(..2)
+            .is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
     };
     if !segment.split('%').skip(1).all(is_escape) {
         return Err(invalid("percent-encoded"));
     }
-    percent_decode_str(segment).decode_utf8().map_err(|_| invalid("UTF-8"))
+    percent_decode_str(segment)
+        .decode_utf8()
+        .map_err(|_| invalid("UTF-8"))
 }
 
 impl RouteMatch<'_> {
     /// Decodes and validates the hub name and the path parameters.
     pub(super) fn into_call(self) -> Result<Call, RestError> {
-        let Self { operation, hub, path_parameters } = self;
+        let Self {
+            operation,
+            hub,
+            path_parameters,
+        } = self;
         let hub_as_given = decode_segment(hub)?.into_owned();
         let hub = HubName::new(&hub_as_given);
         let mut call = Call {
@@ -269,7 +296,12 @@ impl RouteMatch<'_> {
             subscription: None,
             name_segments: Vec::new(),
         };
-        for PathParameter { placeholder, index, segment } in path_parameters {
+        for PathParameter {
+            placeholder,
+            index,
+            segment,
+        } in path_parameters
+        {
             let text = decode_segment(segment)?;
             let is_blank = text.trim().is_empty();
             if placeholder != "permission" {
@@ -282,7 +314,12 @@ impl RouteMatch<'_> {
                 "permission" => call.permission = Some(parse_permission(&text)?),
                 "name" => call.producer = Some(parse_producer_name(&text)?),
                 "subscription" => call.subscription = Some(parse_subscription_name(&text)?),
-                _ => return Err(RestError::bad_request("Request", format!("Invalid {placeholder} id."))),
+                _ => {
+                    return Err(RestError::bad_request(
+                        "Request",
+                        format!("Invalid {placeholder} id."),
+                    ));
+                }
             }
         }
         Ok(call)
@@ -295,13 +332,15 @@ pub(super) fn parse_group_name(target: &'static str, name: &str) -> Result<Group
 }
 
 fn parse_subscription_name(name: &str) -> Result<SubscriptionName, RestError> {
-    SubscriptionName::new(name)
-        .map_err(|error| RestError::bad_request("Request", format!("Invalid subscription name: {error}.")))
+    SubscriptionName::new(name).map_err(|error| {
+        RestError::bad_request("Request", format!("Invalid subscription name: {error}."))
+    })
 }
 
 fn parse_producer_name(name: &str) -> Result<ProducerName, RestError> {
-    ProducerName::new(name)
-        .map_err(|error| RestError::bad_request("Request", format!("Invalid producer name: {error}.")))
+    ProducerName::new(name).map_err(|error| {
+        RestError::bad_request("Request", format!("Invalid producer name: {error}."))
+    })
 }
 
 fn parse_permission(name: &str) -> Result<Permission, RestError> {
@@ -315,7 +354,10 @@ fn parse_permission(name: &str) -> Result<Permission, RestError> {
 impl Call {
     /// Returns the connection id or user id in the path, if it has one.
     pub(super) fn addressee(&self) -> Option<&str> {
-        self.connection_id.as_ref().map(ConnectionId::as_str).or(self.user_id.as_ref().map(UserId::as_str))
+        self.connection_id
+            .as_ref()
+            .map(ConnectionId::as_str)
+            .or(self.user_id.as_ref().map(UserId::as_str))
     }
 
     /// Returns the sessions that the path addresses. A connection or a user takes precedence over a group.
@@ -335,17 +377,23 @@ impl Call {
 
     /// Returns the connection id in the path. Fails if the operation's pattern has no `{connection}`.
     pub(super) fn connection_id(&self) -> Result<ConnectionId, RestError> {
-        self.connection_id.clone().ok_or_else(RestError::no_such_operation)
+        self.connection_id
+            .clone()
+            .ok_or_else(RestError::no_such_operation)
     }
 
     /// Returns the producer in the path. Fails if the operation's pattern has no `{name}`.
     pub(super) fn producer(&self) -> Result<&ProducerName, RestError> {
-        self.producer.as_ref().ok_or_else(RestError::no_such_operation)
+        self.producer
+            .as_ref()
+            .ok_or_else(RestError::no_such_operation)
     }
 
     /// Returns the subscription in the path. Fails if the operation's pattern has no `{subscription}`.
     pub(super) fn subscription(&self) -> Result<&SubscriptionName, RestError> {
-        self.subscription.as_ref().ok_or_else(RestError::no_such_operation)
+        self.subscription
+            .as_ref()
+            .ok_or_else(RestError::no_such_operation)
     }
 
     /// Returns the permission in the path. Fails if the operation's pattern has no `{permission}`.
@@ -359,30 +407,58 @@ mod tests {
     use super::*;
 
     fn parse(method: Method, path: &str) -> Result<Call, StatusCode> {
-        find(&method, path).and_then(RouteMatch::into_call).map_err(|error| error.status)
+        find(&method, path)
+            .and_then(RouteMatch::into_call)
+            .map_err(|error| error.status)
     }
 
     #[test]
     fn the_path_is_split_before_it_is_decoded() {
-        let call = parse(Method::POST, "/api/hubs/Chat/users/a%2Fb%252F+%C3%A9!*'()/:send").unwrap();
-        assert_eq!(call.audience(), Audience::User(UserId::new("a/b%2F+é!*'()")));
+        let call = parse(
+            Method::POST,
+            "/api/hubs/Chat/users/a%2Fb%252F+%C3%A9!*'()/:send",
+        )
+        .unwrap();
+        assert_eq!(
+            call.audience(),
+            Audience::User(UserId::new("a/b%2F+é!*'()"))
+        );
         assert_eq!((call.hub.as_str(), &*call.hub_as_given), ("chat", "Chat"));
         let call = parse(Method::DELETE, "/API/Hubs/chat/Connections/%2E%2E/").unwrap();
         assert_eq!(
             (call.kind, call.audience()),
-            (OperationKind::Close, Audience::Connection(ConnectionId::new("..")))
+            (
+                OperationKind::Close,
+                Audience::Connection(ConnectionId::new(".."))
+            )
         );
     }
 
     #[test]
     fn every_operation_matches_only_its_method_and_path() {
-        for Operation { method, pattern, kind, .. } in OPERATIONS {
-            let path = pattern.replace("{permission}", "sendToGroup").replace(['{', '}'], "");
+        for Operation {
+            method,
+            pattern,
+            kind,
+            ..
+        } in OPERATIONS
+        {
+            let path = pattern
+                .replace("{permission}", "sendToGroup")
+                .replace(['{', '}'], "");
             let path = format!("/api/hubs/chat/{path}");
             assert_eq!(parse(method.clone(), &path).unwrap().kind, *kind, "{path}");
-            assert_eq!(parse(Method::PATCH, &path).unwrap_err(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
+            assert_eq!(
+                parse(Method::PATCH, &path).unwrap_err(),
+                StatusCode::METHOD_NOT_ALLOWED,
+                "{path}"
+            );
             let longer = format!("{path}/more/and/more");
-            assert_eq!(parse(method.clone(), &longer).unwrap_err(), StatusCode::NOT_FOUND, "{longer}");
+            assert_eq!(
+                parse(method.clone(), &longer).unwrap_err(),
+                StatusCode::NOT_FOUND,
+                "{longer}"
+            );
         }
     }
 
@@ -407,11 +483,21 @@ mod tests {
             ("/api/hubs/ch%4/:send", 400),
             ("/api/hubs/chat/%zz", 404),
         ] {
-            assert_eq!(parse(Method::POST, path).unwrap_err().as_u16(), status, "{path}");
+            assert_eq!(
+                parse(Method::POST, path).unwrap_err().as_u16(),
+                status,
+                "{path}"
+            );
         }
         let path = "/api/hubs/chat/permissions/SENDtogroup/connections/c";
-        assert_eq!(parse(Method::PUT, path).unwrap().permission().unwrap(), Permission::SendToGroup);
+        assert_eq!(
+            parse(Method::PUT, path).unwrap().permission().unwrap(),
+            Permission::SendToGroup
+        );
         let path = "/api/hubs/chat/permissions/1/connections/c";
-        assert_eq!(parse(Method::PUT, path).unwrap_err(), StatusCode::BAD_REQUEST);
+        assert_eq!(
+            parse(Method::PUT, path).unwrap_err(),
+            StatusCode::BAD_REQUEST
+        );
     }
 }

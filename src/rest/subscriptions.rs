@@ -9,7 +9,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::hub::{PULL_MESSAGES_MAX, SubscriptionStatus};
 use oncewire_protocol::log::{
-    BacklogPolicy, LogEpoch, Offset, Position, SubscriptionError, SubscriptionSettings, SubscriptionStart,
+    BacklogPolicy, LogEpoch, Offset, Position, SubscriptionError, SubscriptionSettings,
+    SubscriptionStart,
 };
 use serde::{Deserialize, Serialize};
 
@@ -83,11 +84,15 @@ impl Settings {
             "refuse" => BacklogPolicy::Refuse,
             "skip" => BacklogPolicy::Skip,
             _ => {
-                return Err(RestError::bad_request("onBacklogFull", "onBacklogFull must be refuse or skip."));
+                return Err(RestError::bad_request(
+                    "onBacklogFull",
+                    "onBacklogFull must be refuse or skip.",
+                ));
             }
         };
-        let dead_letter_group =
-            self.dead_letter_group.map(|name| route::parse_group_name("deadLetterGroup", &name));
+        let dead_letter_group = self
+            .dead_letter_group
+            .map(|name| route::parse_group_name("deadLetterGroup", &name));
         let settings = SubscriptionSettings {
             groups: self.groups,
             ack_wait_seconds: self.ack_wait_seconds,
@@ -100,7 +105,9 @@ impl Settings {
             backlog_bytes_max: u64::MAX,
             on_backlog_full,
         };
-        settings.validate().map_err(|error| RestError::bad_request("Request", error.to_string()))?;
+        settings
+            .validate()
+            .map_err(|error| RestError::bad_request("Request", error.to_string()))?;
         Ok(settings)
     }
 }
@@ -204,35 +211,73 @@ pub(super) async fn put(
     let name = request.call.subscription()?;
     let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
     let mut body = api.read_body(request, body).await?;
-    let settings: Settings =
-        parse_fields(&body.json(charset, body::NAMES_SIZE_FACTOR)?).map_err(RestError::invalid_body)?;
-    let groups = settings.groups.iter().map(|pattern| ("group", pattern.as_str()));
-    let dead_letter_group = settings.dead_letter_group.as_deref().map(|group| ("deadLetterGroup", group));
-    audit.set_details(groups.chain([("from", settings.from.as_str())]).chain(dead_letter_group));
+    let settings: Settings = parse_fields(&body.json(charset, body::NAMES_SIZE_FACTOR)?)
+        .map_err(RestError::invalid_body)?;
+    let groups = settings
+        .groups
+        .iter()
+        .map(|pattern| ("group", pattern.as_str()));
+    let dead_letter_group = settings
+        .dead_letter_group
+        .as_deref()
+        .map(|group| ("deadLetterGroup", group));
+    audit.set_details(
+        groups
+            .chain([("from", settings.from.as_str())])
+            .chain(dead_letter_group),
+    );
     let start = Start::parse(&settings.from)?;
     let mut settings = Box::new(settings.validate()?);
     let CommandTarget::Hub(hub) = api.find_hub(request, || true).await? else {
         return Err(RestError::unavailable());
     };
     settings.backlog_bytes_max = api.engine.backlog_bytes_max(&request.call.hub, &hub);
-    let action = Action::PutSubscription { name: name.clone(), settings, start: start.in_log(hub.epoch()) };
+    let action = Action::PutSubscription {
+        name: name.clone(),
+        settings,
+        start: start.in_log(hub.epoch()),
+    };
     let outcome = execute(api, request, action, &body.bytes).await?;
-    let ActionOutcome { is_created, is_duplicate, .. } =
-        outcome.map_err(|error| response_error(request, error))?;
-    let subscription = hub.subscription(name).await?.map(Subscription::from).ok_or_else(|| {
-        RestError::subscription_conflict("The subscription was stored, but another request has deleted it.")
-    })?;
-    let status = if is_created { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, is_duplicate.then_some([(DUPLICATE_HEADER, "true")]), Json(subscription)).into_response())
+    let ActionOutcome {
+        is_created,
+        is_duplicate,
+        ..
+    } = outcome.map_err(|error| response_error(request, error))?;
+    let subscription = hub
+        .subscription(name)
+        .await?
+        .map(Subscription::from)
+        .ok_or_else(|| {
+            RestError::subscription_conflict(
+                "The subscription was stored, but another request has deleted it.",
+            )
+        })?;
+    let status = if is_created {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok((
+        status,
+        is_duplicate.then_some([(DUPLICATE_HEADER, "true")]),
+        Json(subscription),
+    )
+        .into_response())
 }
 
 /// Returns a subscription's settings and counters.
-pub(super) async fn get(api: &RestApi, Request { call, .. }: &Request) -> Result<Response, RestError> {
+pub(super) async fn get(
+    api: &RestApi,
+    Request { call, .. }: &Request,
+) -> Result<Response, RestError> {
     let status = match api.engine.command_target(&call.hub).await? {
         CommandTarget::Hub(hub) => hub.subscription(call.subscription()?).await?,
         CommandTarget::NoHub => None,
     };
-    Ok(Json(Subscription::from(status.ok_or(SubscriptionError::NotFound)?)).into_response())
+    Ok(Json(Subscription::from(
+        status.ok_or(SubscriptionError::NotFound)?,
+    ))
+    .into_response())
 }
 
 /// Returns all subscriptions of a hub, sorted by name.
@@ -241,14 +286,26 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
         CommandTarget::Hub(hub) => hub.subscriptions().await?,
         CommandTarget::NoHub => Vec::new(),
     };
-    page_response(api, request, &List { value: statuses.into_iter().map(Subscription::from).collect() })
+    page_response(
+        api,
+        request,
+        &List {
+            value: statuses.into_iter().map(Subscription::from).collect(),
+        },
+    )
 }
 
 /// Waits for messages of a subscription, and leases them to the caller.
-pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
+pub(super) async fn pull(
+    api: &RestApi,
+    request: &Request,
+    body: Body,
+) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let messages_max = query.number("max", 1..=PULL_MESSAGES_MAX)?.unwrap_or(1);
-    let wait_seconds = query.number("waitSeconds", 1..=WAIT_SECONDS_MAX)?.unwrap_or(WAIT_SECONDS_MAX);
+    let wait_seconds = query
+        .number("waitSeconds", 1..=WAIT_SECONDS_MAX)?
+        .unwrap_or(WAIT_SECONDS_MAX);
     // Wait for at most two thirds of the request timeout. The rest is for appending the log records that
     // start and end the pull.
     let wait_max = Duration::from_secs(api.config.request_timeout_seconds) * 2 / 3;
@@ -262,8 +319,16 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? else {
         return Err(SubscriptionError::NotFound.into());
     };
-    let messages = api.engine.pull(&hub, call.subscription()?.clone(), messages_max, wait).await?;
-    let list = List { value: messages.into_iter().map(to_entry).collect::<Result<_, _>>()? };
+    let messages = api
+        .engine
+        .pull(&hub, call.subscription()?.clone(), messages_max, wait)
+        .await?;
+    let list = List {
+        value: messages
+            .into_iter()
+            .map(to_entry)
+            .collect::<Result<_, _>>()?,
+    };
     let (json, _is_within_budget) = ChargedJson::new(api, request, &list)?;
     Ok(json.into_response())
 }

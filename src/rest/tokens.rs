@@ -19,24 +19,46 @@ struct TokenResponse {
 
 /// Handles `:generateToken`: signs a client token for the hub.
 pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, RestError> {
-    let Request { call, query, head, repeatability, .. } = request;
+    let Request {
+        call,
+        query,
+        head,
+        repeatability,
+        ..
+    } = request;
     match query.get("clientType")? {
         None => {}
         Some(kind) if kind.eq_ignore_ascii_case("default") => {}
         Some(kind) if kind.eq_ignore_ascii_case("mqtt") => {
-            return Err(RestError::not_implemented("clientType", "MQTT clients are not supported."));
+            return Err(RestError::not_implemented(
+                "clientType",
+                "MQTT clients are not supported.",
+            ));
         }
         Some(kind) if kind.eq_ignore_ascii_case("socketio") => {
-            return Err(RestError::not_implemented("clientType", "Socket.IO clients are not supported."));
+            return Err(RestError::not_implemented(
+                "clientType",
+                "Socket.IO clients are not supported.",
+            ));
         }
         Some(_) => return Err(RestError::bad_request("clientType", "Invalid client type.")),
     }
-    let minutes = query.number("minutesToExpire", 1..=i32::MAX as u32)?.unwrap_or(DEFAULT_LIFETIME_MINUTES);
+    let minutes = query
+        .number("minutesToExpire", 1..=i32::MAX as u32)?
+        .unwrap_or(DEFAULT_LIFETIME_MINUTES);
     let roles: Vec<String> = query.get_all("role").map(str::to_owned).collect();
     let groups: Vec<String> = query.get_all("group").map(str::to_owned).collect();
-    let group_names = groups.iter().map(|group| route::parse_group_name("group", group));
-    if !api.engine.is_within_group_limit(&group_names.collect::<Result<Vec<_>, _>>()?) {
-        return Err(RestError::bad_request("group", "A session can't be in so many groups."));
+    let group_names = groups
+        .iter()
+        .map(|group| route::parse_group_name("group", group));
+    if !api
+        .engine
+        .is_within_group_limit(&group_names.collect::<Result<Vec<_>, _>>()?)
+    {
+        return Err(RestError::bad_request(
+            "group",
+            "A session can't be in so many groups.",
+        ));
     }
     let grant = ClientGrant {
         endpoint: &api.base_url(head)?,
@@ -50,9 +72,14 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
     // that a retry gets the same token.
     let first_sent = repeatability.as_ref().map(|headers| headers.first_sent);
     let issued_at = first_sent.unwrap_or_else(|| engine::wall_clock().unix_seconds());
-    let token = api.identity.local_keys().sign_client_token(&grant, issued_at);
+    let token = api
+        .identity
+        .local_keys()
+        .sign_client_token(&grant, issued_at);
     let token = token.map_err(|error| match error {
-        SignError::BadUser => RestError::bad_request("userId", "The user id has control characters."),
+        SignError::BadUser => {
+            RestError::bad_request("userId", "The user id has control characters.")
+        }
         SignError::BadEndpoint | SignError::Failed => RestError::unavailable(),
     })?;
     Ok(Json(TokenResponse { token }).into_response())

@@ -60,11 +60,17 @@ struct MessageProperties {
 
 /// Returns the messages and settlements of a transaction. They share no memory with `json`.
 pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement>), RestError> {
-    let TransactionBody { messages, settle, sequence_id } =
-        parse_fields(json).map_err(RestError::invalid_body)?;
+    let TransactionBody {
+        messages,
+        settle,
+        sequence_id,
+    } = parse_fields(json).map_err(RestError::invalid_body)?;
     let (messages, settle) = (messages.unwrap_or_default(), settle.unwrap_or_default());
     if sequence_id.is_some() {
-        return Err(RestError::bad_request("sequenceId", "Only a client has messages to acknowledge."));
+        return Err(RestError::bad_request(
+            "sequenceId",
+            "Only a client has messages to acknowledge.",
+        ));
     }
     if messages.count > TRANSACTION_MESSAGES_MAX || messages.count + settle.count == 0 {
         let message = format!(
@@ -73,13 +79,19 @@ pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement
         return Err(RestError::bad_request("messages", message));
     }
     if settle.count > TRANSACTION_SETTLEMENTS_MAX {
-        let message = format!("A transaction may have {TRANSACTION_SETTLEMENTS_MAX} settlements at most.");
+        let message =
+            format!("A transaction may have {TRANSACTION_SETTLEMENTS_MAX} settlements at most.");
         return Err(RestError::bad_request("settle", message));
     }
     let items = parse_each("messages", &messages.stored, |json| {
-        Ok(TransactionItem { message: parse_message(json)?, no_echo: false })
+        Ok(TransactionItem {
+            message: parse_message(json)?,
+            no_echo: false,
+        })
     })?;
-    let settlements = parse_each("settle", &settle.stored, |json| parse_settlement(json, None))?;
+    let settlements = parse_each("settle", &settle.stored, |json| {
+        parse_settlement(json, None)
+    })?;
     Settlement::validate_all(&settlements)
         .map_err(|error| RestError::bad_request("settle", error.to_string()))?;
     Ok((items, settlements))
@@ -92,7 +104,8 @@ fn parse_each<T>(
     elements: &[&RawValue],
     parse: impl Fn(&[u8]) -> Result<T, String>,
 ) -> Result<Vec<T>, RestError> {
-    let invalid = |index, reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
+    let invalid =
+        |index, reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
     let parse = |(index, json): (usize, &&RawValue)| {
         parse(json.get().as_bytes()).map_err(|reason| invalid(index, reason))
     };
@@ -100,7 +113,10 @@ fn parse_each<T>(
 }
 
 /// Parses the body of `:settle`, whose path names `subscription`.
-pub(super) fn parse_settle(json: &[u8], subscription: &SubscriptionName) -> Result<Settlement, RestError> {
+pub(super) fn parse_settle(
+    json: &[u8],
+    subscription: &SubscriptionName,
+) -> Result<Settlement, RestError> {
     let settlement = parse_settlement(json, Some(subscription)).map_err(RestError::invalid_body)?;
     Settlement::validate_all(std::slice::from_ref(&settlement))
         .map_err(|error| RestError::bad_request("Request", error.to_string()))?;
@@ -110,15 +126,19 @@ pub(super) fn parse_settle(json: &[u8], subscription: &SubscriptionName) -> Resu
 /// Parses one settlement. `in_path` is the subscription in the path of a `:settle` request, and `None` for a
 /// transaction.
 fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<Settlement, String> {
-    let SettlementProperties { subscription, delivery, outcome, delay_seconds } = parse_fields(json)?;
+    let SettlementProperties {
+        subscription,
+        delivery,
+        outcome,
+        delay_seconds,
+    } = parse_fields(json)?;
     let subscription = match (in_path, subscription) {
         (Some(in_path), Some(name)) if name != in_path.as_str() => {
             return Err("subscription differs from the one in the path".to_owned());
         }
         (Some(in_path), _) => in_path.clone(),
-        (None, Some(name)) => {
-            SubscriptionName::new(&name).map_err(|error| format!("invalid subscription name: {error}"))?
-        }
+        (None, Some(name)) => SubscriptionName::new(&name)
+            .map_err(|error| format!("invalid subscription name: {error}"))?,
         (None, None) => return Err("missing field `subscription`".to_owned()),
     };
     Ok(Settlement {
@@ -144,13 +164,22 @@ fn parse_message(json: &[u8]) -> Result<Sent, String> {
         }
         (None, Some(user), None) if is_id(&user) => Audience::User(UserId::new(&user)),
         (None, None, Some(id)) if is_id(&id) => Audience::Connection(ConnectionId::new(&id)),
-        _ => return Err("give at most one of group, user and connection, and no blank one".to_owned()),
+        _ => {
+            return Err(
+                "give at most one of group, user and connection, and no blank one".to_owned(),
+            );
+        }
     };
     // Decode a copy, because the payload shares the buffer that it is decoded from. A message in an outbox
     // would otherwise keep the whole request body in memory.
     let content = decode_json_content(&Bytes::copy_from_slice(json));
     let (payload, metadata, ttl_seconds) = content.map_err(|error| error.to_string())?;
-    Ok(Sent { selection: Selection::unfiltered(audience), ttl_seconds, payload, metadata })
+    Ok(Sent {
+        selection: Selection::unfiltered(audience),
+        ttl_seconds,
+        payload,
+        metadata,
+    })
 }
 
 /// Returns the right (a permission of REST callers) that the caller needs to send `item`.
@@ -170,9 +199,15 @@ mod tests {
     #[test]
     fn no_payload_keeps_the_body_alive() {
         let large = "x".repeat(100_000);
-        let body = Bytes::from(format!(r#"{{"messages":[{{"data":"{large}"}},{{"data":1}}]}}"#));
+        let body = Bytes::from(format!(
+            r#"{{"messages":[{{"data":"{large}"}},{{"data":1}}]}}"#
+        ));
         let (items, _) = parse(&body).unwrap();
         assert_eq!(items.len(), 2);
-        assert!(items.iter().all(|item| !body.as_ptr_range().contains(&item.message.payload.bytes.as_ptr())));
+        assert!(items.iter().all(|item| {
+            !body
+                .as_ptr_range()
+                .contains(&item.message.payload.bytes.as_ptr())
+        }));
     }
 }

@@ -10,7 +10,9 @@ use oncewire_protocol::hub::Shard;
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 
-use super::{Bounds, Checkpoint, CheckpointChange, Log, LogHealth, Store, StoreError, StoreErrorCause, Tail};
+use super::{
+    Bounds, Checkpoint, CheckpointChange, Log, LogHealth, Store, StoreError, StoreErrorCause, Tail,
+};
 
 /// Runs the whole suite. `factory` creates an empty store.
 pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
@@ -53,7 +55,10 @@ pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
     while read.len() < count {
         let page = tail.next().await.unwrap().unwrap();
         assert!(!page.is_empty(), "a page holds at least one record");
-        read.extend(page.into_iter().map(|(offset, record)| (offset, record.time.0)));
+        read.extend(
+            page.into_iter()
+                .map(|(offset, record)| (offset, record.time.0)),
+        );
     }
     assert_eq!(read.len(), count, "no more than was appended");
     read
@@ -63,7 +68,11 @@ pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
 async fn append_and_get_offsets(log: &dyn Log, records: Vec<Arc<Record>>) -> Vec<Offset> {
     let (count, end) = (records.len(), log.fetch_end().await.unwrap());
     log.append(records).await.unwrap();
-    read(&mut log.tail(end), count).await.into_iter().map(|(offset, _)| offset).collect()
+    read(&mut log.tail(end), count)
+        .await
+        .into_iter()
+        .map(|(offset, _)| offset)
+        .collect()
 }
 
 /// Test helpers built on [`Log::load_checkpoints`].
@@ -85,7 +94,13 @@ impl<L: Log + ?Sized> CheckpointLookup for L {
     }
 
     async fn list(&self) -> Result<Vec<String>, StoreError> {
-        Ok(self.load_checkpoints("").try_concat().await?.into_iter().map(|(key, _)| key).collect())
+        Ok(self
+            .load_checkpoints("")
+            .try_concat()
+            .await?
+            .into_iter()
+            .map(|(key, _)| key)
+            .collect())
     }
 }
 
@@ -97,11 +112,21 @@ async fn appended_records_come_back_in_order(store: &dyn Store) {
     let log = open(store).await;
     let mut offsets = append_and_get_offsets(&*log, records(0..3)).await;
     offsets.extend(append_and_get_offsets(&*log, records(3..2000)).await);
-    assert!(offsets.is_sorted_by(|a, b| a < b), "offsets increase strictly");
+    assert!(
+        offsets.is_sorted_by(|a, b| a < b),
+        "offsets increase strictly"
+    );
     let read = read(&mut log.tail(Offset(0)), 2000).await;
     assert_eq!(times(&read), (0..2000).collect::<Vec<_>>());
-    assert_eq!(read.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), offsets);
-    assert_eq!(log.bounds().await.unwrap().end, Offset(offsets[1999].0 + 1), "right behind the last one");
+    assert_eq!(
+        read.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(),
+        offsets
+    );
+    assert_eq!(
+        log.bounds().await.unwrap().end,
+        Offset(offsets[1999].0 + 1),
+        "right behind the last one"
+    );
     assert_eq!(log.fetch_end().await.unwrap(), Offset(offsets[1999].0 + 1));
     let from_middle = self::read(&mut log.tail(offsets[1500]), 500).await;
     assert_eq!(times(&from_middle), (1500..2000).collect::<Vec<_>>());
@@ -113,7 +138,9 @@ async fn concurrent_appends_keep_each_callers_order(store: &dyn Store) {
         let log = Arc::clone(&log);
         tokio::spawn(async move {
             // Start all appends before awaiting any, so that only the order of the calls orders them.
-            let appends: Vec<_> = (0..50).map(|n| log.append(vec![record(writer * 1000 + n)])).collect();
+            let appends: Vec<_> = (0..50)
+                .map(|n| log.append(vec![record(writer * 1000 + n)]))
+                .collect();
             futures_util::future::try_join_all(appends).await.unwrap();
         })
     });
@@ -143,7 +170,12 @@ async fn a_record_is_visible_when_its_append_returns(store: &dyn Store) {
     let mut tail = log.tail(Offset(0));
     for n in 0..20 {
         log.append(vec![record(n)]).await.unwrap();
-        let page = tail.next().now_or_never().expect("visible at once").unwrap().unwrap();
+        let page = tail
+            .next()
+            .now_or_never()
+            .expect("visible at once")
+            .unwrap()
+            .unwrap();
         assert_eq!(page.len(), 1);
     }
 }
@@ -156,7 +188,9 @@ async fn many_tails_see_the_same_order(store: &dyn Store) {
             tokio::spawn(async move { read(&mut tail, 300).await })
         })
         .collect();
-    let appends: Vec<_> = (0..100).map(|n| log.append(records(n * 3..n * 3 + 3))).collect();
+    let appends: Vec<_> = (0..100)
+        .map(|n| log.append(records(n * 3..n * 3 + 3)))
+        .collect();
     futures_util::future::try_join_all(appends).await.unwrap();
     let mut reads = Vec::new();
     for reader in readers {
@@ -170,8 +204,14 @@ async fn a_trimmed_offset_cannot_be_tailed(store: &dyn Store) {
     let log = open(store).await;
     let offsets = append_and_get_offsets(&*log, records(0..10)).await;
     log.trim(offsets[6]).await.unwrap();
-    assert!(log.bounds().await.unwrap().first <= offsets[6], "nothing is trimmed that was to be kept");
-    assert_eq!(times(&read(&mut log.tail(offsets[6]), 4).await), [6, 7, 8, 9]);
+    assert!(
+        log.bounds().await.unwrap().first <= offsets[6],
+        "nothing is trimmed that was to be kept"
+    );
+    assert_eq!(
+        times(&read(&mut log.tail(offsets[6]), 4).await),
+        [6, 7, 8, 9]
+    );
     let end = log.bounds().await.unwrap().end;
     log.trim(end).await.unwrap();
     let first = log.bounds().await.unwrap().first;
@@ -195,8 +235,12 @@ async fn trimming_past_the_end_never_reuses_offsets(store: &dyn Store) {
 async fn checkpoints_are_replaced_listed_and_deleted(store: &dyn Store) {
     let log = open(store).await;
     assert_eq!(log.load("hub").await.unwrap(), None);
-    log.checkpoint(Offset(0), vec![save("b", 1, "one")]).await.unwrap();
-    log.checkpoint(Offset(0), vec![save("hub", 2, "two"), save("b", 3, "")]).await.unwrap();
+    log.checkpoint(Offset(0), vec![save("b", 1, "one")])
+        .await
+        .unwrap();
+    log.checkpoint(Offset(0), vec![save("hub", 2, "two"), save("b", 3, "")])
+        .await
+        .unwrap();
     assert_eq!(log.list().await.unwrap(), ["b", "hub"]);
     assert_eq!(log.load("b").await.unwrap(), Some(checkpoint(3, "")));
     log.checkpoint(Offset(0), vec![delete("b")]).await.unwrap();
@@ -208,8 +252,13 @@ async fn checkpoints_are_replaced_listed_and_deleted(store: &dyn Store) {
 
 async fn checkpoint_changes_are_applied_in_order(store: &dyn Store) {
     let log = open(store).await;
-    let changes =
-        vec![save("a", 1, "one"), delete("a"), save("hub", 1, "one"), save("hub", 2, "two"), delete("c")];
+    let changes = vec![
+        save("a", 1, "one"),
+        delete("a"),
+        save("hub", 1, "one"),
+        save("hub", 2, "two"),
+        delete("c"),
+    ];
     log.checkpoint(Offset(0), changes).await.unwrap();
     assert_eq!(log.list().await.unwrap(), ["hub"]);
     assert_eq!(log.load("hub").await.unwrap(), Some(checkpoint(2, "two")));
@@ -223,11 +272,18 @@ async fn checkpoint_changes_are_applied_in_order(store: &dyn Store) {
 async fn checkpoints_are_loaded_by_key_prefix(store: &dyn Store) {
     let log = open(store).await;
     let count = 5000;
-    let changes = (0..count).map(|n| save(&format!("session/{n:05}"), n, &n.to_string())).collect();
+    let changes = (0..count)
+        .map(|n| save(&format!("session/{n:05}"), n, &n.to_string()))
+        .collect();
     log.checkpoint(Offset(0), changes).await.unwrap();
     log.checkpoint(
         Offset(0),
-        vec![save("sessioo", 1, "other"), save("s", 1, "other"), save("hub", 1, ""), delete("session/00000")],
+        vec![
+            save("sessioo", 1, "other"),
+            save("s", 1, "other"),
+            save("hub", 1, ""),
+            delete("session/00000"),
+        ],
     )
     .await
     .unwrap();
@@ -244,18 +300,30 @@ async fn checkpoints_are_loaded_by_key_prefix(store: &dyn Store) {
 }
 
 fn checkpoint(covered_offset: u64, text: &str) -> Checkpoint {
-    Checkpoint { covered_offset: Offset(covered_offset), bytes: Bytes::copy_from_slice(text.as_bytes()) }
+    Checkpoint {
+        covered_offset: Offset(covered_offset),
+        bytes: Bytes::copy_from_slice(text.as_bytes()),
+    }
 }
 
 /// Returns a change that saves `text` under `key`.
 pub fn save(key: &str, covered_offset: u64, text: &str) -> CheckpointChange {
-    let Checkpoint { covered_offset, bytes } = checkpoint(covered_offset, text);
-    CheckpointChange::Save { key: key.to_owned(), covered_offset, bytes }
+    let Checkpoint {
+        covered_offset,
+        bytes,
+    } = checkpoint(covered_offset, text);
+    CheckpointChange::Save {
+        key: key.to_owned(),
+        covered_offset,
+        bytes,
+    }
 }
 
 /// Returns a change that deletes `key`.
 pub fn delete(key: &str) -> CheckpointChange {
-    CheckpointChange::Delete { key: key.to_owned() }
+    CheckpointChange::Delete {
+        key: key.to_owned(),
+    }
 }
 
 async fn a_log_reports_whether_it_is_shared_and_connected(store: &dyn Store) {
@@ -273,7 +341,10 @@ async fn a_log_reports_whether_it_is_shared_and_connected(store: &dyn Store) {
 async fn a_hub_exists_from_its_opening_to_its_removal(store: &dyn Store) {
     let hub = HubName::new("chat").unwrap();
     for _ in 0..2 {
-        assert!(!store.exists(&hub).await.unwrap(), "checking does not create the hub");
+        assert!(
+            !store.exists(&hub).await.unwrap(),
+            "checking does not create the hub"
+        );
     }
     open(store).await.append(vec![record(1)]).await.unwrap();
     store.close_hub(&hub, Time(1)).await.unwrap();
@@ -292,7 +363,10 @@ async fn hubs_have_separate_logs(store: &dyn Store) {
     let first = open(store).await;
     let other = store.open(&HubName::new("other").unwrap()).await.unwrap();
     first.append(vec![record(1)]).await.unwrap();
-    assert_eq!(other.bounds().await.unwrap().first, other.bounds().await.unwrap().end);
+    assert_eq!(
+        other.bounds().await.unwrap().first,
+        other.bounds().await.unwrap().end
+    );
     assert_ne!(first.epoch().await.unwrap(), other.epoch().await.unwrap());
 }
 
@@ -300,7 +374,10 @@ async fn the_same_hub_has_the_same_log_and_epoch(store: &dyn Store) {
     let first = open(store).await;
     first.append(vec![record(1)]).await.unwrap();
     let reopened = open(store).await;
-    assert_eq!(first.epoch().await.unwrap(), reopened.epoch().await.unwrap());
+    assert_eq!(
+        first.epoch().await.unwrap(),
+        reopened.epoch().await.unwrap()
+    );
     assert_eq!(times(&read(&mut reopened.tail(Offset(0)), 1).await), [1]);
 }
 
@@ -309,7 +386,10 @@ async fn a_reopened_hub_keeps_its_records_epoch_and_checkpoints(store: &dyn Stor
     store.close_hub(&hub, Time(1)).await.unwrap();
     let first = open(store).await;
     let offset = append_and_get_offsets(&*first, vec![record(1)]).await[0];
-    first.checkpoint(Offset(0), vec![save("hub", offset.0, "one")]).await.unwrap();
+    first
+        .checkpoint(Offset(0), vec![save("hub", offset.0, "one")])
+        .await
+        .unwrap();
     let epoch = first.epoch().await.unwrap();
     drop(first);
     for _ in 0..2 {
@@ -317,7 +397,10 @@ async fn a_reopened_hub_keeps_its_records_epoch_and_checkpoints(store: &dyn Stor
     }
     let reopened = open(store).await;
     assert_eq!(reopened.epoch().await.unwrap(), epoch);
-    assert_eq!(reopened.load("hub").await.unwrap(), Some(checkpoint(offset.0, "one")));
+    assert_eq!(
+        reopened.load("hub").await.unwrap(),
+        Some(checkpoint(offset.0, "one"))
+    );
     let next = append_and_get_offsets(&*reopened, vec![record(2)]).await[0];
     assert!(next > offset);
     assert_eq!(times(&read(&mut reopened.tail(offset), 2).await), [1, 2]);
@@ -330,12 +413,29 @@ async fn a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(store
     first.append(vec![record(1)]).await.unwrap();
     store.remove(&hub).await.unwrap();
     let reopened = open(store).await;
-    assert_ne!(reopened.epoch().await.unwrap(), first.epoch().await.unwrap());
-    assert_eq!(reopened.bounds().await.unwrap().first, reopened.bounds().await.unwrap().end);
+    assert_ne!(
+        reopened.epoch().await.unwrap(),
+        first.epoch().await.unwrap()
+    );
+    assert_eq!(
+        reopened.bounds().await.unwrap().first,
+        reopened.bounds().await.unwrap().end
+    );
     // Writes to the old log may succeed or fail, but must not affect the new one.
     let _ = first.append(vec![record(2)]).await;
-    let _ = first.checkpoint(Offset(0), vec![save("hub", 1, "one")]).await;
+    let _ = first
+        .checkpoint(Offset(0), vec![save("hub", 1, "one")])
+        .await;
     reopened.append(vec![record(3)]).await.unwrap();
-    assert_eq!(times(&read(&mut reopened.tail(reopened.bounds().await.unwrap().first), 1).await), [3]);
+    assert_eq!(
+        times(
+            &read(
+                &mut reopened.tail(reopened.bounds().await.unwrap().first),
+                1
+            )
+            .await
+        ),
+        [3]
+    );
     assert_eq!(reopened.list().await.unwrap(), [""; 0]);
 }

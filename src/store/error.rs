@@ -6,16 +6,26 @@ pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// Returns the error for an operation that definitely had no effect.
 pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
-    StoreError { certainty: FailureCertainty::Definite, cause }
+    StoreError {
+        certainty: FailureCertainty::Definite,
+        cause,
+    }
 }
 
 /// Marks an error as indefinite: the operation may have taken effect anyway.
 pub(super) fn in_doubt(error: StoreError) -> StoreError {
-    StoreError { certainty: FailureCertainty::Indefinite, ..error }
+    StoreError {
+        certainty: FailureCertainty::Indefinite,
+        ..error
+    }
 }
 
 /// Returns the error for data at `location` whose format version this build can't read.
-pub(super) fn unknown_version<V: Into<u64>>(location: impl ToString, stored: V, supported: V) -> StoreError {
+pub(super) fn unknown_version<V: Into<u64>>(
+    location: impl ToString,
+    stored: V,
+    supported: V,
+) -> StoreError {
     let (stored_version, supported_version) = (stored.into(), supported.into());
     definite(StoreErrorCause::UnknownVersion {
         location: location.to_string(),
@@ -51,7 +61,10 @@ impl StoreError {
 
     /// Returns true if the store or the hub's log had no space for the write.
     pub fn is_full(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::Full(_) | StoreErrorCause::LogFull { .. })
+        matches!(
+            self.cause,
+            StoreErrorCause::Full(_) | StoreErrorCause::LogFull { .. }
+        )
     }
 
     /// Returns true if the log has lost history.
@@ -61,7 +74,11 @@ impl StoreError {
 
     /// Returns the set of gateways that the hub belongs to, if that is the cause.
     pub fn other_set(&self) -> Option<&str> {
-        if let StoreErrorCause::OtherSet(set) = &self.cause { Some(set) } else { None }
+        if let StoreErrorCause::OtherSet(set) = &self.cause {
+            Some(set)
+        } else {
+            None
+        }
     }
 
     /// Returns true if the error is transient: the store was unreachable, so a retry may succeed.
@@ -188,7 +205,9 @@ pub enum StoreErrorCause {
         bytes_max: u64,
     },
     /// The cluster has as many hubs as the setting `hubs_max` allows.
-    #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
+    #[error(
+        "the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`"
+    )]
     TooManyHubs(usize),
     /// The hub belongs to another set of gateways. Holds that set's name.
     #[error("the hub belongs to the gateway set {0}")]

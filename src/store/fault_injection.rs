@@ -40,7 +40,11 @@ impl FromStr for FaultPlan {
             };
             Some((number.parse().ok()?, certainty))
         };
-        text.split(',').map(parse_fault).collect::<Option<_>>().map(Self).ok_or(FaultPlanError)
+        text.split(',')
+            .map(parse_fault)
+            .collect::<Option<_>>()
+            .map(Self)
+            .ok_or(FaultPlanError)
     }
 }
 
@@ -59,7 +63,13 @@ struct PlanState {
 impl FaultyStore {
     /// Wraps `inner`. Appends are counted across all hubs.
     pub fn new(inner: Arc<dyn Store>, faults: FaultPlan) -> Self {
-        Self { inner, plan: Arc::new(Mutex::new(PlanState { append_count: 0, faults })) }
+        Self {
+            inner,
+            plan: Arc::new(Mutex::new(PlanState {
+                append_count: 0,
+                faults,
+            })),
+        }
     }
 }
 
@@ -118,7 +128,10 @@ impl FaultInjector {
     /// Counts the append of `records`, and returns the failure planned for it, if any. An append without a
     /// client's publish is not counted and has no planned failure.
     fn next_fault(&self, records: &[Arc<Record>]) -> Option<FailureCertainty> {
-        if !records.iter().any(|record| matches!(record.body, Body::Published(_))) {
+        if !records
+            .iter()
+            .any(|record| matches!(record.body, Body::Published(_)))
+        {
             return None;
         }
         let mut plan = self.0.lock();
@@ -129,14 +142,19 @@ impl FaultInjector {
 }
 
 impl Interceptor for FaultInjector {
-    fn append(&self, log: &Arc<dyn Log>, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>> {
+    fn append(
+        &self,
+        log: &Arc<dyn Log>,
+        records: Vec<Arc<Record>>,
+    ) -> BoxFuture<'static, Result<()>> {
         let error = definite(StoreErrorCause::Injected);
         match self.next_fault(&records) {
             None => log.append(records),
             Some(FailureCertainty::Definite) => ready(Err(error)).boxed(),
-            Some(FailureCertainty::Indefinite) => {
-                log.append(records).map(|result| result.and(Err(in_doubt(error)))).boxed()
-            }
+            Some(FailureCertainty::Indefinite) => log
+                .append(records)
+                .map(|result| result.and(Err(in_doubt(error))))
+                .boxed(),
         }
     }
 }
@@ -150,7 +168,10 @@ mod tests {
         let plan: FaultPlan = "definite:3, indefinite:7".parse().unwrap();
         assert_eq!(
             plan.0,
-            BTreeMap::from([(3, FailureCertainty::Definite), (7, FailureCertainty::Indefinite)])
+            BTreeMap::from([
+                (3, FailureCertainty::Definite),
+                (7, FailureCertainty::Indefinite)
+            ])
         );
         for bad in ["", "definite", "definite:x", "perhaps:1", "definite:1,,"] {
             assert!(bad.parse::<FaultPlan>().is_err(), "{bad}");

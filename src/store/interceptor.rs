@@ -13,7 +13,11 @@ use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
 /// Hooks that replace a log's append, tail, scan and trim operations.
 pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::append`] on `log`.
-    fn append(&self, log: &Arc<dyn Log>, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>>;
+    fn append(
+        &self,
+        log: &Arc<dyn Log>,
+        records: Vec<Arc<Record>>,
+    ) -> BoxFuture<'static, Result<()>>;
 
     /// Called instead of [`Log::tail`] on `log`.
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
@@ -78,7 +82,11 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.interceptor.trim(&self.log, before)
     }
 
-    fn checkpoint(&self, term: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
+    fn checkpoint(
+        &self,
+        term: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<()>> {
         self.log.checkpoint(term, changes)
     }
 

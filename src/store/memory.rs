@@ -64,7 +64,10 @@ struct MemoryLog {
 
 impl Default for MemoryLog {
     fn default() -> Self {
-        Self { epoch: LogEpoch(rand::random()), state: Arc::default() }
+        Self {
+            epoch: LogEpoch(rand::random()),
+            state: Arc::default(),
+        }
     }
 }
 
@@ -95,12 +98,20 @@ impl Log for MemoryLog {
     }
 
     fn tail(&self, from: Offset) -> Tail {
-        MemoryTail { state: Arc::clone(&self.state), next_offset: from.0 }.boxed()
+        MemoryTail {
+            state: Arc::clone(&self.state),
+            next_offset: from.0,
+        }
+        .boxed()
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
         let state = self.state.lock();
-        ready(Ok(Bounds { first: Offset(state.first_offset), end: Offset(state.end()) })).boxed()
+        ready(Ok(Bounds {
+            first: Offset(state.first_offset),
+            end: Offset(state.end()),
+        }))
+        .boxed()
     }
 
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
@@ -123,13 +134,25 @@ impl Log for MemoryLog {
         ready(Ok(())).boxed()
     }
 
-    fn checkpoint(&self, _: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
+    fn checkpoint(
+        &self,
+        _: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<()>> {
         let mut state = self.state.lock();
         for change in changes {
             match change {
-                CheckpointChange::Save { key, covered_offset, bytes } => {
-                    state.checkpoints.insert(key, Checkpoint { covered_offset, bytes })
-                }
+                CheckpointChange::Save {
+                    key,
+                    covered_offset,
+                    bytes,
+                } => state.checkpoints.insert(
+                    key,
+                    Checkpoint {
+                        covered_offset,
+                        bytes,
+                    },
+                ),
                 CheckpointChange::Delete { key } => state.checkpoints.remove(&key),
             };
         }
@@ -167,10 +190,16 @@ impl Stream for MemoryTail {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.state.lock();
         let Some(skip) = self.next_offset.checked_sub(state.first_offset) else {
-            return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed { first: state.first_offset }))));
+            return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed {
+                first: state.first_offset,
+            }))));
         };
         if self.next_offset >= state.end() {
-            if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+            if !state
+                .wakers
+                .iter()
+                .any(|waker| waker.will_wake(context.waker()))
+            {
                 state.wakers.push(context.waker().clone());
             }
             return Poll::Pending;
@@ -195,6 +224,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_memory_store_passes_the_conformance_suite() {
-        crate::store::conformance::run(|| async { Arc::new(MemoryStore::default()) as Arc<dyn Store> }).await;
+        crate::store::conformance::run(|| async {
+            Arc::new(MemoryStore::default()) as Arc<dyn Store>
+        })
+        .await;
     }
 }

@@ -19,8 +19,8 @@ mod nats;
 
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
-    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineStore, ScanItem,
-    SegmentReport, disk_usage, new_epoch, remove_hub, sync_duration_histogram,
+    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineStore,
+    ScanItem, SegmentReport, disk_usage, new_epoch, remove_hub, sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
 #[cfg(feature = "fault-injection")]
@@ -182,7 +182,10 @@ pub trait Log: Send + Sync + 'static {
 
     /// Deletes the checkpoint sets of all terms before `term`. Call it only after the set of `term` is
     /// complete, that is, has its hub part (`CheckpointKey::Hub`).
-    fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn delete_checkpoints_before(
+        &self,
+        term: Offset,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
         let _ = term;
         ready(Ok(())).boxed()
     }
@@ -257,7 +260,10 @@ pub struct LogHealth {
 
 impl LogHealth {
     /// The health of an in-process log: connected and without lag.
-    pub const LOCAL: Self = Self { is_connected: true, lag_records: 0 };
+    pub const LOCAL: Self = Self {
+        is_connected: true,
+        lag_records: 0,
+    };
 
     /// Returns a receiver that always holds `LOCAL`, for implementing [`Log::health`].
     pub fn local() -> watch::Receiver<Self> {

@@ -85,7 +85,16 @@ impl AuditEntry {
 impl Drop for AuditEntry {
     fn drop(&mut self) {
         // The text and JSON formats both escape strings, so a name can't forge a line.
-        let Self { caller, address, action, object, details, is_routine, outcome, error } = &*self;
+        let Self {
+            caller,
+            address,
+            action,
+            object,
+            details,
+            is_routine,
+            outcome,
+            error,
+        } = &*self;
         let address = address.map(|address| tracing::field::display(address.to_canonical()));
         if *is_routine {
             tracing::debug!(target: TARGET, caller, address, action, object, details, outcome, error, "audit");
@@ -116,6 +125,9 @@ mod tests {
         let full = "x".repeat(FIELD_BYTES_MAX);
         assert_eq!(truncate_field(&full), full);
         assert_eq!(truncate_field(format!("{full}y")), format!("{full}…"));
-        assert_eq!(truncate_field(format!("{}é", &full[1..])), format!("{}…", &full[1..]));
+        assert_eq!(
+            truncate_field(format!("{}é", &full[1..])),
+            format!("{}…", &full[1..])
+        );
     }
 }

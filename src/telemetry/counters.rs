@@ -36,7 +36,10 @@ pub struct CounterVec<L> {
 
 impl<L: LabelValue> Default for CounterVec<L> {
     fn default() -> Self {
-        Self { counts: L::ALL.iter().map(|_| AtomicU64::new(0)).collect(), label: PhantomData }
+        Self {
+            counts: L::ALL.iter().map(|_| AtomicU64::new(0)).collect(),
+            label: PhantomData,
+        }
     }
 }
 
@@ -53,7 +56,10 @@ impl<L: LabelValue> CounterVec<L> {
 
     /// Returns each label value with its count, including counts of 0.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        L::ALL.iter().zip(&self.counts).map(|(value, count)| (value.as_str(), count.load(Ordering::Relaxed)))
+        L::ALL
+            .iter()
+            .zip(&self.counts)
+            .map(|(value, count)| (value.as_str(), count.load(Ordering::Relaxed)))
     }
 
     /// Copies the current counts into a Prometheus metric family.
@@ -519,27 +525,48 @@ mod tests {
         counters.sessions_ended.inc(SessionEnd::Evicted);
         counters.sessions_ended.inc(SessionEnd::Evicted);
         counters.sessions_ended.inc(SessionEnd::Restarted);
-        let counts: Vec<_> = counters.sessions_ended.iter().filter(|(_, count)| *count > 0).collect();
+        let counts: Vec<_> = counters
+            .sessions_ended
+            .iter()
+            .filter(|(_, count)| *count > 0)
+            .collect();
         assert_eq!(counts, [("evicted", 2), ("restarted", 1)]);
     }
 
     #[test]
     fn metric_names_and_label_values_are_valid_and_unique() {
         let is_name = |name: &str| {
-            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+            !name.is_empty()
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         };
-        let (counters, mut registry, mut text) = (Counters::default(), Registry::default(), String::new());
+        let (counters, mut registry, mut text) =
+            (Counters::default(), Registry::default(), String::new());
         counters.register(&mut registry);
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         let mut names = std::collections::BTreeSet::new();
         for line in text.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
             let (name, help) = line.split_once(' ').unwrap();
-            assert!(is_name(name) && help.len() > 1 && names.insert(name), "{line}");
+            assert!(
+                is_name(name) && help.len() > 1 && names.insert(name),
+                "{line}"
+            );
         }
-        assert!(names.contains("acks") && names.contains("messages_in"), "{names:?}");
+        assert!(
+            names.contains("acks") && names.contains("messages_in"),
+            "{names:?}"
+        );
         for values in all_label_values() {
-            assert!(!values.is_empty() && values.iter().all(|value| is_name(value)), "{values:?}");
-            assert_eq!(std::collections::BTreeSet::from_iter(&values).len(), values.len(), "{values:?}");
+            assert!(
+                !values.is_empty() && values.iter().all(|value| is_name(value)),
+                "{values:?}"
+            );
+            assert_eq!(
+                std::collections::BTreeSet::from_iter(&values).len(),
+                values.len(),
+                "{values:?}"
+            );
         }
     }
 }

@@ -47,7 +47,12 @@ impl LogThrottle {
     /// a hub, or is empty. Both are logged, so they must not contain secrets.
     pub fn new(description: &'static str, subject: impl Into<String>) -> Self {
         let (subject, tracker) = (subject.into(), EpisodeTracker::default());
-        Self(Arc::new(Mutex::new(State { description, subject, tracker, is_registered: false })))
+        Self(Arc::new(Mutex::new(State {
+            description,
+            subject,
+            tracker,
+            is_registered: false,
+        })))
     }
 
     /// Counts an occurrence. Returns true if it starts an episode, in which case the caller should log a
@@ -86,7 +91,11 @@ pub struct KeyedLogThrottle<K> {
 impl<K: Clone + Eq + Hash + std::fmt::Display> KeyedLogThrottle<K> {
     /// Creates an empty set of throttles. `description` describes the failure.
     pub fn new(description: &'static str) -> Self {
-        Self { description, by_key: Mutex::default(), overflow: LogThrottle::new(description, "others") }
+        Self {
+            description,
+            by_key: Mutex::default(),
+            overflow: LogThrottle::new(description, "others"),
+        }
     }
 
     /// Like [`LogThrottle::should_log`], using the throttle for `key`.
@@ -112,17 +121,23 @@ impl<K: Clone + Eq + Hash + std::fmt::Display> KeyedLogThrottle<K> {
 
 /// Logs a summary of each episode that has ended by `now`.
 pub(super) fn log_ended_episodes(now: Instant) {
-    take_reports(|tracker| tracker.end_if_quiet(now)).iter().for_each(|report| report.log(ENDED));
+    take_reports(|tracker| tracker.end_if_quiet(now))
+        .iter()
+        .for_each(|report| report.log(ENDED));
 }
 
 /// Ends all active episodes and logs their summaries. Called at shutdown.
 pub(super) fn log_all_episodes() {
-    take_reports(EpisodeTracker::stop).iter().for_each(|report| report.log("summary at shutdown"));
+    take_reports(EpisodeTracker::stop)
+        .iter()
+        .for_each(|report| report.log("summary at shutdown"));
 }
 
 /// Calls `try_end` on each active episode, and returns the reports of those that it ended. Removes their
 /// throttles from `ACTIVE_THROTTLES`.
-fn take_reports(mut try_end: impl FnMut(&mut EpisodeTracker) -> Option<Summary>) -> Vec<EpisodeReport> {
+fn take_reports(
+    mut try_end: impl FnMut(&mut EpisodeTracker) -> Option<Summary>,
+) -> Vec<EpisodeReport> {
     let mut reports = Vec::new();
     ACTIVE_THROTTLES.lock().retain(|state| {
         let mut state = state.lock();
@@ -143,13 +158,26 @@ struct EpisodeReport {
 
 impl EpisodeReport {
     fn new(state: &State, summary: Summary) -> Self {
-        Self { description: state.description, subject: state.subject.clone(), summary }
+        Self {
+            description: state.description,
+            subject: state.subject.clone(),
+            summary,
+        }
     }
 
     fn log(&self, status: &str) {
-        let Self { description, subject, summary: Summary { count, duration } } = self;
+        let Self {
+            description,
+            subject,
+            summary: Summary { count, duration },
+        } = self;
         let subject = (!subject.is_empty()).then_some(subject.as_str());
-        tracing::warn!(subject, count, seconds = duration.as_secs(), "{description}: {status}");
+        tracing::warn!(
+            subject,
+            count,
+            seconds = duration.as_secs(),
+            "{description}: {status}"
+        );
     }
 }
 
@@ -185,23 +213,42 @@ impl EpisodeTracker {
     /// Counts an occurrence at `now`. First ends the active episode if it has been quiet for `QUIET_PERIOD`.
     fn record(&mut self, now: Instant) -> Occurrence {
         let ended = self.end_if_quiet(now);
-        let episode = self.0.get_or_insert(ActiveEpisode { first_at: now, last_at: now, count: 0 });
+        let episode = self.0.get_or_insert(ActiveEpisode {
+            first_at: now,
+            last_at: now,
+            count: 0,
+        });
         episode.last_at = episode.last_at.max(now);
         episode.count += 1;
-        Occurrence { is_first: episode.count == 1, ended }
+        Occurrence {
+            is_first: episode.count == 1,
+            ended,
+        }
     }
 
     /// Ends the episode and returns its summary, if it has been quiet for `QUIET_PERIOD`.
     fn end_if_quiet(&mut self, now: Instant) -> Option<Summary> {
-        let is_quiet =
-            |episode: &ActiveEpisode| now.saturating_duration_since(episode.last_at) >= QUIET_PERIOD;
-        if self.0.as_ref().is_some_and(is_quiet) { self.stop() } else { None }
+        let is_quiet = |episode: &ActiveEpisode| {
+            now.saturating_duration_since(episode.last_at) >= QUIET_PERIOD
+        };
+        if self.0.as_ref().is_some_and(is_quiet) {
+            self.stop()
+        } else {
+            None
+        }
     }
 
     /// Ends the episode, if there is one, and returns its summary.
     fn stop(&mut self) -> Option<Summary> {
-        let ActiveEpisode { first_at, last_at, count } = self.0.take()?;
-        Some(Summary { count, duration: last_at.saturating_duration_since(first_at) })
+        let ActiveEpisode {
+            first_at,
+            last_at,
+            count,
+        } = self.0.take()?;
+        Some(Summary {
+            count,
+            duration: last_at.saturating_duration_since(first_at),
+        })
     }
 }
 
@@ -215,14 +262,40 @@ mod tests {
     fn an_episode_logs_its_first_failure_and_ends_with_a_count_and_duration() {
         let mut tracker = EpisodeTracker::default();
         let start = Instant::now();
-        let repeat_occurrence = Occurrence { is_first: false, ended: None };
-        assert_eq!(tracker.record(start), Occurrence { is_first: true, ended: None });
+        let repeat_occurrence = Occurrence {
+            is_first: false,
+            ended: None,
+        };
+        assert_eq!(
+            tracker.record(start),
+            Occurrence {
+                is_first: true,
+                ended: None
+            }
+        );
         assert_eq!(tracker.record(start + QUIET_PERIOD - MS), repeat_occurrence);
-        assert_eq!(tracker.record(start + QUIET_PERIOD * 3 / 2), repeat_occurrence);
-        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2 - MS), None, "it is not quiet yet");
-        let ended = Summary { count: 3, duration: QUIET_PERIOD * 3 / 2 };
-        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2), Some(ended));
-        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 9), None, "it is reported once");
+        assert_eq!(
+            tracker.record(start + QUIET_PERIOD * 3 / 2),
+            repeat_occurrence
+        );
+        assert_eq!(
+            tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2 - MS),
+            None,
+            "it is not quiet yet"
+        );
+        let ended = Summary {
+            count: 3,
+            duration: QUIET_PERIOD * 3 / 2,
+        };
+        assert_eq!(
+            tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2),
+            Some(ended)
+        );
+        assert_eq!(
+            tracker.end_if_quiet(start + QUIET_PERIOD * 9),
+            None,
+            "it is reported once"
+        );
     }
 
     #[test]
@@ -231,9 +304,24 @@ mod tests {
         let start = Instant::now();
         tracker.record(start);
         tracker.record(start + MS);
-        let ended = Some(Summary { count: 2, duration: MS });
-        assert_eq!(tracker.record(start + MS + QUIET_PERIOD), Occurrence { is_first: true, ended });
-        assert_eq!(tracker.stop(), Some(Summary { count: 1, duration: Duration::ZERO }));
+        let ended = Some(Summary {
+            count: 2,
+            duration: MS,
+        });
+        assert_eq!(
+            tracker.record(start + MS + QUIET_PERIOD),
+            Occurrence {
+                is_first: true,
+                ended
+            }
+        );
+        assert_eq!(
+            tracker.stop(),
+            Some(Summary {
+                count: 1,
+                duration: Duration::ZERO
+            })
+        );
         assert_eq!(tracker.stop(), None);
     }
 
@@ -246,7 +334,10 @@ mod tests {
         assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 2 - MS), None);
         assert_eq!(
             tracker.end_if_quiet(start + QUIET_PERIOD * 2),
-            Some(Summary { count: 2, duration: Duration::ZERO })
+            Some(Summary {
+                count: 2,
+                duration: Duration::ZERO
+            })
         );
     }
 
@@ -264,10 +355,15 @@ mod tests {
 
         let throttles = KeyedLogThrottle::new("test of keys");
         assert!((0..KEYS_MAX).all(|key| throttles.should_log(&key, start)));
-        assert!(throttles.should_log(&KEYS_MAX, start), "the first of the others");
+        assert!(
+            throttles.should_log(&KEYS_MAX, start),
+            "the first of the others"
+        );
         assert!(!throttles.should_log(&(KEYS_MAX + 1), start) && !throttles.should_log(&0, start));
         let later = start + QUIET_PERIOD;
         log_ended_episodes(later);
-        assert!(throttles.should_log(&KEYS_MAX, later) && throttles.should_log(&(KEYS_MAX + 1), later));
+        assert!(
+            throttles.should_log(&KEYS_MAX, later) && throttles.should_log(&(KEYS_MAX + 1), later)
+        );
     }
 }

@@ -66,7 +66,12 @@ impl LossyWriter {
         let deadline = Instant::now() + timeout;
         let mut buffer = self.0.buffer.lock();
         while buffer.is_writing || !buffer.lines.is_empty() {
-            if self.0.on_write_done.wait_until(&mut buffer, deadline).timed_out() {
+            if self
+                .0
+                .on_write_done
+                .wait_until(&mut buffer, deadline)
+                .timed_out()
+            {
                 return !buffer.is_writing && buffer.lines.is_empty();
             }
         }
@@ -101,7 +106,10 @@ impl LossyWriter {
         let result = out.write_all(lines).and_then(|()| out.flush());
         if result.is_ok() && dropped > 0 {
             // Warn after the write, because the dropped lines came after those just written.
-            tracing::warn!(lines = dropped, "log lines were dropped: standard error is not read fast enough");
+            tracing::warn!(
+                lines = dropped,
+                "log lines were dropped: standard error is not read fast enough"
+            );
         }
         let mut buffer = self.0.buffer.lock();
         if result.is_err() {
@@ -143,7 +151,9 @@ mod tests {
     impl io::Write for BlockingStderr {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.write_started_tx.send(()).unwrap();
-            self.release_rx.recv().map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.release_rx
+                .recv()
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
             self.output.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
@@ -159,7 +169,11 @@ mod tests {
         let (write_started_tx, write_started_rx) = channel();
         let (release_tx, release_rx) = channel();
         let output = Arc::<Mutex<Vec<u8>>>::default();
-        let stderr = BlockingStderr { write_started_tx, release_rx, output: Arc::clone(&output) };
+        let stderr = BlockingStderr {
+            write_started_tx,
+            release_rx,
+            output: Arc::clone(&output),
+        };
         log.write_all(b"first\n").unwrap();
         let writer = log.clone();
         std::thread::spawn(move || writer.run(stderr));

@@ -90,11 +90,16 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (layer_log, thread_log) = (log.clone(), log.clone());
     let layer = fmt::layer().with_writer(move || layer_log.clone());
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
-        LogFormat::Text => layer.with_ansi(console::colors_enabled_stderr()).with_filter(filter).boxed(),
+        LogFormat::Text => layer
+            .with_ansi(console::colors_enabled_stderr())
+            .with_filter(filter)
+            .boxed(),
         LogFormat::Json => layer.json().with_filter(filter).boxed(),
     };
     tracing_subscriber::registry().with(layer).try_init()?;
-    thread::Builder::new().name("log".to_owned()).spawn(move || thread_log.run(terminal::StderrAboveBars))?;
+    thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(move || thread_log.run(terminal::StderrAboveBars))?;
     // These can't fail, because `try_init` succeeds only once.
     let _ = LOG.set(log);
     let _ = FILTER.set(handle);
@@ -131,7 +136,10 @@ impl LogFilter {
 /// target. `EnvFilter` would take a misspelt level for the name of a target, and would then log only that
 /// target, which turns logging off.
 fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {
-    let words = filter.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let words = filter
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty());
     let mut bare_words = words.filter(|word| !word.contains(['=', '[']));
     let is_valid = |word: &str| word.parse::<LevelFilter>().is_ok() || word.starts_with("oncewire");
     match bare_words.find(|word| !is_valid(word)) {
@@ -180,7 +188,12 @@ mod tests {
         for target in ["oncewire", "oncewire::edge", "oncewire_protocol::hub"] {
             assert!(targets.would_enable(target, &Level::TRACE), "{target}");
         }
-        for library in ["hyper::proto::h1::io", "tungstenite::protocol", "axum::serve", "once"] {
+        for library in [
+            "hyper::proto::h1::io",
+            "tungstenite::protocol",
+            "axum::serve",
+            "once",
+        ] {
             assert!(targets.would_enable(library, &Level::INFO), "{library}");
             assert!(!targets.would_enable(library, &Level::DEBUG), "{library}");
             assert!(!targets.would_enable(library, &Level::TRACE), "{library}");
@@ -189,17 +202,31 @@ mod tests {
 
     #[test]
     fn a_bad_filter_is_refused() {
-        assert!(matches!(init(LogFormat::Text, "oncewire=loud"), Err(TelemetryError::BadFilter(_))));
+        assert!(matches!(
+            init(LogFormat::Text, "oncewire=loud"),
+            Err(TelemetryError::BadFilter(_))
+        ));
     }
 
     #[test]
     fn a_misspelt_level_is_refused() {
         for bad in ["", "warning", "verbose", "info,debg", "info;debug", "hyper"] {
-            assert!(matches!(init(LogFormat::Text, bad), Err(TelemetryError::UnknownLevel(_))), "{bad}");
+            assert!(
+                matches!(
+                    init(LogFormat::Text, bad),
+                    Err(TelemetryError::UnknownLevel(_))
+                ),
+                "{bad}"
+            );
         }
-        for good in
-            ["off", "WARN", "info,oncewire::edge=debug", "oncewire", "info, hyper=warn", "error,[x]=debug"]
-        {
+        for good in [
+            "off",
+            "WARN",
+            "info,oncewire::edge=debug",
+            "oncewire",
+            "info, hyper=warn",
+            "error,[x]=debug",
+        ] {
             assert!(check_bare_words(good).is_ok(), "{good}");
         }
     }

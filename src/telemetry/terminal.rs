@@ -24,7 +24,9 @@ pub(super) struct StderrAboveBars;
 
 impl io::Write for StderrAboveBars {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        PROGRESS_BARS.suspend(|| io::stderr().write_all(lines)).map(|()| lines.len())
+        PROGRESS_BARS
+            .suspend(|| io::stderr().write_all(lines))
+            .map(|()| lines.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

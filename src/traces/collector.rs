@@ -36,7 +36,9 @@ pub enum CollectorError {
     #[error("traces_url can't be used with this traces_tls_ca or proxy: {0}")]
     Client(#[from] ClientError),
     /// The collector's URL is invalid.
-    #[error("traces_url or OTEL_EXPORTER_OTLP_ENDPOINT must be an http or https URL without a user")]
+    #[error(
+        "traces_url or OTEL_EXPORTER_OTLP_ENDPOINT must be an http or https URL without a user"
+    )]
     BadUrl,
     /// `traces_authorization` is not a valid header value.
     #[error("traces_authorization contains a character that is not allowed in an HTTP header")]
@@ -45,9 +47,15 @@ pub enum CollectorError {
 
 /// Creates the exporter, or returns `None` if no collector is configured. Call it inside a runtime.
 pub(super) fn exporter(config: &Config) -> Result<Option<SpanExporter>, CollectorError> {
-    let Some(endpoint) = endpoint(config) else { return Ok(None) };
-    let is_valid = |url: &Url| matches!(url.scheme(), "http" | "https") && !url.authority().contains('@');
-    let url = Url::parse(&endpoint).ok().filter(is_valid).ok_or(CollectorError::BadUrl)?;
+    let Some(endpoint) = endpoint(config) else {
+        return Ok(None);
+    };
+    let is_valid =
+        |url: &Url| matches!(url.scheme(), "http" | "https") && !url.authority().contains('@');
+    let url = Url::parse(&endpoint)
+        .ok()
+        .filter(is_valid)
+        .ok_or(CollectorError::BadUrl)?;
     let mut exporter = SpanExporter::builder()
         .with_http()
         .with_http_client(Transport::new(config, url.scheme() == "https")?)
@@ -66,12 +74,19 @@ fn endpoint(config: &Config) -> Option<String> {
     match &config.traces_url {
         Some(url) if url.path() == "/" => Some(with_default_path(url.as_str())),
         Some(url) => Some(url.to_string()),
-        None if read_env_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) => {
+        None if read_env_var("OTEL_SDK_DISABLED")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true")) =>
+        {
             None
         }
-        None if read_env_var("OTEL_TRACES_EXPORTER").is_some_and(|names| !names.contains("otlp")) => None,
-        None => read_env_var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-            .or_else(|| read_env_var("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| with_default_path(&base))),
+        None if read_env_var("OTEL_TRACES_EXPORTER")
+            .is_some_and(|names| !names.contains("otlp")) =>
+        {
+            None
+        }
+        None => read_env_var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or_else(|| {
+            read_env_var("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| with_default_path(&base))
+        }),
     }
 }
 
@@ -82,8 +97,14 @@ fn resource(config: &Config) -> Resource {
         .with_service_name("oncewire")
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
         .with_detector(Box::new(EnvResourceDetector::new()))
-        .with_attributes(read_env_var("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
-        .with_attributes(config.node().map(|node| KeyValue::new("service.instance.id", node.to_string())))
+        .with_attributes(
+            read_env_var("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)),
+        )
+        .with_attributes(
+            config
+                .node()
+                .map(|node| KeyValue::new("service.instance.id", node.to_string())),
+        )
         .build()
 }
 
@@ -102,17 +123,29 @@ struct Transport {
 
 impl Transport {
     fn new(config: &Config, is_https: bool) -> Result<Self, CollectorError> {
-        let authorization =
-            config.traces_authorization.as_ref().map(|secret| HeaderValue::from_str(secret.expose()));
-        let mut authorization = authorization.transpose().map_err(|_| CollectorError::BadAuthorization)?;
-        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
-        let timeout_ms = ["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]
-            .into_iter()
-            .find_map(|name| read_env_var(name)?.parse().ok())
-            .map_or(DEFAULT_TIMEOUT_MS, NonZero::get);
+        let authorization = config
+            .traces_authorization
+            .as_ref()
+            .map(|secret| HeaderValue::from_str(secret.expose()));
+        let mut authorization = authorization
+            .transpose()
+            .map_err(|_| CollectorError::BadAuthorization)?;
+        authorization
+            .iter_mut()
+            .for_each(|value| value.set_sensitive(true));
+        let timeout_ms = [
+            "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT",
+            "OTEL_EXPORTER_OTLP_TIMEOUT",
+        ]
+        .into_iter()
+        .find_map(|name| read_env_var(name)?.parse().ok())
+        .map_or(DEFAULT_TIMEOUT_MS, NonZero::get);
         Ok(Self {
             client: HttpClient::with_env_proxies(is_https, config.traces_tls_ca.as_deref())?,
-            limits: Limits { timeout: Duration::from_millis(timeout_ms), body_bytes_max: RESPONSE_BYTES_MAX },
+            limits: Limits {
+                timeout: Duration::from_millis(timeout_ms),
+                body_bytes_max: RESPONSE_BYTES_MAX,
+            },
             authorization,
             runtime: Handle::current(),
             failure_throttle: LogThrottle::new("spans could not be exported", ""),
@@ -124,10 +157,14 @@ impl Transport {
         // Set `Authorization` here and not in the exporter, where `OTEL_EXPORTER_OTLP_HEADERS` would override
         // it.
         if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+            request
+                .headers_mut()
+                .insert(AUTHORIZATION, authorization.clone());
         }
         let (client, limits) = (self.client.clone(), self.limits);
-        let fetch = self.runtime.spawn(async move { client.fetch(request, limits).await });
+        let fetch = self
+            .runtime
+            .spawn(async move { client.fetch(request, limits).await });
         let response = fetch.await.map_err(|_| "the gateway is stopping")??;
         match response.status() {
             status if status.is_success() => Ok(response),

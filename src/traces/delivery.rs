@@ -31,7 +31,10 @@ pub(super) fn trace_delivery(
     let is_reliable = receiver.subprotocol.is_reliable();
     tokio::spawn(async move {
         let (_permit, parent) = (permit, deliver_span.as_parent());
-        if let Some(time) = end_span(deliver_span, transmitted_rx).await.filter(|_| is_reliable) {
+        if let Some(time) = end_span(deliver_span, transmitted_rx)
+            .await
+            .filter(|_| is_reliable)
+        {
             let mut ack_span = tracer.child_span(parent, "sequence ack");
             ack_span.started_at = time;
             end_span(ack_span, acknowledged_rx).await;

@@ -60,12 +60,24 @@ impl MessageTracer {
         let mut records = LruCache::unbounded();
         records.resize(NonZero::new(RECORDS_MAX).unwrap_or(NonZero::<usize>::MIN));
         let seed = xxh3_64(hub.as_str().as_bytes());
-        Self { tracer, hub: hub.clone(), seed, records: Arc::new(Mutex::new(records)) }
+        Self {
+            tracer,
+            hub: hub.clone(),
+            seed,
+            records: Arc::new(Mutex::new(records)),
+        }
     }
 
     /// Links the record with this key to the span of the sampled REST request that produced it.
     pub fn link_request(&self, key: &AppendKey, parent: SpanIds) {
-        self.records.lock().put(self.hash(key), TracedRecord { parent, publish: None, append: None });
+        self.records.lock().put(
+            self.hash(key),
+            TracedRecord {
+                parent,
+                publish: None,
+                append: None,
+            },
+        );
     }
 
     /// Call it just before `records` are appended. Starts an append span for each sampled record, that is,
@@ -81,13 +93,15 @@ impl MessageTracer {
         for record in records {
             let hash = self.hash(&record.key.append);
             let traced = match self.sample_publish(record, hash) {
-                Some(ids) => {
-                    Some(traced_records.get_or_insert_mut(hash, || self.start_publish_span(ids, record)))
-                }
+                Some(ids) => Some(
+                    traced_records.get_or_insert_mut(hash, || self.start_publish_span(ids, record)),
+                ),
                 None => traced_records.peek_mut(&hash),
             };
             let Some(traced) = traced else { continue };
-            let append = traced.append.insert(self.tracer.child_span(traced.parent, "append"));
+            let append = traced
+                .append
+                .insert(self.tracer.child_span(traced.parent, "append"));
             append.set_attribute("oncewire.append.records", records.len() as i64);
             append.error = NOT_READ_BACK;
             sampled_keys.push(record.key.append);
@@ -101,7 +115,9 @@ impl MessageTracer {
     pub fn on_append_failed(&self, keys: &[AppendKey], certainty: FailureCertainty) {
         let mut traced_records = self.records.lock();
         for key in keys {
-            let Some(traced) = traced_records.peek_mut(&self.hash(key)) else { continue };
+            let Some(traced) = traced_records.peek_mut(&self.hash(key)) else {
+                continue;
+            };
             take_span(&mut traced.append, Some("the append failed"));
             if certainty == FailureCertainty::Definite {
                 take_span(&mut traced.publish, Some("the message was not stored"));
@@ -121,18 +137,27 @@ impl MessageTracer {
         if let Some(publisher) = record.body.connection_id() {
             span.set_attribute("oncewire.connection_id", publisher.to_string());
         }
-        TracedRecord { parent: ids, publish: Some(span), append: None }
+        TracedRecord {
+            parent: ids,
+            publish: Some(span),
+            append: None,
+        }
     }
 
     /// Returns the ids of the root span if `record` is a client's publish and is sampled. `hash` is the hash
     /// of the record's key, and becomes the trace id.
     fn sample_publish(&self, record: &Record, hash: u128) -> Option<SpanIds> {
-        self.tracer.sample(hash).filter(|_| matches!(record.body, Body::Published(_)))
+        self.tracer
+            .sample(hash)
+            .filter(|_| matches!(record.body, Body::Published(_)))
     }
 
     fn hash(&self, key: &AppendKey) -> u128 {
         let numbers = [key.boot.0, key.shard.into(), key.counter.into()];
-        xxh3_128_with_seed(numbers.map(|number| number.to_le_bytes()).as_flattened(), self.seed)
+        xxh3_128_with_seed(
+            numbers.map(|number| number.to_le_bytes()).as_flattened(),
+            self.seed,
+        )
     }
 }
 
@@ -142,12 +167,23 @@ impl Observer for MessageTracer {
         let (parent, _publish) = match self.records.lock().peek_mut(&hash) {
             Some(traced) => {
                 take_span(&mut traced.append, None);
-                (traced.parent, if is_own { take_span(&mut traced.publish, None) } else { None })
+                (
+                    traced.parent,
+                    if is_own {
+                        take_span(&mut traced.publish, None)
+                    } else {
+                        None
+                    },
+                )
             }
             None => (self.sample_publish(record, hash)?, None),
         };
         let span = self.tracer.child_span(parent, "fold");
-        Some(Box::new(FoldSpan { tracer: self.tracer, span, _publish }))
+        Some(Box::new(FoldSpan {
+            tracer: self.tracer,
+            span,
+            _publish,
+        }))
     }
 }
 

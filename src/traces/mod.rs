@@ -42,7 +42,9 @@ static TRACER: OnceLock<Tracer> = OnceLock::new();
 /// Fails if the collector's settings are invalid. An unreachable collector is not an error.
 pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorError> {
     if let Some(exporter) = collector::exporter(config)? {
-        TRACER.get_or_init(|| Tracer::new(exporter, config.traces_sample_one_in, Arc::clone(counters)));
+        TRACER.get_or_init(|| {
+            Tracer::new(exporter, config.traces_sample_one_in, Arc::clone(counters))
+        });
     }
     Ok(())
 }

@@ -22,11 +22,26 @@ impl SpanIds {
     pub(super) fn from_headers(headers: &HeaderMap) -> Option<(Self, bool)> {
         let mut fields = headers.get(HEADER)?.to_str().ok()?.split('-');
         let mut next_hex_field = |digits: usize| {
-            let is_hex = |field: &&str| field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            u128::from_str_radix(fields.next().filter(|field| field.len() == digits).filter(is_hex)?, 16).ok()
+            let is_hex = |field: &&str| {
+                field
+                    .bytes()
+                    .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+            };
+            u128::from_str_radix(
+                fields
+                    .next()
+                    .filter(|field| field.len() == digits)
+                    .filter(is_hex)?,
+                16,
+            )
+            .ok()
         };
-        let (version, trace_id, span_id, flags) =
-            (next_hex_field(2)?, next_hex_field(32)?, next_hex_field(16)? as u64, next_hex_field(2)?);
+        let (version, trace_id, span_id, flags) = (
+            next_hex_field(2)?,
+            next_hex_field(32)?,
+            next_hex_field(16)? as u64,
+            next_hex_field(2)?,
+        );
         // Header versions after 0 may have more fields. Version 0xff is invalid.
         let is_valid_version = version != 0xff && (version > 0 || fields.next().is_none());
         (is_valid_version && trace_id != 0 && span_id != 0)

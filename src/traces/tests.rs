@@ -17,7 +17,10 @@ use super::tracer::DELIVERIES_MAX;
 use super::{MessageTracer, QUEUED_SPANS_MAX, SpanIds, Tracer};
 use crate::telemetry::Counters;
 
-const PARENT: SpanIds = SpanIds { trace_id: 0xab, span_id: 0xcd };
+const PARENT: SpanIds = SpanIds {
+    trace_id: 0xab,
+    span_id: 0xcd,
+};
 
 #[derive(Debug, Clone, Default)]
 struct InMemoryExporter(Arc<Mutex<Vec<SpanData>>>);
@@ -48,7 +51,10 @@ fn receiver() -> SessionIdentity {
 fn traces_are_sampled_at_the_configured_rate() {
     for (one_in, expected) in [(0, 0), (1, 1000), (100, 10)] {
         let (tracer, ..) = tracer(one_in);
-        assert_eq!((1..=1000).filter_map(|trace| tracer.sample(trace)).count(), expected);
+        assert_eq!(
+            (1..=1000).filter_map(|trace| tracer.sample(trace)).count(),
+            expected
+        );
     }
 }
 
@@ -73,7 +79,11 @@ fn only_a_valid_traceparent_is_read() {
         ("-01", ""),
         ("-01", "-01-more"),
     ] {
-        assert_eq!(read(format!("00-{ids}-01").replacen(good, bad, 1)), None, "{bad}");
+        assert_eq!(
+            read(format!("00-{ids}-01").replacen(good, bad, 1)),
+            None,
+            "{bad}"
+        );
     }
 }
 
@@ -86,7 +96,12 @@ fn a_stalled_collector_does_not_block_and_dropped_spans_are_counted() {
     tracer.flush();
     drop(tracer.child_span(PARENT, "late"));
     tracer.flush();
-    assert!(counters.spans.iter().any(|count| count == ("queue_full", 1)));
+    assert!(
+        counters
+            .spans
+            .iter()
+            .any(|count| count == ("queue_full", 1))
+    );
     assert_eq!(exported.0.lock().len(), QUEUED_SPANS_MAX + 1);
 }
 
@@ -95,18 +110,30 @@ async fn an_ack_that_never_comes_ends_its_span_with_an_error() {
     let (tracer, exported, _) = tracer(1);
     let mut delivery = trace_delivery(tracer, PARENT, &receiver()).unwrap();
     delivery.on_transmitted();
-    for expected in [vec![Status::Unset], vec![Status::error("still waiting for the client")]] {
+    for expected in [
+        vec![Status::Unset],
+        vec![Status::error("still waiting for the client")],
+    ] {
         tokio::time::sleep(STEP_TIMEOUT * 9 / 10).await;
         tracer.flush();
-        assert_eq!(exported.0.lock().drain(..).map(|span| span.status).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            exported
+                .0
+                .lock()
+                .drain(..)
+                .map(|span| span.status)
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn delivery_trace_slots_are_freed_after_the_timeout() {
     let (tracer, ..) = tracer(1);
-    let observers: Vec<_> =
-        (0..=DELIVERIES_MAX).filter_map(|_| trace_delivery(tracer, PARENT, &receiver())).collect();
+    let observers: Vec<_> = (0..=DELIVERIES_MAX)
+        .filter_map(|_| trace_delivery(tracer, PARENT, &receiver()))
+        .collect();
     assert_eq!(observers.len(), DELIVERIES_MAX);
     tokio::time::sleep(2 * STEP_TIMEOUT).await;
     assert!(trace_delivery(tracer, PARENT, &receiver()).is_some());
@@ -115,9 +142,13 @@ async fn delivery_trace_slots_are_freed_after_the_timeout() {
 #[test]
 fn the_oldest_traced_record_is_evicted_at_the_limit() {
     let traces = MessageTracer::new(tracer(0).0, &HubName::new("chat").unwrap());
-    let records: Vec<_> =
-        (0..).take(RECORDS_MAX + 1).map(|boot| Shard::booted_record(BootId(boot), Time(0), false)).collect();
-    records.iter().for_each(|record| traces.link_request(&record.key.append, PARENT));
+    let records: Vec<_> = (0..)
+        .take(RECORDS_MAX + 1)
+        .map(|boot| Shard::booted_record(BootId(boot), Time(0), false))
+        .collect();
+    records
+        .iter()
+        .for_each(|record| traces.link_request(&record.key.append, PARENT));
     assert!(traces.on_apply(&records[0], true).is_none());
     assert!(traces.on_apply(&records[1], true).is_some());
 }

@@ -62,12 +62,23 @@ impl Tracer {
         };
         let processor = BatchSpanProcessor::new(exporter, batch_config.build());
         let delivery_slots = Semaphore::new(DELIVERIES_MAX);
-        Self { processor, queue_slots, delivery_slots, sample_one_in, counters }
+        Self {
+            processor,
+            queue_slots,
+            delivery_slots,
+            sample_one_in,
+            counters,
+        }
     }
 
     /// Starts a new trace and returns its root span, or `None` if the trace is not sampled.
-    pub fn start_trace(&'static self, kind: SpanKind, name: impl FnOnce() -> String) -> Option<Span> {
-        self.sample(rand::random()).map(|ids| self.root_span(ids, kind, name()))
+    pub fn start_trace(
+        &'static self,
+        kind: SpanKind,
+        name: impl FnOnce() -> String,
+    ) -> Option<Span> {
+        self.sample(rand::random())
+            .map(|ids| self.root_span(ids, kind, name()))
     }
 
     /// Starts the span of an incoming request, or returns `None` if the request is not sampled.
@@ -94,7 +105,10 @@ impl Tracer {
     /// id and the sampling rate, so gateways with the same rate agree on it.
     pub(super) fn sample(&self, trace_id: u128) -> Option<SpanIds> {
         let is_sampled = (trace_id as u64).checked_rem(self.sample_one_in) == Some(0);
-        is_sampled.then_some(SpanIds { trace_id, span_id: (trace_id >> 64) as u64 | 1 })
+        is_sampled.then_some(SpanIds {
+            trace_id,
+            span_id: (trace_id >> 64) as u64 | 1,
+        })
     }
 
     pub(super) fn root_span(
@@ -116,8 +130,15 @@ impl Tracer {
         }
     }
 
-    pub(super) fn child_span(&'static self, parent: SpanIds, name: impl Into<Cow<'static, str>>) -> Span {
-        let ids = SpanIds { span_id: rand::random::<NonZero<u64>>().get(), ..parent };
+    pub(super) fn child_span(
+        &'static self,
+        parent: SpanIds,
+        name: impl Into<Cow<'static, str>>,
+    ) -> Span {
+        let ids = SpanIds {
+            span_id: rand::random::<NonZero<u64>>().get(),
+            ..parent
+        };
         let mut span = self.root_span(ids, SpanKind::Internal, name);
         span.parent_span_id = parent.span_id;
         span
@@ -174,13 +195,22 @@ impl Drop for Span {
         permit.forget();
         let (trace_id, span_id) = (self.ids.trace_id.into(), self.ids.span_id.into());
         self.tracer.processor.on_end(SpanData {
-            span_context: SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, false, TraceState::NONE),
+            span_context: SpanContext::new(
+                trace_id,
+                span_id,
+                TraceFlags::SAMPLED,
+                false,
+                TraceState::NONE,
+            ),
             parent_span_id: self.parent_span_id.into(),
             parent_span_is_remote: self.kind == SpanKind::Server && self.parent_span_id != 0,
             span_kind: self.kind.clone(),
             name: std::mem::take(&mut self.name),
             start_time: self.started_at,
-            end_time: self.ended_at.unwrap_or_else(SystemTime::now).max(self.started_at),
+            end_time: self
+                .ended_at
+                .unwrap_or_else(SystemTime::now)
+                .max(self.started_at),
             attributes: std::mem::take(&mut self.attributes),
             dropped_attributes_count: 0,
             events: Default::default(),
@@ -205,7 +235,11 @@ impl<E: SpanExporter> SpanExporter for CountingExporter<E> {
         let span_count = batch.len();
         let outcome = self.exporter.export(batch).await;
         self.queue_slots.add_permits(span_count);
-        let result = if outcome.is_ok() { SpanResult::Exported } else { SpanResult::ExportFailed };
+        let result = if outcome.is_ok() {
+            SpanResult::Exported
+        } else {
+            SpanResult::ExportFailed
+        };
         self.counters.spans.add(result, span_count as u64);
         outcome
     }

@@ -34,9 +34,9 @@ pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String>
     let mut modules = BTreeMap::<String, String>::new();
     for (module, needed) in only_cycles(import_graph(source_root)) {
         let text = modules.entry(module[0].clone()).or_default();
-        needed
-            .iter()
-            .for_each(|other| *text += &format!("{} imports {}\n", module.join("::"), other.join("::")));
+        needed.iter().for_each(|other| {
+            *text += &format!("{} imports {}\n", module.join("::"), other.join("::"))
+        });
     }
     modules
 }
@@ -46,7 +46,13 @@ fn only_cycles(import_graph: ImportGraph) -> ImportGraph {
     let is_reachable = |from: &Module, to: &Module| {
         let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
         while let Some(module) = open.pop() {
-            open.extend(import_graph.get(module).into_iter().flatten().filter(|other| seen.insert(*other)));
+            open.extend(
+                import_graph
+                    .get(module)
+                    .into_iter()
+                    .flatten()
+                    .filter(|other| seen.insert(*other)),
+            );
         }
         seen.contains(to)
     };
@@ -61,23 +67,36 @@ fn only_cycles(import_graph: ImportGraph) -> ImportGraph {
 fn import_graph(source_root: &str) -> ImportGraph {
     let mut files = rust_files(source_root);
     // Generated files import nothing. Their `super::` paths start in inline modules, which this scan ignores.
-    files.iter_mut().filter(|(file, _)| file.ends_with("/generated.rs")).for_each(|(_, text)| text.clear());
+    files
+        .iter_mut()
+        .filter(|(file, _)| file.ends_with("/generated.rs"))
+        .for_each(|(_, text)| text.clear());
     let names: BTreeMap<Module, Vec<(Module, Import)>> = {
-        let modules: BTreeSet<Module> = files.iter().map(|(file, _)| module(file, source_root)).collect();
+        let modules: BTreeSet<Module> = files
+            .iter()
+            .map(|(file, _)| module(file, source_root))
+            .collect();
         let named = files
             .iter()
             .filter(|(file, _)| !["lib", "main"].contains(&top_module(file, source_root).as_str()));
         let named = named.map(|(file, text)| {
-            let text: String = production_lines(file, text).flat_map(|(_, line)| [line, "\n"]).collect();
+            let text: String = production_lines(file, text)
+                .flat_map(|(_, line)| [line, "\n"])
+                .collect();
             let own = module(file, source_root);
             let names = imports_in(&tokens(text.parse().unwrap()));
-            let known = names.into_iter().filter_map(|named| locate(&modules, &own, named)).collect();
+            let known = names
+                .into_iter()
+                .filter_map(|named| locate(&modules, &own, named))
+                .collect();
             (own, known)
         });
         named.collect()
     };
     let needed = |own: &Module| {
-        let others = names[own].iter().map(|(module, named)| origin(&names, module, named));
+        let others = names[own]
+            .iter()
+            .map(|(module, named)| origin(&names, module, named));
         let others = others.filter(|other| !own.starts_with(other) && !other.starts_with(own));
         others.cloned().collect()
     };
@@ -85,7 +104,11 @@ fn import_graph(source_root: &str) -> ImportGraph {
 }
 
 fn module(file: &str, source_root: &str) -> Module {
-    let path = file.strip_prefix(source_root).unwrap().strip_suffix(".rs").unwrap();
+    let path = file
+        .strip_prefix(source_root)
+        .unwrap()
+        .strip_suffix(".rs")
+        .unwrap();
     let path = path.strip_suffix("/mod").unwrap_or(path);
     path.split('/').map(str::to_owned).collect()
 }
@@ -122,7 +145,13 @@ fn locate(modules: &BTreeSet<Module>, own: &Module, named: Import) -> Option<(Mo
         }
         rest = tail;
     }
-    Some((base, Import { path: rest.to_vec(), alias }))
+    Some((
+        base,
+        Import {
+            path: rest.to_vec(),
+            alias,
+        },
+    ))
 }
 
 /// Follows re-exports to the module that defines an item.
@@ -133,7 +162,9 @@ fn origin<'a>(
 ) -> &'a Module {
     let reexport = named.path.first().and_then(|name| {
         let names = names.get(module)?;
-        names.iter().find(|(from, reexport)| reexport.alias == *name && from != module)
+        names
+            .iter()
+            .find(|(from, reexport)| reexport.alias == *name && from != module)
     });
     reexport.map_or(module, |(from, reexport)| origin(names, from, reexport))
 }
@@ -166,7 +197,11 @@ fn tokens(stream: TokenStream) -> Vec<Token> {
                 }
                 tokens.push(if is_braced { Token::Open } else { Token::Other });
                 tokens.extend(inner);
-                tokens.push(if is_braced { Token::Close } else { Token::Other });
+                tokens.push(if is_braced {
+                    Token::Close
+                } else {
+                    Token::Other
+                });
             }
             TokenTree::Literal(_) => tokens.push(Token::Other),
         }
@@ -200,7 +235,10 @@ fn imports_in(tokens: &[Token]) -> Vec<Import> {
                     at += 2;
                 }
                 if path.len() > 1 {
-                    names.push(Import { path, alias: String::new() });
+                    names.push(Import {
+                        path,
+                        alias: String::new(),
+                    });
                 }
                 at
             }
@@ -249,9 +287,21 @@ fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<
 #[test]
 fn every_import_of_a_file_is_found() {
     let text = "pub use a::{b::{self, C as D}, e::*, super::F}; fn g(h: crate::i::J) { k!(\"x\", super::l::M) } // crate::n";
-    let found: Vec<_> =
-        imports_in(&tokens(text.parse().unwrap())).into_iter().map(|named| named.path.join("::")).collect();
-    assert_eq!(found, ["a::b", "a::b::C", "a::e", "a::super::F", "crate::i::J", "super::l::M"]);
+    let found: Vec<_> = imports_in(&tokens(text.parse().unwrap()))
+        .into_iter()
+        .map(|named| named.path.join("::"))
+        .collect();
+    assert_eq!(
+        found,
+        [
+            "a::b",
+            "a::b::C",
+            "a::e",
+            "a::super::F",
+            "crate::i::J",
+            "super::l::M"
+        ]
+    );
 }
 
 #[test]
@@ -259,7 +309,10 @@ fn a_cycle_is_found_and_imports_that_only_lead_to_it_are_not_reported() {
     let of = |pairs: &[(&str, &str)]| {
         let mut import_graph = ImportGraph::new();
         for (module, needed) in pairs {
-            import_graph.entry(vec![(*module).to_owned()]).or_default().insert(vec![(*needed).to_owned()]);
+            import_graph
+                .entry(vec![(*module).to_owned()])
+                .or_default()
+                .insert(vec![(*needed).to_owned()]);
         }
         import_graph
     };
@@ -269,13 +322,19 @@ fn a_cycle_is_found_and_imports_that_only_lead_to_it_are_not_reported() {
     assert_eq!(only_cycles(of(&around)), ImportGraph::new());
     let second = [("f", "g"), ("g", "f")];
     let both = [&cycle[..], &second].concat();
-    assert_eq!(only_cycles(of(&[&both[..], &around].concat())), of(&both), "e only lies between two cycles");
+    assert_eq!(
+        only_cycles(of(&[&both[..], &around].concat())),
+        of(&both),
+        "e only lies between two cycles"
+    );
 }
 
 #[test]
 fn paths_in_an_inline_module_are_relative_to_that_module() {
     let text = "mod a { use super::B; use super::super::C; } use super::D;";
-    let found: Vec<_> =
-        imports_in(&tokens(text.parse().unwrap())).into_iter().map(|named| named.path.join("::")).collect();
+    let found: Vec<_> = imports_in(&tokens(text.parse().unwrap()))
+        .into_iter()
+        .map(|named| named.path.join("::"))
+        .collect();
     assert_eq!(found, ["self::B", "self::super::C", "super::D"]);
 }

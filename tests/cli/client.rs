@@ -17,18 +17,30 @@ impl Dev {
     pub fn start(flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let address = oncewire_test_nats::free_address().unwrap().to_string();
-        let running =
-            RunningProcess::start(oncewire_in(directory.path(), &["dev", "--listen", &address]).args(flags));
+        let running = RunningProcess::start(
+            oncewire_in(directory.path(), &["dev", "--listen", &address]).args(flags),
+        );
         let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
-        let process = running.line_starting_with("kill -9 ").replace("kill -9 ", "");
-        Self { directory, endpoint, key, process, running }
+        let process = running
+            .line_starting_with("kill -9 ")
+            .replace("kill -9 ", "");
+        Self {
+            directory,
+            endpoint,
+            key,
+            process,
+            running,
+        }
     }
 
     /// Kills the gateway and waits for it to restart.
     pub fn kill(&mut self) {
         const RESTART_PREFIX: &str = "gateway restarted: process ";
         oncewire_soak::send_signal("KILL", self.process.parse().unwrap()).unwrap();
-        self.process = self.running.line_starting_with(RESTART_PREFIX).replace(RESTART_PREFIX, "");
+        self.process = self
+            .running
+            .line_starting_with(RESTART_PREFIX)
+            .replace(RESTART_PREFIX, "");
     }
 
     /// Returns a command whose environment points to this gateway.
@@ -39,7 +51,15 @@ impl Dev {
     }
 
     fn client_url(&self, flags: &[&str]) -> String {
-        let token = ["token", "--hub", "chat", "--endpoint", &self.endpoint, "--access-key", &self.key];
+        let token = [
+            "token",
+            "--hub",
+            "chat",
+            "--endpoint",
+            &self.endpoint,
+            "--access-key",
+            &self.key,
+        ];
         run_to_completion(oncewire(&token).args(flags)).1
     }
 }
@@ -47,7 +67,9 @@ impl Dev {
 /// Waits for the first notice, which says that the listener is ready.
 fn await_join(child: &mut Child) {
     let mut notice = String::new();
-    BufReader::with_capacity(1, child.stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
+    BufReader::with_capacity(1, child.stderr.as_mut().unwrap())
+        .read_line(&mut notice)
+        .unwrap();
     assert!(notice.starts_with("listening"), "{notice}");
 }
 
@@ -65,8 +87,14 @@ fn with_input(command: &mut Command, input: impl AsRef<[u8]>) -> (i32, String, S
 
 #[track_caller]
 fn assert_exits((code, _, stderr): (i32, String, String), expected: i32, expected_text: &str) {
-    assert!(code == expected && stderr.contains(expected_text), "exit code {code}: {stderr}");
-    assert!(!stderr.contains(KEY) && !stderr.contains("eyJ"), "a secret is shown: {stderr}");
+    assert!(
+        code == expected && stderr.contains(expected_text),
+        "exit code {code}: {stderr}"
+    );
+    assert!(
+        !stderr.contains(KEY) && !stderr.contains("eyJ"),
+        "a secret is shown: {stderr}"
+    );
 }
 
 #[test]
@@ -88,7 +116,10 @@ fn nothing_is_lost_or_duplicated_when_the_gateway_is_killed() {
     drop(input);
     assert_eq!(listener.line(), "no newline at the end");
     for (code, notices) in [sender.end(), listener.end()] {
-        assert!(code == Some(0) && notices.contains("resumed the session"), "{code:?}: {notices}");
+        assert!(
+            code == Some(0) && notices.contains("resumed the session"),
+            "{code:?}: {notices}"
+        );
     }
 }
 
@@ -96,20 +127,42 @@ fn nothing_is_lost_or_duplicated_when_the_gateway_is_killed() {
 fn listen_rewinds_in_the_hubs_that_dev_gives_history() {
     let mut dev = Dev::start(&["--history", "--history", "news"]);
     for hub in ["chat", "news", "demo"] {
-        assert_exits(with_input(&mut dev.command(&["send", "lobby", "--hub", hub]), "1\n2\n3"), 0, "");
+        assert_exits(
+            with_input(
+                &mut dev.command(&["send", "lobby", "--hub", hub]),
+                "1\n2\n3",
+            ),
+            0,
+            "",
+        );
     }
     dev.kill();
     let listen = |flags: &[&str]| run_to_completion(dev.command(&["listen", "lobby"]).args(flags));
     for hub in ["chat", "news", "demo"] {
-        assert_eq!(listen(&["--hub", hub, "--rewind", "2", "--count", "2"]).1, "2\n3\n");
+        assert_eq!(
+            listen(&["--hub", hub, "--rewind", "2", "--count", "2"]).1,
+            "2\n3\n"
+        );
     }
-    assert_exits(listen(&["--hub", "other", "--rewind", "2"]), 1, "`oncewire dev --history other`");
+    assert_exits(
+        listen(&["--hub", "other", "--rewind", "2"]),
+        1,
+        "`oncewire dev --history other`",
+    );
     assert_exits(listen(&["--rewind", "0123456789abcdef.1"]), 1, "Compacted");
     assert_exits(listen(&["--rewind", "1d"]), 2, "--rewind");
 
     let listener = start_listener(&mut dev.command(&["listen", "lobby"]));
-    assert_exits(run_to_completion(&mut dev.command(&["send", "lobby", "live"])), 0, "");
-    assert_eq!(listener.line(), "live", "nothing is rewound unless a client asks");
+    assert_exits(
+        run_to_completion(&mut dev.command(&["send", "lobby", "live"])),
+        0,
+        "",
+    );
+    assert_eq!(
+        listener.line(),
+        "live",
+        "nothing is rewound unless a client asks"
+    );
 }
 
 #[test]
@@ -118,29 +171,43 @@ fn a_lost_session_is_an_error_and_is_not_replaced() {
     let listener = start_listener(&mut dev.command(&["listen", "lobby"]));
     dev.kill();
     let (code, said) = listener.end();
-    assert!(code == Some(1) && said.contains("session is lost") && said.contains("1008"), "{said}");
+    assert!(
+        code == Some(1) && said.contains("session is lost") && said.contains("1008"),
+        "{said}"
+    );
     assert!(!said.contains("resumed"), "{said}");
 
     let listener = start_listener(&mut dev.command(&["listen", "lobby", "--retry-seconds", "1"]));
     dev.running.signal("TERM");
     let (code, said) = listener.end();
-    assert!(code == Some(1) && said.contains("session is lost"), "{said}");
+    assert!(
+        code == Some(1) && said.contains("session is lost"),
+        "{said}"
+    );
 }
 
 #[test]
 fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
     let dev = Dev::start(&[]);
-    let plain =
-        start_listener(&mut dev.command(&["listen", "--connect", &dev.client_url(&["--group", "g"])]));
+    let plain = start_listener(&mut dev.command(&[
+        "listen",
+        "--connect",
+        &dev.client_url(&["--group", "g"]),
+    ]));
     let objects = start_listener(&mut dev.command(&["listen", "g", "--json"]));
     for (data_type, data, value) in [
-        ("text", " grüß\t\x1b[2J\u{9b} ", json!(" grüß\t\x1b[2J\u{9b} ")),
+        (
+            "text",
+            " grüß\t\x1b[2J\u{9b} ",
+            json!(" grüß\t\x1b[2J\u{9b} "),
+        ),
         ("binary", "AP8=", json!("AP8=")),
         ("json", "{\"a\":\n[1]}", json!({"a": [1]})),
         ("json", "-5", json!(-5)),
     ] {
-        let sent =
-            run_to_completion(&mut dev.command(&["send", "g", data, "--type", data_type, "--user", "ann"]));
+        let sent = run_to_completion(
+            &mut dev.command(&["send", "g", data, "--type", data_type, "--user", "ann"]),
+        );
         assert_eq!(sent, (0, String::new(), String::new()));
         data.lines().for_each(|line| assert_eq!(plain.line(), line));
         let line = objects.line();
@@ -159,12 +226,24 @@ fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
 #[test]
 fn the_frames_show_a_sequence_ack_but_no_reconnection_token() {
     let dev = Dev::start(&[]);
-    let mut client = RunningProcess::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
+    let mut client =
+        RunningProcess::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
     writeln!(client.child.stdin.as_ref().unwrap(), "join g\nsend g hi").unwrap();
-    let mut frames = BufReader::new(client.child.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(frames.next().unwrap().contains(r#""reconnectionToken":"***""#));
+    let mut frames = BufReader::new(client.child.stderr.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    assert!(
+        frames
+            .next()
+            .unwrap()
+            .contains(r#""reconnectionToken":"***""#)
+    );
     // Pings keep the frames coming, so this ends without the ack too.
-    assert!(frames.take(20).any(|frame| frame == r#"→ {"type":"sequenceAck","sequenceId":1}"#));
+    assert!(
+        frames
+            .take(20)
+            .any(|frame| frame == r#"→ {"type":"sequenceAck","sequenceId":1}"#)
+    );
 }
 
 #[test]
@@ -180,12 +259,22 @@ fn a_script_runs_in_order_and_stops_at_its_first_failure() {
         quit
         nonsense"#;
     let (code, stdout, stderr) = with_input(&mut dev.command(&["client", "--json"]), script);
-    assert!(code == 0 && stderr.contains("resumed the session"), "{stderr}");
+    assert!(
+        code == 0 && stderr.contains("resumed the session"),
+        "{stderr}"
+    );
     let gist = stdout.lines().map(|line| {
         let object: Value = serde_json::from_str(line).unwrap();
-        ["event", "data", "ackId"].iter().find_map(|name| object.get(name)).unwrap().clone()
+        ["event", "data", "ackId"]
+            .iter()
+            .find_map(|name| object.get(name))
+            .unwrap()
+            .clone()
     });
-    assert_eq!(Value::from_iter(gist), json!(["connected", 1, "one", 2, "two", 7, 8, 9]));
+    assert_eq!(
+        Value::from_iter(gist),
+        json!(["connected", 1, "one", 2, "two", 7, 8, 9])
+    );
 
     for (line, code, expected_text) in [
         ("jion g", 2, "jion: unknown command"),
@@ -194,7 +283,10 @@ fn a_script_runs_in_order_and_stops_at_its_first_failure() {
         ("json g {", 2, "not valid JSON"),
         ("event nobody hi", 1, "event nobody: "),
     ] {
-        let outcome = with_input(&mut dev.command(&["client"]), format!("{line}\njoin later\n"));
+        let outcome = with_input(
+            &mut dev.command(&["client"]),
+            format!("{line}\njoin later\n"),
+        );
         assert!(!outcome.1.contains("later"), "{outcome:?}");
         assert_exits(outcome, code, expected_text);
     }
@@ -206,9 +298,21 @@ fn errors_say_what_to_do_and_show_no_secret() {
     let no_roles = dev.client_url(&[]);
     for (target, code, expected_text) in [
         ("http://127.0.0.1:1".to_owned(), 1, "Start `oncewire dev`"),
-        (format!("Endpoint={};AccessKey={KEY};", dev.endpoint), 1, "401 Unauthorized"),
-        (format!("endpoint={};accesskey={KEY};Port=1", dev.endpoint), 1, "127.0.0.1:1/client/hubs/chat"),
-        (format!("Endpoint=nowhere;AccessKey={KEY}"), 2, "Endpoint must be"),
+        (
+            format!("Endpoint={};AccessKey={KEY};", dev.endpoint),
+            1,
+            "401 Unauthorized",
+        ),
+        (
+            format!("endpoint={};accesskey={KEY};Port=1", dev.endpoint),
+            1,
+            "127.0.0.1:1/client/hubs/chat",
+        ),
+        (
+            format!("Endpoint=nowhere;AccessKey={KEY}"),
+            2,
+            "Endpoint must be",
+        ),
         (KEY.to_owned(), 2, "give a connection string"),
         (no_roles.clone(), 1, "message 1: Forbidden"),
     ] {
@@ -220,26 +324,60 @@ fn errors_say_what_to_do_and_show_no_secret() {
     }
     let mut listen = oncewire(&["listen", "g", "--connect", &no_roles]);
     assert_exits(run_to_completion(&mut listen), 1, "can't join g: Forbidden");
-    assert_exits(run_to_completion(listen.args(["--hub", "other"])), 2, "--hub and --user are not allowed");
+    assert_exits(
+        run_to_completion(listen.args(["--hub", "other"])),
+        2,
+        "--hub and --user are not allowed",
+    );
 
-    let send =
-        |data_type, input: &[u8]| with_input(&mut dev.command(&["send", "g", "--type", data_type]), input);
-    assert_exits(send("text", b"fine\n\xff\n"), 2, "message 2: the line is not UTF-8");
-    assert_exits(send("text", &vec![b'x'; 1 << 20]), 1, "the gateway closed with code");
+    let send = |data_type, input: &[u8]| {
+        with_input(&mut dev.command(&["send", "g", "--type", data_type]), input)
+    };
+    assert_exits(
+        send("text", b"fine\n\xff\n"),
+        2,
+        "message 2: the line is not UTF-8",
+    );
+    assert_exits(
+        send("text", &vec![b'x'; 1 << 20]),
+        1,
+        "the gateway closed with code",
+    );
     assert_exits(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
-    assert_exits(send("binary", &vec![b'!'; (16 << 20) + 1]), 2, "longer than 16777216 bytes");
+    assert_exits(
+        send("binary", &vec![b'!'; (16 << 20) + 1]),
+        2,
+        "longer than 16777216 bytes",
+    );
 }
 
 #[test]
 fn wss_works_only_with_a_trusted_certificate() {
     let dev = Dev::start(&["--tls", "--tls-listen", "127.0.0.1:0"]);
-    let trusted = dev.directory.path().join("data").join(oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE);
+    let trusted = dev
+        .directory
+        .path()
+        .join("data")
+        .join(oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE);
     let other = dev.directory.path().join("other.pem");
-    std::fs::write(&other, rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap().cert.pem())
-        .unwrap();
-    let target = format!("Endpoint={};AccessKey={};Version=1.0;", dev.endpoint, dev.key);
-    let client =
-        |ca| with_input(oncewire(&["client", "--connect", &target, "--tls-ca"]).arg(ca), "join g\nsend g hi");
+    std::fs::write(
+        &other,
+        rcgen::generate_simple_self_signed(["other".to_owned()])
+            .unwrap()
+            .cert
+            .pem(),
+    )
+    .unwrap();
+    let target = format!(
+        "Endpoint={};AccessKey={};Version=1.0;",
+        dev.endpoint, dev.key
+    );
+    let client = |ca| {
+        with_input(
+            oncewire(&["client", "--connect", &target, "--tls-ca"]).arg(ca),
+            "join g\nsend g hi",
+        )
+    };
     let (code, stdout, stderr) = client(trusted);
     assert!(
         code == 0 && stdout.starts_with("connected to wss://") && stdout.contains("\n[g] hi\n"),
@@ -252,8 +390,16 @@ fn wss_works_only_with_a_trusted_certificate() {
 #[cfg(target_os = "linux")]
 fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
     let dev = Dev::start(&[]);
-    let child = dev.command(&["listen", "g"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut listener = RunningProcess { child, lines: channel().1 };
+    let child = dev
+        .command(&["listen", "g"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut listener = RunningProcess {
+        child,
+        lines: channel().1,
+    };
     await_join(&mut listener.child);
     drop(listener.child.stdout.take());
     assert_eq!(listener.end(), (Some(141), String::new()));
@@ -262,9 +408,19 @@ fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
 #[test]
 fn send_publishes_an_id_once_however_often_it_runs() {
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&config, "message_id_metadata = 'message-id'\n[hubs.other]\nmessage_id_metadata = 'key'")
-        .unwrap();
-    let serve = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
+    std::fs::write(
+        &config,
+        "message_id_metadata = 'message-id'\n[hubs.other]\nmessage_id_metadata = 'key'",
+    )
+    .unwrap();
+    let serve = [
+        "serve",
+        "--access-key",
+        KEY,
+        "--listen",
+        "127.0.0.1:0",
+        "--config",
+    ];
     let gateway = RunningProcess::start(oncewire(&serve).arg(config.path()));
     let target = gateway.line().replace("connection string: ", "");
     let command = |arguments: &[&str]| oncewire(&[arguments, &["--connect", &target]].concat());
@@ -273,28 +429,55 @@ fn send_publishes_an_id_once_however_often_it_runs() {
     let silent_success = (0, String::new(), String::new());
     assert_eq!(send(&["--id", "1", "a"]), silent_success);
     assert_exits(send(&["--id", "1", "a"]), 0, "duplicate");
-    assert_exits(send(&["--id", "1", "b"]), 1, "PayloadMismatch: Another message");
+    assert_exits(
+        send(&["--id", "1", "b"]),
+        1,
+        "PayloadMismatch: Another message",
+    );
     let with_key = ["--hub", "other", "--id-key", "key", "--id", "1", "b"];
     assert_eq!(send(&with_key), silent_success);
     assert_exits(send(&with_key), 0, "duplicate");
-    for arguments in
-        [&["--id", ""][..], &["--id", "é"], &["--id", "2", "--id-key", "a b"], &["--id-key", "key"]]
-    {
+    for arguments in [
+        &["--id", ""][..],
+        &["--id", "é"],
+        &["--id", "2", "--id-key", "a b"],
+        &["--id-key", "key"],
+    ] {
         assert_exits(send(&[arguments, &["never"]].concat()), 2, "--id");
     }
-    assert_exits(with_input(&mut command(&["send", "g", "--id", "2"]), "c\nnever\n"), 2, "a second line");
+    assert_exits(
+        with_input(&mut command(&["send", "g", "--id", "2"]), "c\nnever\n"),
+        2,
+        "a second line",
+    );
     assert_eq!(send(&["d"]), silent_success);
-    assert_eq!([listener.line(), listener.line(), listener.line()], ["a", "c", "d"]);
+    assert_eq!(
+        [listener.line(), listener.line(), listener.line()],
+        ["a", "c", "d"]
+    );
 }
 
 #[test]
 fn token_accepts_only_a_well_formed_producer_role() {
     let token = |role| {
-        run_to_completion(&mut oncewire(&["token", "--hub", "chat", "--access-key", KEY, "--role", role]))
+        run_to_completion(&mut oncewire(&[
+            "token",
+            "--hub",
+            "chat",
+            "--access-key",
+            KEY,
+            "--role",
+            role,
+        ]))
     };
     let role = "oncewire.producer.billing@0123456789abcdef.7";
     let (code, url, stderr) = token(role);
     assert_eq!((code, stderr.as_str()), (0, ""));
-    assert_eq!(verify(url.trim_end(), "127.0.0.1:7080", "chat", KEY, 0).unwrap().roles, [role]);
+    assert_eq!(
+        verify(url.trim_end(), "127.0.0.1:7080", "chat", KEY, 0)
+            .unwrap()
+            .roles,
+        [role]
+    );
     assert_exits(token("oncewire.producer.billing"), 2, "NAME@POSITION");
 }

@@ -27,10 +27,12 @@ fn check_opens_no_port_and_no_store_and_prints_the_warnings() {
         ));
         let mut check = oncewire_in(directory.path(), &["config", "check", "oncewire.toml"]);
         assert!(expect_usage_error(&mut check).contains("LoadCredential=key"));
-        let (code, stdout, stderr) = run_to_completion(check.env("CREDENTIALS_DIRECTORY", directory.path()));
+        let (code, stdout, stderr) =
+            run_to_completion(check.env("CREDENTIALS_DIRECTORY", directory.path()));
         assert_eq!(code, 0, "{stderr}");
         assert!(
-            stdout.starts_with("warning: session_retention_seconds") && stdout.ends_with("is valid\n"),
+            stdout.starts_with("warning: session_retention_seconds")
+                && stdout.ends_with("is valid\n"),
             "{stdout}"
         );
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
@@ -44,7 +46,10 @@ fn check_refuses_what_a_start_refuses() {
         ("secondary_access_key = 'short'", "too short"),
         ("log = 'verbose'", "verbose"),
         ("tls_cert = 'none.pem'\ntls_key = 'none.pem'", "none.pem"),
-        ("[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'", "none.pem"),
+        (
+            "[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'",
+            "none.pem",
+        ),
         (
             "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nallow_unchecked_sync = true\nnats_credentials = 'none.creds'",
             "none.creds",
@@ -63,15 +68,25 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         "access_key = '{file:key}'\nlog = 'warn'\ndemo = true\nhub_shards = 1\nnats_password = 'hidden'\n\
          [[hubs.Chat.event_handlers]]\nurl_template = 'https://a/{file:key}?code=hidden'\nbearer_token = 'hidden'",
     );
-    let mut show = oncewire_in(directory.path(), &["config", "show", "oncewire.toml", "--log", "debug"]);
+    let mut show = oncewire_in(
+        directory.path(),
+        &["config", "show", "oncewire.toml", "--log", "debug"],
+    );
     show.arg("--retry-guard");
-    show.env("ONCEWIRE_SECONDARY_KEY", "hidden").env("ONCEWIRE_LOG", "error").env("ONCEWIRE_DEMO", "false");
+    show.env("ONCEWIRE_SECONDARY_KEY", "hidden")
+        .env("ONCEWIRE_LOG", "error")
+        .env("ONCEWIRE_DEMO", "false");
     let (code, stdout, stderr) =
         run_to_completion(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
     assert_eq!(code, 0, "{stderr}");
-    assert!(!stdout.contains("hidden") && !stdout.contains(KEY), "{stdout}");
-    let lines: Vec<_> =
-        stdout.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    assert!(
+        !stdout.contains("hidden") && !stdout.contains(KEY),
+        "{stdout}"
+    );
+    let lines: Vec<_> = stdout
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect();
     for expected in [
         r#"access_key = "{file:key}" # file"#,
         r#"secondary_access_key = "***" # variable ONCEWIRE_SECONDARY_KEY"#,
@@ -84,7 +99,10 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         r#"hubs.chat.event_handlers[0].url_template = "https://a/{file:key}?***" # file"#,
         "hubs.chat.event_handlers[0].timeout_seconds = 100 # default",
     ] {
-        assert!(lines.iter().any(|line| line == expected), "{expected} in\n{stdout}");
+        assert!(
+            lines.iter().any(|line| line == expected),
+            "{expected} in\n{stdout}"
+        );
     }
 }
 
@@ -93,17 +111,25 @@ fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
     let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
     let (_, shown, _) = run_to_completion(&mut oncewire(&["config", "show"]));
     assert!(shown.lines().count() > 50, "{shown}");
-    for key in shown.lines().filter_map(|line| line.trim_start_matches("# ").split(' ').next()) {
+    for key in shown
+        .lines()
+        .filter_map(|line| line.trim_start_matches("# ").split(' ').next())
+    {
         let key = key.rsplit('.').next().unwrap();
         assert!(
             sample.contains(&format!("\n#{key} = ")) || sample.contains(&format!("\n#[[{key}]]")),
             "{key}"
         );
     }
-    let keys = sample.lines().filter_map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')));
+    let keys = sample
+        .lines()
+        .filter_map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')));
     let all_set = keys.collect::<Vec<_>>().join("\n");
     // Some keys conflict with each other, which `token` doesn't check.
-    for (text, command) in [(&sample, ["config", "check"]), (&all_set, ["token", "--hub=chat"])] {
+    for (text, command) in [
+        (&sample, ["config", "check"]),
+        (&all_set, ["token", "--hub=chat"]),
+    ] {
         let directory = directory_with(text);
         let mut command = oncewire_in(directory.path(), &command);
         let (code, _, stderr) =
@@ -131,15 +157,29 @@ struct ReloadFixture {
 impl ReloadFixture {
     fn start(text: &str) -> Self {
         let directory = directory_with(text);
-        let mut serve = oncewire(&["serve", "--listen", "127.0.0.1:0", "--config", "oncewire.toml"]);
+        let mut serve = oncewire(&[
+            "serve",
+            "--listen",
+            "127.0.0.1:0",
+            "--config",
+            "oncewire.toml",
+        ]);
         let mut running = RunningProcess::start(serve.current_dir(directory.path()));
         let stderr = BufReader::new(running.child.stderr.take().unwrap());
         let (sender, log) = channel();
         std::thread::spawn(move || {
-            stderr.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            stderr
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
         });
         let address = address(&connection_string(&running.line()).0);
-        Self { running, directory, address, log }
+        Self {
+            running,
+            directory,
+            address,
+            log,
+        }
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -156,8 +196,10 @@ impl ReloadFixture {
     /// Waits for the next log line that contains all of `words`.
     fn wait_for_log(&self, words: &[&str]) {
         loop {
-            let line =
-                self.log.recv_timeout(TEST_TIMEOUT).unwrap_or_else(|_| panic!("no line has {words:?}"));
+            let line = self
+                .log
+                .recv_timeout(TEST_TIMEOUT)
+                .unwrap_or_else(|_| panic!("no line has {words:?}"));
             assert!(!line.contains(KEY) && !line.contains(OTHER_KEY), "{line}");
             if words.iter().all(|word| line.contains(word)) {
                 return;
@@ -169,8 +211,17 @@ impl ReloadFixture {
     fn get(&self, path: &str, headers: &str) -> String {
         let mut stream = TcpStream::connect(self.address).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n\r\n", self.address).unwrap();
-        BufReader::new(stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect()
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n\r\n",
+            self.address
+        )
+        .unwrap();
+        BufReader::new(stream)
+            .lines()
+            .map(Result::unwrap)
+            .take_while(|line| !line.is_empty())
+            .collect()
     }
 
     /// Returns the status of an upgrade from the origin `https://a.example`, with a token signed with `key`.
@@ -193,7 +244,11 @@ impl ReloadFixture {
 #[test]
 fn a_reload_changes_origins_and_the_log_and_names_what_needs_a_restart() {
     let gateway = ReloadFixture::start("access_key = '{file:key}'");
-    let may_read = || gateway.get("/api/health", "Origin: https://b.example").contains("allow-origin");
+    let may_read = || {
+        gateway
+            .get("/api/health", "Origin: https://b.example")
+            .contains("allow-origin")
+    };
     assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("101", false));
     gateway.reload(
         "access_key = '{file:key}'\nallowed_origins = ['https://b.example']\nlog = 'debug'\nhub_shards = 2",
@@ -219,22 +274,32 @@ fn a_changed_secret_file_is_used_without_a_signal() {
 fn a_file_with_one_mistake_changes_nothing() {
     let gateway = ReloadFixture::start("access_key = '{file:key}'");
     let good = format!("access_key = '{OTHER_KEY}'\nallowed_origins = ['https://b.example']\n");
-    let asks =
-        "[[hubs.chat.event_handlers]]\nurl_template = 'http://127.0.0.1:1/'\nsystem_events = ['connect']";
+    let asks = "[[hubs.chat.event_handlers]]\nurl_template = 'http://127.0.0.1:1/'\nsystem_events = ['connect']";
     for (text, reason) in [
         (format!("{good}log = 'verbose'\n{asks}"), "verbose"),
-        (format!("{good}secondary_access_key = 'short'\n{asks}"), "too short"),
         (
-            format!("{good}secondary_access_key = '{}'", oncewire::auth::DEVELOPMENT_KEY),
+            format!("{good}secondary_access_key = 'short'\n{asks}"),
+            "too short",
+        ),
+        (
+            format!(
+                "{good}secondary_access_key = '{}'",
+                oncewire::auth::DEVELOPMENT_KEY
+            ),
             "oncewire dev is public",
         ),
         (
-            format!("{good}[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'"),
+            format!(
+                "{good}[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'"
+            ),
             "none.pem",
         ),
         ("log = 'debug'".to_owned(), "access_key is missing"),
         (String::new(), "is empty"),
-        (format!("{good}secondary_access_key = '{{file:late}}'"), "from late"),
+        (
+            format!("{good}secondary_access_key = '{{file:late}}'"),
+            "from late",
+        ),
     ] {
         gateway.reload(&text);
         gateway.wait_for_log(&["WARN", "the old one stays", reason]);
@@ -264,10 +329,17 @@ fn the_variables_of_the_image_yield_to_the_file() {
     let file = "default_listen = '[::]:1'\ntls_listen = '[::]:2'\nadmin_listen = '[::1]:3'\ndata_dir = 'of-the-file'";
     for (file, expected, unexpected) in [
         ("", [":1001", ":1002", ":1003", "of-the-image"], "[::"),
-        (file, ["[::]:1", "[::]:2", "[::1]:3", "of-the-file"], "0.0.0.0"),
+        (
+            file,
+            ["[::]:1", "[::]:2", "[::1]:3", "of-the-file"],
+            "0.0.0.0",
+        ),
     ] {
         let shown = run(file, &["config", "show"]);
-        assert!(expected.iter().all(|value| shown.contains(value)) && !shown.contains(unexpected), "{shown}");
+        assert!(
+            expected.iter().all(|value| shown.contains(value)) && !shown.contains(unexpected),
+            "{shown}"
+        );
         assert!(run(file, &["health"]).contains(expected[2]));
         assert!(run(file, &["log", "inspect"]).contains(expected[3]));
         assert!(run(file, &["log", "backup", "--to", "copy"]).contains(expected[3]));

@@ -12,9 +12,13 @@ fn start_handler(status: &'static str) -> SocketAddr {
         for stream in listener.incoming() {
             let mut stream = BufReader::new(stream.unwrap());
             let mut lines = stream.by_ref().lines().map_while(Result::ok);
-            let Some(request) = lines.next() else { continue };
+            let Some(request) = lines.next() else {
+                continue;
+            };
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+            let length = head
+                .iter()
+                .find_map(|line| line.strip_prefix("content-length: "));
             let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
             stream.read_exact(&mut body).unwrap();
             let answer = match request.split(' ').next() {
@@ -22,7 +26,11 @@ fn start_handler(status: &'static str) -> SocketAddr {
                 _ => status,
             };
             let mut stream = stream.into_inner();
-            write!(stream, "HTTP/1.1 {answer}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").unwrap();
+            write!(
+                stream,
+                "HTTP/1.1 {answer}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+            )
+            .unwrap();
         }
     });
     address
@@ -54,27 +62,53 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
         );
         std::fs::write(&file, text).unwrap();
     };
-    let (first, second) = (start_handler("402 Payment Required"), start_handler("403 Forbidden"));
-    handler(&format!("http://{first}/hook-s3cret/{{event}}?code={{env:HOOK_CODE}}&more=s3cret"));
-    let arguments = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
+    let (first, second) = (
+        start_handler("402 Payment Required"),
+        start_handler("403 Forbidden"),
+    );
+    handler(&format!(
+        "http://{first}/hook-s3cret/{{event}}?code={{env:HOOK_CODE}}&more=s3cret"
+    ));
+    let arguments = [
+        "serve",
+        "--access-key",
+        KEY,
+        "--listen",
+        "127.0.0.1:0",
+        "--config",
+    ];
     let mut command = oncewire(&arguments);
-    command.arg(&file).args(["--log", "debug"]).env("HOOK_CODE", "of-the-env");
+    command
+        .arg(&file)
+        .args(["--log", "debug"])
+        .env("HOOK_CODE", "of-the-env");
     let mut running = RunningProcess::start(&mut command);
-    let mut log = BufReader::new(running.child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut log = BufReader::new(running.child.stderr.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
     let mut logged = Vec::new();
     let mut until = |text: &str| {
-        let found = log.by_ref().inspect(|line| logged.push(line.clone())).find(|line| line.contains(text));
+        let found = log
+            .by_ref()
+            .inspect(|line| logged.push(line.clone()))
+            .find(|line| line.contains(text));
         found.unwrap_or_else(|| panic!("the log ends without {text:?}"))
     };
     let gateway = address(&connection_string(&running.line()).0);
-    assert!(handshake(gateway).starts_with("HTTP/1.1 402 "), "{}", handshake(gateway));
+    assert!(
+        handshake(gateway).starts_with("HTTP/1.1 402 "),
+        "{}",
+        handshake(gateway)
+    );
     handler(&format!("http://{second}/{{event}}?code=s3cret"));
     until("configuration reloaded");
     assert!(handshake(gateway).starts_with("HTTP/1.1 403 "));
     handler("http://{hub}.example/?code=s3cret");
     let refusal = until("can't reload");
     assert!(
-        refusal.contains("WARN") && refusal.contains("line 4") && refusal.contains("not in the host"),
+        refusal.contains("WARN")
+            && refusal.contains("line 4")
+            && refusal.contains("not in the host"),
         "{refusal}"
     );
     assert!(handshake(gateway).starts_with("HTTP/1.1 403 "));
@@ -82,7 +116,10 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
     assert_eq!(running.child.wait().unwrap().code(), Some(0));
     logged.extend(log);
     for secret in ["of-the-env", "s3cret"] {
-        assert!(!logged.iter().any(|line| line.contains(secret)), "{logged:#?}");
+        assert!(
+            !logged.iter().any(|line| line.contains(secret)),
+            "{logged:#?}"
+        );
     }
 }
 
@@ -91,13 +128,32 @@ fn a_handler_that_cannot_be_used_is_named_at_the_start() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");
     for (keys, reason) in [
-        ("url_template = \"https://a.example/\"\ntls_ca = \"/nowhere/ca.pem\"", "/nowhere/ca.pem"),
-        ("url_template = \"http://a.example/{env:HOOK_CODE}\"", "HOOK_CODE is not set"),
-        ("url_template = \"http://a.example/\"\nuser_event_pattern = \"a.*\"", "user_event_pattern"),
+        (
+            "url_template = \"https://a.example/\"\ntls_ca = \"/nowhere/ca.pem\"",
+            "/nowhere/ca.pem",
+        ),
+        (
+            "url_template = \"http://a.example/{env:HOOK_CODE}\"",
+            "HOOK_CODE is not set",
+        ),
+        (
+            "url_template = \"http://a.example/\"\nuser_event_pattern = \"a.*\"",
+            "user_event_pattern",
+        ),
     ] {
         std::fs::write(&file, format!("[[hubs.chat.event_handlers]]\n{keys}\n")).unwrap();
-        let arguments = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
+        let arguments = [
+            "serve",
+            "--access-key",
+            KEY,
+            "--listen",
+            "127.0.0.1:0",
+            "--config",
+        ];
         let message = expect_usage_error(oncewire(&arguments).arg(&file));
-        assert!(message.contains(reason) && message.contains("event_handlers[0]"), "{message}");
+        assert!(
+            message.contains(reason) && message.contains("event_handlers[0]"),
+            "{message}"
+        );
     }
 }

@@ -24,13 +24,21 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
-    std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
+    std::fs::write(
+        directory.path().join("data/hubs/other/meta.redb"),
+        "nonsense",
+    )
+    .unwrap();
     for command in ["inspect", "verify"] {
         let (code, stdout, _) = log(directory.path(), &[command, "--hub", "chat"]);
         assert_eq!((code, stdout.contains("other")), (0, false), "{stdout}");
         let (code, stdout, _) = log(directory.path(), &[command, "--hub", "OTHER"]);
         assert_eq!(
-            (code, stdout.contains("hub other: "), stdout.contains("chat")),
+            (
+                code,
+                stdout.contains("hub other: "),
+                stdout.contains("chat")
+            ),
             (1, true, false),
             "{stdout}"
         );
@@ -38,18 +46,36 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     let (code, stdout, stderr) = log(directory.path(), &["new-epoch", "--hub", "other"]);
     assert_eq!(
         (code, stdout.as_str()),
-        (0, "hub other: empty, in a new epoch; earlier sessions can't resume\n"),
+        (
+            0,
+            "hub other: empty, in a new epoch; earlier sessions can't resume\n"
+        ),
         "{stderr}"
     );
     let (_, stdout, _) = log(directory.path(), &["verify"]);
-    assert!(stdout.contains("hub chat: 5 records") && stdout.contains("hub other: 0 records"), "{stdout}");
+    assert!(
+        stdout.contains("hub chat: 5 records") && stdout.contains("hub other: 0 records"),
+        "{stdout}"
+    );
 
-    std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
+    std::fs::write(
+        directory.path().join("data/hubs/other/meta.redb"),
+        "nonsense",
+    )
+    .unwrap();
     let (code, stdout, stderr) = log(directory.path(), &["remove", "--hub", "other"]);
-    assert_eq!((code, stdout.as_str()), (0, "hub other: removed\n"), "{stderr}");
+    assert_eq!(
+        (code, stdout.as_str()),
+        (0, "hub other: removed\n"),
+        "{stderr}"
+    );
     assert!(!directory.path().join("data/hubs/other").exists());
     let (code, stdout, _) = log(directory.path(), &["verify"]);
-    assert_eq!((code, stdout.contains("hub chat: 5 records")), (0, true), "{stdout}");
+    assert_eq!(
+        (code, stdout.contains("hub chat: 5 records")),
+        (0, true),
+        "{stdout}"
+    );
 }
 
 #[test]
@@ -59,7 +85,10 @@ fn a_missing_hub_is_named() {
     for command in ["inspect", "verify", "new-epoch", "remove"] {
         let (code, stdout, stderr) = log(directory.path(), &[command, "--hub", "nobody"]);
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
-        assert!(stderr.contains("there is no hub nobody in data"), "{stderr}");
+        assert!(
+            stderr.contains("there is no hub nobody in data"),
+            "{stderr}"
+        );
         let (code, _, stderr) = log(directory.path(), &[command, "--hub", "no/hub"]);
         assert_eq!((code, stderr.contains("--hub")), (2, true), "{stderr}");
     }
@@ -71,17 +100,27 @@ fn a_missing_hub_is_named() {
 fn the_gateway_and_the_commands_ignore_foreign_files_with_a_warning() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
-    for file in ["data/notes.txt", "data/hubs/notes.txt", "data/hubs/chat/notes.txt"] {
+    for file in [
+        "data/notes.txt",
+        "data/hubs/notes.txt",
+        "data/hubs/chat/notes.txt",
+    ] {
         std::fs::write(directory.path().join(file), "stray").unwrap();
     }
     std::fs::create_dir(directory.path().join("data/hubs/empty")).unwrap();
-    let told = |log: &str| log.lines().filter(|line| line.contains("ignoring an unknown file")).count();
+    let told = |log: &str| {
+        log.lines()
+            .filter(|line| line.contains("ignoring an unknown file"))
+            .count()
+    };
     for command in ["inspect", "verify"] {
         let (code, stdout, stderr) = log(directory.path(), &[command]);
         assert_eq!((code, told(&stderr)), (0, 4), "{stdout}{stderr}");
     }
-    let running =
-        RunningProcess::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    let running = RunningProcess::start(&mut oncewire_in(
+        directory.path(),
+        &["dev", "--listen", "127.0.0.1:0"],
+    ));
     running.line_starting_with("demo page: ");
     running.signal("TERM");
     let (code, logged) = running.end();
@@ -92,7 +131,11 @@ fn the_gateway_and_the_commands_ignore_foreign_files_with_a_warning() {
 fn epoch(directory: &Path) -> String {
     let (code, stdout, stderr) = log(directory, &["inspect", "--hub", "chat"]);
     assert_eq!(code, 0, "{stdout}{stderr}");
-    stdout.lines().find(|line| line.contains("epoch ")).unwrap().to_owned()
+    stdout
+        .lines()
+        .find(|line| line.contains("epoch "))
+        .unwrap()
+        .to_owned()
 }
 
 /// Moves a backup to the default data directory under `to`.
@@ -106,11 +149,16 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let original = epoch(directory.path());
-    let running =
-        RunningProcess::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    let running = RunningProcess::start(&mut oncewire_in(
+        directory.path(),
+        &["dev", "--listen", "127.0.0.1:0"],
+    ));
     running.line_starting_with("demo page: ");
     let socket = directory.path().join("data/control");
-    assert_eq!(std::fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        std::fs::metadata(&socket).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     assert!(
@@ -119,9 +167,17 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     );
     // A backup doesn't overwrite an existing one.
     let (code, _, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
-    assert_eq!((code, stderr.contains("backup: it is not empty")), (1, true), "{stderr}");
+    assert_eq!(
+        (code, stderr.contains("backup: it is not empty")),
+        (1, true),
+        "{stderr}"
+    );
     let (code, _, stderr) = log(directory.path(), &["backup", "--to", "data/backup"]);
-    assert_eq!((code, stderr.contains("it is inside the data directory")), (1, true), "{stderr}");
+    assert_eq!(
+        (code, stderr.contains("it is inside the data directory")),
+        (1, true),
+        "{stderr}"
+    );
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
     assert!(!socket.exists());
@@ -131,13 +187,23 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     restore_backup(&directory.path().join("backup"), &restored);
     let (code, stdout, stderr) = log(&restored, &["verify"]);
     assert_eq!(
-        (code, stdout.contains("hub chat: 6 records, 0 checkpoints, 1 sessions: ok")),
+        (
+            code,
+            stdout.contains("hub chat: 6 records, 0 checkpoints, 1 sessions: ok")
+        ),
         (0, true),
         "{stdout}{stderr}"
     );
-    assert_eq!(epoch(&restored), original, "inspecting doesn't start a new epoch");
+    assert_eq!(
+        epoch(&restored),
+        original,
+        "inspecting doesn't start a new epoch"
+    );
     let (_, stdout, _) = log(&restored, &["inspect"]);
-    assert!(stdout.contains("backup: the next start begins a new epoch"), "{stdout}");
+    assert!(
+        stdout.contains("backup: the next start begins a new epoch"),
+        "{stdout}"
+    );
     let running = RunningProcess::start(&mut oncewire_in(
         &restored,
         &["dev", "--listen", "127.0.0.1:0", "--log-format", "json"],
@@ -173,10 +239,16 @@ fn an_unused_directory_is_backed_up_and_new_epoch_can_keep_its_data() {
     let (code, stdout, _) = log(directory.path(), &["new-epoch", "--keep"]);
     assert_eq!(
         (code, stdout.as_str()),
-        (0, "hub chat: the next start begins a new epoch; earlier sessions can't resume\n")
+        (
+            0,
+            "hub chat: the next start begins a new epoch; earlier sessions can't resume\n"
+        )
     );
     let (_, stdout, _) = log(directory.path(), &["inspect"]);
-    assert!(stdout.contains("backup: the next start begins a new epoch"), "{stdout}");
+    assert!(
+        stdout.contains("backup: the next start begins a new epoch"),
+        "{stdout}"
+    );
     assert!(stdout.contains("sessions opened: 1"), "{stdout}");
 }
 
@@ -192,7 +264,8 @@ fn an_unfinished_backup_is_refused_with_advice() {
         let (code, stdout, stderr) = run_to_completion(command);
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(
-            stderr.contains("data is an incomplete backup") && stderr.contains("run the backup again"),
+            stderr.contains("data is an incomplete backup")
+                && stderr.contains("run the backup again"),
             "{stderr}"
         );
     }
@@ -203,11 +276,24 @@ fn a_backup_skips_a_damaged_hub_and_names_it() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
-    std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
+    std::fs::write(
+        directory.path().join("data/hubs/other/meta.redb"),
+        "nonsense",
+    )
+    .unwrap();
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
-    assert!(stdout.contains("hub chat: backed up") && stdout.contains("hub other: skipped: "), "{stdout}");
-    assert_eq!((code, stderr.as_str()), (1, "oncewire: damaged hubs left out of the backup: 1\n"));
-    restore_backup(&directory.path().join("backup"), &directory.path().join("restored"));
+    assert!(
+        stdout.contains("hub chat: backed up") && stdout.contains("hub other: skipped: "),
+        "{stdout}"
+    );
+    assert_eq!(
+        (code, stderr.as_str()),
+        (1, "oncewire: damaged hubs left out of the backup: 1\n")
+    );
+    restore_backup(
+        &directory.path().join("backup"),
+        &directory.path().join("restored"),
+    );
     let (code, stdout, _) = log(&directory.path().join("restored"), &["verify"]);
     assert_eq!((code, stdout.lines().count()), (0, 1), "{stdout}");
 }
@@ -226,22 +312,37 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
     serve_once(directory.path());
     let (code, before, _) = log("inspect");
     assert_eq!(code, 0);
-    for word in
-        ["hub chat: ok", "epoch ", "sessions opened: 1, ", "segment 00000000000000000000.redb: offsets 0.."]
-    {
+    for word in [
+        "hub chat: ok",
+        "epoch ",
+        "sessions opened: 1, ",
+        "segment 00000000000000000000.redb: offsets 0..",
+    ] {
         assert!(before.contains(word), "{word}: {before}");
     }
     let (code, verified, _) = log("verify");
     assert_eq!(
-        (code, verified.contains("hub chat: 5 records, 0 checkpoints, 1 sessions: ok")),
+        (
+            code,
+            verified.contains("hub chat: 5 records, 0 checkpoints, 1 sessions: ok")
+        ),
         (0, true),
         "{verified}"
     );
 
     let (code, told, _) = log("new-epoch");
-    assert_eq!((code, told.contains("hub chat: empty, in a new epoch")), (0, true), "{told}");
+    assert_eq!(
+        (code, told.contains("hub chat: empty, in a new epoch")),
+        (0, true),
+        "{told}"
+    );
     let (_, after, _) = log("inspect");
-    let epoch = |text: &str| text.lines().find(|line| line.contains("epoch ")).unwrap().to_owned();
+    let epoch = |text: &str| {
+        text.lines()
+            .find(|line| line.contains("epoch "))
+            .unwrap()
+            .to_owned()
+    };
     assert_ne!(epoch(&before), epoch(&after));
     assert!(after.contains("records: 0"), "{after}");
 }
@@ -250,36 +351,54 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
 fn damage_in_a_log_is_found_and_its_location_reported() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
-    let segment = directory.path().join("data/hubs/chat/00000000000000000000.redb");
+    let segment = directory
+        .path()
+        .join("data/hubs/chat/00000000000000000000.redb");
     let mut bytes = std::fs::read(&segment).unwrap();
     let role = b"webpubsub.joinLeaveGroup";
-    let places: Vec<_> = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(role)).collect();
+    let places: Vec<_> = (0..bytes.len())
+        .filter(|&at| bytes[at..].starts_with(role))
+        .collect();
     assert!(!places.is_empty());
     places.iter().for_each(|&at| bytes[at] ^= 0xff);
     std::fs::write(&segment, bytes).unwrap();
     for command in ["inspect", "verify"] {
         let (code, stdout, stderr) = log(directory.path(), &[command]);
         assert_eq!(code, 1, "{stdout}{stderr}");
-        assert!(stdout.contains("damaged: ") && stdout.contains("00000000000000000000.redb"), "{stdout}");
+        assert!(
+            stdout.contains("damaged: ") && stdout.contains("00000000000000000000.redb"),
+            "{stdout}"
+        );
     }
 }
 
 #[test]
 fn audit_exits_with_0_if_balanced_1_if_a_hub_fails_and_2_for_wrong_usage() {
     let directory = tempfile::tempdir().unwrap();
-    let audit =
-        |arguments: &[&str]| run_to_completion(oncewire_in(directory.path(), &["audit"]).args(arguments));
+    let audit = |arguments: &[&str]| {
+        run_to_completion(oncewire_in(directory.path(), &["audit"]).args(arguments))
+    };
     serve_once(directory.path());
-    for arguments in
-        [&[][..], &["--data-dir", "nowhere"], &["--data-dir", "data", "--hub", "nobody"], &["--unknown"]]
-    {
+    for arguments in [
+        &[][..],
+        &["--data-dir", "nowhere"],
+        &["--data-dir", "data", "--hub", "nobody"],
+        &["--unknown"],
+    ] {
         let (code, stdout, stderr) = audit(arguments);
         assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}: {stderr}");
     }
     copy_hub(directory.path());
-    std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
+    std::fs::write(
+        directory.path().join("data/hubs/other/meta.redb"),
+        "nonsense",
+    )
+    .unwrap();
     let (code, stdout, _) = audit(&["--data-dir", "data", "--hub", "chat"]);
-    assert!(code == 0 && stdout.starts_with("hub chat: balanced\n  published: 0\n"), "{stdout}");
+    assert!(
+        code == 0 && stdout.starts_with("hub chat: balanced\n  published: 0\n"),
+        "{stdout}"
+    );
     std::fs::write(directory.path().join("disk.toml"), "data_dir = 'data'").unwrap();
     assert_eq!(audit(&["--config", "disk.toml", "--hub", "chat"]).1, stdout);
     let (code, stdout, _) = audit(&["--data-dir", "data"]);

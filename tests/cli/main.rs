@@ -31,7 +31,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 fn oncewire(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
     command.args(arguments).env_clear().stdin(Stdio::null());
-    command.env("ONCEWIRE_STORE", "memory").env("ONCEWIRE_PRINT_CONNECTION_STRING", "true");
+    command
+        .env("ONCEWIRE_STORE", "memory")
+        .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true");
     command
 }
 
@@ -43,7 +45,11 @@ fn oncewire_in(directory: &Path, arguments: &[&str]) -> Command {
 }
 
 fn run_to_completion(command: &mut Command) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = command.output().unwrap();
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (status.code().unwrap(), text(stdout), text(stderr))
 }
@@ -63,11 +69,18 @@ struct RunningProcess {
 
 impl RunningProcess {
     fn start(command: &mut Command) -> Self {
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
-            stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            stdout
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
         });
         Self { child, lines }
     }
@@ -78,7 +91,9 @@ impl RunningProcess {
 
     /// Returns the next line that starts with `prefix`.
     fn line_starting_with(&self, prefix: &str) -> String {
-        std::iter::repeat_with(|| self.line()).find(|line| line.starts_with(prefix)).unwrap()
+        std::iter::repeat_with(|| self.line())
+            .find(|line| line.starts_with(prefix))
+            .unwrap()
     }
 
     fn signal(&self, name: &str) {
@@ -88,7 +103,12 @@ impl RunningProcess {
     /// Waits for the process to exit, and returns its exit code and log.
     fn end(mut self) -> (Option<i32>, String) {
         let mut log = String::new();
-        self.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
+        self.child
+            .stderr
+            .take()
+            .unwrap()
+            .read_to_string(&mut log)
+            .unwrap();
         (self.child.wait().unwrap().code(), log)
     }
 }
@@ -104,9 +124,16 @@ impl Drop for RunningProcess {
 /// Parses the endpoint and the key from a connection string line.
 fn connection_string(line: &str) -> (String, String) {
     let (_, parts) = line.split_once("connection string: ").unwrap();
-    let parts: Vec<(&str, &str)> =
-        parts.split_terminator(';').map(|part| part.split_once('=').unwrap()).collect();
-    let [("Endpoint", endpoint), ("AccessKey", key), ("Version", "1.0")] = parts[..] else {
+    let parts: Vec<(&str, &str)> = parts
+        .split_terminator(';')
+        .map(|part| part.split_once('=').unwrap())
+        .collect();
+    let [
+        ("Endpoint", endpoint),
+        ("AccessKey", key),
+        ("Version", "1.0"),
+    ] = parts[..]
+    else {
         panic!("not a connection string: {line}")
     };
     (endpoint.to_owned(), key.to_owned())
@@ -123,14 +150,21 @@ fn health(address: SocketAddr, method: &str) -> String {
 fn http_request(address: SocketAddr, method: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-    write!(stream, "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
+    write!(
+        stream,
+        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
+    )
+    .unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     answer
 }
 
 fn now_unix_seconds() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs()
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap()
+        .as_secs()
 }
 
 /// Checks a client URL's token as the gateway would.
@@ -142,7 +176,11 @@ fn verify(
     after_seconds: u64,
 ) -> Result<ClientClaims, TokenError> {
     let (_, token) = url.split_once("?access_token=").unwrap();
-    let audience = ClientAudience { public_urls: &[], host: Some(host), hub };
+    let audience = ClientAudience {
+        public_urls: &[],
+        host: Some(host),
+        hub,
+    };
     AccessKeys::new(key, None).unwrap().verify_client_token(
         token,
         &audience,
@@ -153,7 +191,10 @@ fn verify(
 #[test]
 fn serve_without_a_key_refuses_to_start() {
     let message = expect_usage_error(&mut oncewire(&["serve", "--listen", "127.0.0.1:0"]));
-    assert!(message.contains("no access key") && message.contains("ONCEWIRE_ACCESS_KEY"), "{message}");
+    assert!(
+        message.contains("no access key") && message.contains("ONCEWIRE_ACCESS_KEY"),
+        "{message}"
+    );
     let message = expect_usage_error(oncewire(&["serve"]).env("ONCEWIRE_ACCESS_KEY", ""));
     assert!(message.contains("no access key"), "{message}");
 }
@@ -162,12 +203,20 @@ fn serve_without_a_key_refuses_to_start() {
 fn a_short_key_is_refused_and_not_shown() {
     let short = "tiny-secret-of-31-bytes-1234567";
     let message = expect_usage_error(&mut oncewire(&["serve", "--access-key", short]));
-    assert!(message.contains("at least 32 bytes") && message.contains("primary"), "{message}");
+    assert!(
+        message.contains("at least 32 bytes") && message.contains("primary"),
+        "{message}"
+    );
     assert!(!message.contains(short), "{message}");
     let message = expect_usage_error(
-        oncewire(&["serve"]).env("ONCEWIRE_ACCESS_KEY", KEY).env("ONCEWIRE_SECONDARY_KEY", short),
+        oncewire(&["serve"])
+            .env("ONCEWIRE_ACCESS_KEY", KEY)
+            .env("ONCEWIRE_SECONDARY_KEY", short),
     );
-    assert!(message.contains("at least 32 bytes") && message.contains("secondary"), "{message}");
+    assert!(
+        message.contains("at least 32 bytes") && message.contains("secondary"),
+        "{message}"
+    );
     assert!(!message.contains(short), "{message}");
 }
 
@@ -176,30 +225,65 @@ fn the_development_key_is_allowed_on_loopback_only() {
     let key = "oncewire-development-key-for-loopback-only";
     for everywhere in [
         &["serve", "--access-key", key, "--listen", "0.0.0.0:0"][..],
-        &["serve", "--access-key", KEY, "--secondary-key", key, "--listen", "[::]:0"],
-        &["serve", "--access-key", key, "--tls-self-signed", "--tls-listen", "0.0.0.0:0"],
+        &[
+            "serve",
+            "--access-key",
+            KEY,
+            "--secondary-key",
+            key,
+            "--listen",
+            "[::]:0",
+        ],
+        &[
+            "serve",
+            "--access-key",
+            key,
+            "--tls-self-signed",
+            "--tls-listen",
+            "0.0.0.0:0",
+        ],
     ] {
         let message = expect_usage_error(&mut oncewire(everywhere));
-        assert!(message.contains("oncewire dev is public") && !message.contains(key), "{message}");
+        assert!(
+            message.contains("oncewire dev is public") && !message.contains(key),
+            "{message}"
+        );
     }
-    let running =
-        RunningProcess::start(&mut oncewire(&["serve", "--access-key", key, "--listen", "127.0.0.1:0"]));
+    let running = RunningProcess::start(&mut oncewire(&[
+        "serve",
+        "--access-key",
+        key,
+        "--listen",
+        "127.0.0.1:0",
+    ]));
     running.line();
-    let message = expect_usage_error(oncewire(&["token", "--hub", "h"]).env("ONCEWIRE_ACCESS_KEY", ""));
-    assert!(message.contains(key), "the message shows the key: {message}");
+    let message =
+        expect_usage_error(oncewire(&["token", "--hub", "h"]).env("ONCEWIRE_ACCESS_KEY", ""));
+    assert!(
+        message.contains(key),
+        "the message shows the key: {message}"
+    );
 }
 
 #[test]
 fn an_unknown_configuration_key_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("oncewire.toml");
-    std::fs::write(&file, format!("access_key = \"{KEY}\"\noutbox_mesages_max = 5\n")).unwrap();
+    std::fs::write(
+        &file,
+        format!("access_key = \"{KEY}\"\noutbox_mesages_max = 5\n"),
+    )
+    .unwrap();
     let file = file.to_str().unwrap();
-    for command in
-        [&mut oncewire(&["serve", "--config", file]), oncewire(&["serve"]).env("ONCEWIRE_CONFIG", file)]
-    {
+    for command in [
+        &mut oncewire(&["serve", "--config", file]),
+        oncewire(&["serve"]).env("ONCEWIRE_CONFIG", file),
+    ] {
         let message = expect_usage_error(command);
-        assert!(message.contains("line 2") && message.contains("outbox_mesages_max"), "{message}");
+        assert!(
+            message.contains("line 2") && message.contains("outbox_mesages_max"),
+            "{message}"
+        );
         assert!(!message.contains(KEY), "{message}");
     }
 }
@@ -208,8 +292,16 @@ fn an_unknown_configuration_key_is_named() {
 fn a_hub_section_needs_a_valid_hub_name() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("oncewire.toml");
-    std::fs::write(&file, format!("access_key = \"{KEY}\"\n[hubs.\"no hub\"]\n")).unwrap();
-    let message = expect_usage_error(&mut oncewire(&["serve", "--config", file.to_str().unwrap()]));
+    std::fs::write(
+        &file,
+        format!("access_key = \"{KEY}\"\n[hubs.\"no hub\"]\n"),
+    )
+    .unwrap();
+    let message = expect_usage_error(&mut oncewire(&[
+        "serve",
+        "--config",
+        file.to_str().unwrap(),
+    ]));
     assert!(message.contains("no hub"), "{message}");
 }
 
@@ -233,9 +325,27 @@ fn wrong_usage_exits_2() {
         &["log", "verify"],
         &["log"],
         &["serve", "--access-key", KEY, "--listen", "8080"],
-        &["serve", "--access-key", KEY, "--public-url", "ws://chat.example.com"],
-        &["serve", "--access-key", KEY, "--allowed-origin", "chat.example.com"],
-        &["serve", "--access-key", KEY, "--allowed-origin", "https://chat.example.com/path"],
+        &[
+            "serve",
+            "--access-key",
+            KEY,
+            "--public-url",
+            "ws://chat.example.com",
+        ],
+        &[
+            "serve",
+            "--access-key",
+            KEY,
+            "--allowed-origin",
+            "chat.example.com",
+        ],
+        &[
+            "serve",
+            "--access-key",
+            KEY,
+            "--allowed-origin",
+            "https://chat.example.com/path",
+        ],
         &["serve", "--access-key", KEY, "--log", "oncewire=loud"],
         &["serve", "--unknown"],
         &["dev", "--listen", "0.0.0.0:0"],
@@ -243,11 +353,45 @@ fn wrong_usage_exits_2() {
         &["token", "--hub", "no hub", "--access-key", KEY],
         &["token", "--hub", "chat"],
         &["token", "--hub", "chat", "--access-key", "short"],
-        &["token", "--hub", "chat", "--access-key", KEY, "--minutes", "0"],
-        &["token", "--hub", "chat", "--access-key", KEY, "--group", " "],
+        &[
+            "token",
+            "--hub",
+            "chat",
+            "--access-key",
+            KEY,
+            "--minutes",
+            "0",
+        ],
+        &[
+            "token",
+            "--hub",
+            "chat",
+            "--access-key",
+            KEY,
+            "--group",
+            " ",
+        ],
         &["token", "--hub", "chat", "--access-key", KEY, "--role", ""],
-        &["token", "--hub", "chat", "--access-key", KEY, "--role", "webpubsub.sendToGroup", "--role", " "],
-        &["token", "--hub", "chat", "--access-key", KEY, "--endpoint", "wss://chat.example.com"],
+        &[
+            "token",
+            "--hub",
+            "chat",
+            "--access-key",
+            KEY,
+            "--role",
+            "webpubsub.sendToGroup",
+            "--role",
+            " ",
+        ],
+        &[
+            "token",
+            "--hub",
+            "chat",
+            "--access-key",
+            KEY,
+            "--endpoint",
+            "wss://chat.example.com",
+        ],
         &["unknown"],
         &[],
     ] {
@@ -259,8 +403,13 @@ fn wrong_usage_exits_2() {
 #[test]
 fn serve_prints_its_address_answers_health_checks_and_exits_cleanly_on_a_signal() {
     for signal in ["TERM", "INT"] {
-        let running =
-            RunningProcess::start(&mut oncewire(&["serve", "--access-key", KEY, "--listen", "127.0.0.1:0"]));
+        let running = RunningProcess::start(&mut oncewire(&[
+            "serve",
+            "--access-key",
+            KEY,
+            "--listen",
+            "127.0.0.1:0",
+        ]));
         let (endpoint, key) = connection_string(&running.line());
         assert_eq!(key, KEY);
         let address = address(&endpoint);
@@ -291,18 +440,24 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
         let running = RunningProcess::start(&mut command);
         let line = running.line();
         let endpoint = line.strip_prefix("ready: ").unwrap();
-        assert!(health(address(endpoint), "HEAD").starts_with("HTTP/1.1 200 "), "{line}");
+        assert!(
+            health(address(endpoint), "HEAD").starts_with("HTTP/1.1 200 "),
+            "{line}"
+        );
         running.signal("TERM");
         let (code, log) = running.end();
         assert_eq!((code, log.contains(KEY)), (Some(0), false), "{log}");
     }
     let asked = [&serve[..], &["--print-connection-string"]].concat();
-    let running = RunningProcess::start(oncewire(&asked).env_remove("ONCEWIRE_PRINT_CONNECTION_STRING"));
+    let running =
+        RunningProcess::start(oncewire(&asked).env_remove("ONCEWIRE_PRINT_CONNECTION_STRING"));
     assert_eq!(connection_string(&running.line()).1, KEY);
     drop(running);
 
     let mut command = oncewire(&serve);
-    command.env_remove("ONCEWIRE_PRINT_CONNECTION_STRING").stdout(std::fs::File::create(&file).unwrap());
+    command
+        .env_remove("ONCEWIRE_PRINT_CONNECTION_STRING")
+        .stdout(std::fs::File::create(&file).unwrap());
     let mut child = command.stderr(Stdio::null()).spawn().unwrap();
     let said = || std::fs::read_to_string(&file).unwrap();
     let begun = std::time::Instant::now();
@@ -311,7 +466,11 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
     }
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(said().starts_with("ready: http://127.0.0.1:") && !said().contains(KEY), "{}", said());
+    assert!(
+        said().starts_with("ready: http://127.0.0.1:") && !said().contains(KEY),
+        "{}",
+        said()
+    );
 }
 
 #[test]
@@ -325,20 +484,37 @@ fn every_flag_of_serve_is_also_a_variable() {
             .env("ONCEWIRE_DATA_DIR", "unused")
             .env("ONCEWIRE_DURABILITY", "memory")
             .env("ONCEWIRE_DEMO", "true")
-            .env("ONCEWIRE_PUBLIC_URL", "https://chat.example.com/wps,https://other.example.com")
-            .env("ONCEWIRE_ALLOWED_ORIGIN", "https://app.example.com,http://localhost:3000")
+            .env(
+                "ONCEWIRE_PUBLIC_URL",
+                "https://chat.example.com/wps,https://other.example.com",
+            )
+            .env(
+                "ONCEWIRE_ALLOWED_ORIGIN",
+                "https://app.example.com,http://localhost:3000",
+            )
             .env("ONCEWIRE_LOG", "trace")
             .env("ONCEWIRE_LOG_FORMAT", "json"),
     );
     assert_eq!(
         running.line(),
-        format!("connection string: Endpoint=https://chat.example.com/wps;AccessKey={KEY};Version=1.0;")
+        format!(
+            "connection string: Endpoint=https://chat.example.com/wps;AccessKey={KEY};Version=1.0;"
+        )
     );
     running.signal("TERM");
     let (code, log) = running.end();
     assert_eq!(code, Some(0), "{log}");
-    assert!(!log.is_empty() && log.lines().all(|line| line.starts_with('{') && line.ends_with('}')), "{log}");
-    assert!(!log.contains(KEY) && !log.contains(&KEY.to_uppercase()), "{log}");
+    assert!(
+        !log.is_empty()
+            && log
+                .lines()
+                .all(|line| line.starts_with('{') && line.ends_with('}')),
+        "{log}"
+    );
+    assert!(
+        !log.contains(KEY) && !log.contains(&KEY.to_uppercase()),
+        "{log}"
+    );
 }
 
 #[test]
@@ -357,7 +533,10 @@ fn empty_variables_count_as_unset() {
     // The default data directory is in the working directory.
     let directory = tempfile::tempdir().unwrap();
     let mut command = oncewire(&["serve", "--listen", "127.0.0.1:0"]);
-    command.current_dir(&directory).envs(VARIABLES.map(|name| (name, ""))).env("ONCEWIRE_ACCESS_KEY", KEY);
+    command
+        .current_dir(&directory)
+        .envs(VARIABLES.map(|name| (name, "")))
+        .env("ONCEWIRE_ACCESS_KEY", KEY);
     let running = RunningProcess::start(&mut command);
     let (endpoint, _) = connection_string(&running.line());
     assert!(address(&endpoint).ip().is_loopback());
@@ -376,14 +555,22 @@ fn empty_variables_count_as_unset() {
             .env("ONCEWIRE_PUBLIC_URL", ""),
     );
     assert_eq!(code, 0);
-    assert!(token.starts_with("ws://127.0.0.1:7080/client/hubs/chat?"), "{token}");
+    assert!(
+        token.starts_with("ws://127.0.0.1:7080/client/hubs/chat?"),
+        "{token}"
+    );
     expect_usage_error(oncewire(&["token", "--hub", "chat"]).env("ONCEWIRE_ACCESS_KEY", ""));
 }
 
 #[test]
 fn a_wildcard_without_a_public_url_is_announced_as_loopback() {
-    let running =
-        RunningProcess::start(&mut oncewire(&["serve", "--access-key", KEY, "--listen", "0.0.0.0:0"]));
+    let running = RunningProcess::start(&mut oncewire(&[
+        "serve",
+        "--access-key",
+        KEY,
+        "--listen",
+        "0.0.0.0:0",
+    ]));
     let (endpoint, _) = connection_string(&running.line());
     assert!(address(&endpoint).ip().is_loopback());
     assert!(health(address(&endpoint), "HEAD").starts_with("HTTP/1.1 200 "));
@@ -399,12 +586,21 @@ fn flags_win_over_variables_and_both_over_the_file() {
     )
     .unwrap();
     let running = RunningProcess::start(
-        oncewire(&["serve", "--config", file.to_str().unwrap(), "--listen", "127.0.0.1:0"])
-            .env("ONCEWIRE_LISTEN", "192.0.2.2:2")
-            .env("ONCEWIRE_ACCESS_KEY", KEY),
+        oncewire(&[
+            "serve",
+            "--config",
+            file.to_str().unwrap(),
+            "--listen",
+            "127.0.0.1:0",
+        ])
+        .env("ONCEWIRE_LISTEN", "192.0.2.2:2")
+        .env("ONCEWIRE_ACCESS_KEY", KEY),
     );
     let (endpoint, key) = connection_string(&running.line());
-    assert_eq!((address(&endpoint).ip().is_loopback(), key.as_str()), (true, KEY));
+    assert_eq!(
+        (address(&endpoint).ip().is_loopback(), key.as_str()),
+        (true, KEY)
+    );
 }
 
 #[test]
@@ -427,8 +623,14 @@ fn risky_settings_are_logged_as_warnings() {
     running.line();
     running.signal("TERM");
     let (_, log) = running.end();
-    assert!(log.contains("WARN") && log.contains("session_retention_seconds"), "{log}");
-    assert!(log.contains("ONCEWIRE_LISTN") && log.contains("did you mean ONCEWIRE_LISTEN?"), "{log}");
+    assert!(
+        log.contains("WARN") && log.contains("session_retention_seconds"),
+        "{log}"
+    );
+    assert!(
+        log.contains("ONCEWIRE_LISTN") && log.contains("did you mean ONCEWIRE_LISTEN?"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -439,7 +641,10 @@ fn serve_enables_the_demo_only_on_request_and_warns_about_it() {
         let (endpoint, _) = connection_string(&running.line());
         for path in ["/", "/demo/status"] {
             let answer = http_request(address(&endpoint), "GET", path);
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{answer}");
+            assert!(
+                answer.starts_with(&format!("HTTP/1.1 {status} ")),
+                "{answer}"
+            );
         }
         running.signal("TERM");
         let (_, log) = running.end();
@@ -463,11 +668,17 @@ fn dev_serves_with_a_key_of_its_own_and_prints_a_ready_url() {
     let host = address(&endpoint).to_string();
     let line = running.line();
     let url = line.strip_prefix("client URL: ").unwrap();
-    assert!(url.starts_with(&format!("ws://{host}/client/hubs/")), "{url}");
+    assert!(
+        url.starts_with(&format!("ws://{host}/client/hubs/")),
+        "{url}"
+    );
     let (_, hub) = url.split_once('?').unwrap().0.rsplit_once('/').unwrap();
     assert!(http_request(address(&endpoint), "GET", "/").starts_with("HTTP/1.1 200 "));
     let claims = verify(url, &host, hub, &key, 0).unwrap();
-    assert_eq!(claims.roles, ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]);
+    assert_eq!(
+        claims.roles,
+        ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]
+    );
     let send = running.line_starting_with("for n in ");
     assert!(send.contains(&endpoint), "{send}");
     running.signal("TERM");
@@ -499,16 +710,28 @@ fn token_prints_a_url_whose_token_verifies() {
     ]));
     assert_eq!((code, stderr.as_str()), (0, ""));
     let url = stdout.trim_end();
-    assert!(url.starts_with("wss://chat.example.com/client/hubs/Chat?access_token="), "{url}");
+    assert!(
+        url.starts_with("wss://chat.example.com/client/hubs/Chat?access_token="),
+        "{url}"
+    );
     let expected = ClientClaims {
         user_id: Some("ann".to_owned()),
-        roles: vec!["webpubsub.joinLeaveGroup".to_owned(), "webpubsub.sendToGroup.a,b".to_owned()],
+        roles: vec![
+            "webpubsub.joinLeaveGroup".to_owned(),
+            "webpubsub.sendToGroup.a,b".to_owned(),
+        ],
         groups: vec!["g1".to_owned(), "g2".to_owned()],
     };
-    assert_eq!(verify(url, "chat.example.com", "chat", KEY, 0), Ok(expected));
+    assert_eq!(
+        verify(url, "chat.example.com", "chat", KEY, 0),
+        Ok(expected)
+    );
     // The token is valid for ten minutes, plus five minutes of allowed clock skew.
     assert!(verify(url, "chat.example.com", "chat", KEY, 14 * 60).is_ok());
-    assert_eq!(verify(url, "chat.example.com", "chat", KEY, 16 * 60), Err(TokenError::Expired));
+    assert_eq!(
+        verify(url, "chat.example.com", "chat", KEY, 16 * 60),
+        Err(TokenError::Expired)
+    );
 }
 
 #[test]
@@ -517,23 +740,40 @@ fn token_takes_key_and_public_url_from_the_environment() {
     let (code, stdout, _) = run_to_completion(command.env("ONCEWIRE_ACCESS_KEY", KEY));
     assert_eq!(code, 0);
     let url = stdout.trim_end();
-    assert!(url.starts_with("ws://127.0.0.1:7080/client/hubs/chat?access_token="), "{url}");
-    assert_eq!(verify(url, "127.0.0.1:7080", "chat", KEY, 0), Ok(ClientClaims::default()));
+    assert!(
+        url.starts_with("ws://127.0.0.1:7080/client/hubs/chat?access_token="),
+        "{url}"
+    );
+    assert_eq!(
+        verify(url, "127.0.0.1:7080", "chat", KEY, 0),
+        Ok(ClientClaims::default())
+    );
 
-    let (_, stdout, _) =
-        run_to_completion(command.env("ONCEWIRE_PUBLIC_URL", "https://a.example/x,https://b.example"));
-    assert!(stdout.starts_with("wss://a.example/x/client/hubs/chat?"), "{stdout}");
+    let (_, stdout, _) = run_to_completion(command.env(
+        "ONCEWIRE_PUBLIC_URL",
+        "https://a.example/x,https://b.example",
+    ));
+    assert!(
+        stdout.starts_with("wss://a.example/x/client/hubs/chat?"),
+        "{stdout}"
+    );
 }
 
 #[test]
 fn help_explains_and_shows_no_key() {
     let secret = "help-must-not-show-this-0123456789abcdef";
-    for arguments in
-        [&["--help"][..], &["serve", "--help"], &["serve", "-h"], &["dev", "--help"], &["token", "--help"]]
-    {
+    for arguments in [
+        &["--help"][..],
+        &["serve", "--help"],
+        &["serve", "-h"],
+        &["dev", "--help"],
+        &["token", "--help"],
+    ] {
         let mut command = oncewire(arguments);
         let (code, stdout, _) = run_to_completion(
-            command.env("ONCEWIRE_ACCESS_KEY", secret).env("ONCEWIRE_SECONDARY_KEY", secret),
+            command
+                .env("ONCEWIRE_ACCESS_KEY", secret)
+                .env("ONCEWIRE_SECONDARY_KEY", secret),
         );
         assert_eq!(code, 0);
         assert!(!stdout.contains(secret), "{stdout}");
@@ -547,11 +787,20 @@ fn help_explains_and_shows_no_key() {
 
 /// Runs a gateway on a new data directory, creates a hub, and stops the gateway gracefully.
 fn serve_once(directory: &Path) {
-    let running = RunningProcess::start(&mut oncewire_in(directory, &["dev", "--listen", "127.0.0.1:0"]));
+    let running = RunningProcess::start(&mut oncewire_in(
+        directory,
+        &["dev", "--listen", "127.0.0.1:0"],
+    ));
     running.line();
     let (endpoint, _) = connection_string(&running.line());
     let line = running.line();
-    let path = line.strip_prefix("client URL: ws://").unwrap().split_once('/').unwrap().1.to_owned();
+    let path = line
+        .strip_prefix("client URL: ws://")
+        .unwrap()
+        .split_once('/')
+        .unwrap()
+        .1
+        .to_owned();
     // The first client creates the hub.
     let mut stream = TcpStream::connect(address(&endpoint)).unwrap();
     let head = format!(
@@ -573,26 +822,40 @@ fn serve_once(directory: &Path) {
 fn sessions_are_stored_on_disk_by_default_with_owner_only_permissions() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
-    let mode =
-        |path: &str| std::fs::metadata(directory.path().join(path)).unwrap().permissions().mode() & 0o777;
-    assert_eq!((mode("data"), mode("data/reconnection-secret")), (0o700, 0o600));
+    let mode = |path: &str| {
+        std::fs::metadata(directory.path().join(path))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777
+    };
+    assert_eq!(
+        (mode("data"), mode("data/reconnection-secret")),
+        (0o700, 0o600)
+    );
     assert!(directory.path().join("data/hubs/chat").is_dir());
 }
 
 #[test]
 fn a_data_directory_that_is_in_use_is_refused_by_name() {
     let directory = tempfile::tempdir().unwrap();
-    let running =
-        RunningProcess::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    let running = RunningProcess::start(&mut oncewire_in(
+        directory.path(),
+        &["dev", "--listen", "127.0.0.1:0"],
+    ));
     running.line();
     for arguments in [
         &["dev", "--listen", "127.0.0.1:0"][..],
         &["log", "verify", "--data-dir", "data"],
         &["log", "new-epoch", "--data-dir", "data"],
     ] {
-        let (code, stdout, stderr) = run_to_completion(&mut oncewire_in(directory.path(), arguments));
+        let (code, stdout, stderr) =
+            run_to_completion(&mut oncewire_in(directory.path(), arguments));
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
-        assert!(stderr.contains("data is in use by another process"), "{stderr}");
+        assert!(
+            stderr.contains("data is in use by another process"),
+            "{stderr}"
+        );
     }
 }
 
@@ -600,8 +863,13 @@ fn a_data_directory_that_is_in_use_is_refused_by_name() {
 fn a_data_directory_that_cannot_be_created_is_refused_by_name() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("data"), "a file").unwrap();
-    let (code, stdout, stderr) =
-        run_to_completion(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    let (code, stdout, stderr) = run_to_completion(&mut oncewire_in(
+        directory.path(),
+        &["dev", "--listen", "127.0.0.1:0"],
+    ));
     assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
-    assert!(stderr.contains("oncewire: the data directory data is a file"), "{stderr}");
+    assert!(
+        stderr.contains("oncewire: the data directory data is a file"),
+        "{stderr}"
+    );
 }

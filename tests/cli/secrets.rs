@@ -28,7 +28,10 @@ const VALUES: [&str; 14] = [
 ];
 
 fn assert_hidden(output: &str, input: &str) {
-    assert!(!output.to_ascii_lowercase().contains(CANARY), "{input}\nshows\n{output}");
+    assert!(
+        !output.to_ascii_lowercase().contains(CANARY),
+        "{input}\nshows\n{output}"
+    );
 }
 
 /// Returns every key of the sample file, with the lines that must precede it.
@@ -53,9 +56,15 @@ fn every_setting() -> Vec<(String, String)> {
             ],
             _ => &[],
         };
-        let needed: Vec<_> =
-            needed.iter().copied().filter(|line| !line.starts_with(&format!("{key} "))).collect();
-        settings.push((format!("{section}\n{}\n", needed.join("\n")), key.to_owned()));
+        let needed: Vec<_> = needed
+            .iter()
+            .copied()
+            .filter(|line| !line.starts_with(&format!("{key} ")))
+            .collect();
+        settings.push((
+            format!("{section}\n{}\n", needed.join("\n")),
+            key.to_owned(),
+        ));
     }
     assert!(settings.len() > 100, "{}", settings.len());
     settings
@@ -63,9 +72,14 @@ fn every_setting() -> Vec<(String, String)> {
 
 /// Returns everything that the gateway could log or show of a configuration, or the error if it is invalid.
 fn visible(text: &str) -> Result<String, String> {
-    let config = Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())?;
+    let config =
+        Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())?;
     let settings = config.flatten().unwrap();
-    Ok(format!("{config:?} {:?} {:?}", config.warnings(), settings.display_entries().collect::<Vec<_>>()))
+    Ok(format!(
+        "{config:?} {:?} {:?}",
+        config.warnings(),
+        settings.display_entries().collect::<Vec<_>>()
+    ))
 }
 
 #[test]
@@ -88,9 +102,11 @@ fn no_key_of_the_file_shows_credentials() {
     }
     for value in VALUES {
         let quoted = serde_json::to_string(value).unwrap();
-        for text in
-            [format!("{quoted} = 1"), format!("[hubs.{quoted}]"), format!("[hubs.{quoted}]\nanonymous = 1")]
-        {
+        for text in [
+            format!("{quoted} = 1"),
+            format!("[hubs.{quoted}]"),
+            format!("[hubs.{quoted}]\nanonymous = 1"),
+        ] {
             assert_hidden(&visible(&text).unwrap_or_else(|error| error), &text);
         }
     }
@@ -99,7 +115,13 @@ fn no_key_of_the_file_shows_credentials() {
 #[test]
 fn no_error_of_the_file_repeats_a_bare_password() {
     for (before, key) in every_setting() {
-        for value in ["'hunter2'", "['hunter2']", "hunter2", "'hunter2", "'ann:hunter2'"] {
+        for value in [
+            "'hunter2'",
+            "['hunter2']",
+            "hunter2",
+            "'hunter2",
+            "'ann:hunter2'",
+        ] {
             let text = format!("{before}{key} = {value}");
             assert_hidden(&visible(&text).err().unwrap_or_default(), &text);
         }
@@ -114,8 +136,11 @@ fn no_flag_and_no_variable_shows_credentials() {
     };
     let help = output(&mut oncewire(&["serve", "--help"]));
     let words = || help.split([' ', '\n', '=', ']', ',']);
-    let flags: std::collections::BTreeSet<_> = words().filter(|word| word.starts_with("--")).collect();
-    let variables: Vec<_> = words().filter(|word| word.starts_with("ONCEWIRE_")).collect();
+    let flags: std::collections::BTreeSet<_> =
+        words().filter(|word| word.starts_with("--")).collect();
+    let variables: Vec<_> = words()
+        .filter(|word| word.starts_with("ONCEWIRE_"))
+        .collect();
     assert!(flags.len() > 30 && variables.len() > 30, "{help}");
     let show = || oncewire(&["config", "show"]);
     for value in &VALUES[..3] {
@@ -126,11 +151,20 @@ fn no_flag_and_no_variable_shows_credentials() {
             assert_hidden(&output(show().env(variable, value)), variable);
         }
         let all = variables.iter().map(|variable| (variable, value));
-        assert_hidden(&output(oncewire(&["serve", "--help"]).envs(all)), "the help");
+        assert_hidden(
+            &output(oncewire(&["serve", "--help"]).envs(all)),
+            "the help",
+        );
     }
     for value in VALUES.into_iter().chain([CANARY]) {
-        assert_hidden(&output(&mut oncewire(&["serve", "--nats-user", "ann", value])), "a stray argument");
-        assert_hidden(&output(&mut oncewire(&["serve", "--listen", value])), "--listen");
+        assert_hidden(
+            &output(&mut oncewire(&["serve", "--nats-user", "ann", value])),
+            "a stray argument",
+        );
+        assert_hidden(
+            &output(&mut oncewire(&["serve", "--listen", value])),
+            "--listen",
+        );
     }
 }
 
@@ -138,14 +172,31 @@ fn no_flag_and_no_variable_shows_credentials() {
 fn a_reload_with_a_malformed_url_does_not_log_its_password() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");
-    fs::write(&file, "traces_url = 'http://127.0.0.1:1'\ntraces_authorization = 'hunter2'").unwrap();
-    let arguments = ["serve", "--listen=127.0.0.1:0", "--log=trace", "--access-key", KEY, "--config"];
+    fs::write(
+        &file,
+        "traces_url = 'http://127.0.0.1:1'\ntraces_authorization = 'hunter2'",
+    )
+    .unwrap();
+    let arguments = [
+        "serve",
+        "--listen=127.0.0.1:0",
+        "--log=trace",
+        "--access-key",
+        KEY,
+        "--config",
+    ];
     let mut gateway = RunningProcess::start(oncewire(&arguments).arg(&file));
     gateway.line();
-    fs::write(file.with_extension("new"), format!("traces_url = '{}'", VALUES[0])).unwrap();
+    fs::write(
+        file.with_extension("new"),
+        format!("traces_url = '{}'", VALUES[0]),
+    )
+    .unwrap();
     fs::rename(file.with_extension("new"), &file).unwrap();
     gateway.signal("HUP");
-    let log = BufReader::new(gateway.child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let log = BufReader::new(gateway.child.stderr.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
     let mut log = log.inspect(|line| assert_hidden(line, "a reload"));
     assert!(log.any(|line| line.contains("the old one stays") && line.contains("traces_url")));
 }

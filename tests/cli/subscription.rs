@@ -9,7 +9,10 @@ use super::*;
 impl Dev {
     /// Runs `oncewire subscription` with arguments that are separated by spaces.
     fn subscription(&self, arguments: &str) -> (i32, String, String) {
-        run_to_completion(self.command(&["subscription"]).args(arguments.split_whitespace()))
+        run_to_completion(
+            self.command(&["subscription"])
+                .args(arguments.split_whitespace()),
+        )
     }
 
     /// Like `subscription`, but expects success and returns standard output.
@@ -26,7 +29,11 @@ impl Dev {
     fn wait_for_count(&self, name: &str, counter: &str, expected: u64) {
         let started_at = std::time::Instant::now();
         while self.show(name)[counter] != expected {
-            assert!(started_at.elapsed() < TEST_TIMEOUT, "{counter} is not {expected}: {}", self.show(name));
+            assert!(
+                started_at.elapsed() < TEST_TIMEOUT,
+                "{counter} is not {expected}: {}",
+                self.show(name)
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -50,7 +57,10 @@ impl Dev {
     }
 
     fn publish(&self, messages: &[String]) {
-        self.post(":transaction", &format!(r#"{{"messages":[{}]}}"#, messages.join(",")));
+        self.post(
+            ":transaction",
+            &format!(r#"{{"messages":[{}]}}"#, messages.join(",")),
+        );
     }
 
     /// Pulls the next message and settles it. Returns the pull's response.
@@ -59,11 +69,19 @@ impl Dev {
             std::iter::repeat_with(|| self.post(&format!("subscriptions/{name}/:pull"), ""))
                 .take(3)
                 .find_map(|text| {
-                    Some((text.clone(), serde_json::from_str::<Value>(&text).ok()?["value"].get(0)?.clone()))
+                    Some((
+                        text.clone(),
+                        serde_json::from_str::<Value>(&text).ok()?["value"]
+                            .get(0)?
+                            .clone(),
+                    ))
                 })
                 .unwrap();
         let settlement = json!({"delivery": message["delivery"]["id"], "outcome": outcome});
-        self.post(&format!("subscriptions/{name}/:settle"), &settlement.to_string());
+        self.post(
+            &format!("subscriptions/{name}/:settle"),
+            &settlement.to_string(),
+        );
         response
     }
 
@@ -85,22 +103,46 @@ fn mail(content: &str) -> String {
 #[test]
 fn a_subscription_is_created_changed_listed_and_deleted() {
     let mut dev = Dev::start(&[]);
-    assert_eq!(dev.subscription_ok("list"), "hub chat has no subscriptions\n");
+    assert_eq!(
+        dev.subscription_ok("list"),
+        "hub chat has no subscriptions\n"
+    );
     let created = dev.subscription_ok("create dead --group dead");
-    assert!(created.starts_with("created subscription dead in hub chat\n"), "{created}");
+    assert!(
+        created.starts_with("created subscription dead in hub chat\n"),
+        "{created}"
+    );
     let help = dev.subscription_ok("create -h");
-    for flag in
-        ["ack-wait-seconds", "deliveries-max", "backoff-seconds", "outstanding-max", "retention-seconds"]
-    {
-        let value = created.lines().find_map(|line| line.strip_prefix(&format!("  {flag}: "))).unwrap();
-        let documented = help.split_once(&format!("--{flag} <")).unwrap().1.split(['[', ']']).nth(1).unwrap();
-        assert_eq!(documented.split_whitespace().last().unwrap(), value.replace(' ', ""), "{flag}");
+    for flag in [
+        "ack-wait-seconds",
+        "deliveries-max",
+        "backoff-seconds",
+        "outstanding-max",
+        "retention-seconds",
+    ] {
+        let value = created
+            .lines()
+            .find_map(|line| line.strip_prefix(&format!("  {flag}: ")))
+            .unwrap();
+        let documented = help
+            .split_once(&format!("--{flag} <"))
+            .unwrap()
+            .1
+            .split(['[', ']'])
+            .nth(1)
+            .unwrap();
+        assert_eq!(
+            documented.split_whitespace().last().unwrap(),
+            value.replace(' ', ""),
+            "{flag}"
+        );
     }
 
     let create = "create mailer --group mail --group a.** --ack-wait-seconds 7 --deliveries-max 2 --backoff-seconds 3,4 \
                   --outstanding-max 5 --dead-letter-group dead --retention-seconds 600 --backlog-max 9 \
                   --on-backlog-full skip --from new";
-    let created: Value = serde_json::from_str(&dev.subscription_ok(&format!("{create} --json"))).unwrap();
+    let created: Value =
+        serde_json::from_str(&dev.subscription_ok(&format!("{create} --json"))).unwrap();
     let settings = json!({"groups": ["mail", "a.**"], "ackWaitSeconds": 7, "deliveriesMax": 2, "backoffSeconds": [3, 4],
         "outstandingMax": 5, "deadLetterGroup": "dead", "retentionSeconds": 600, "backlogMax": 9, "onBacklogFull": "skip"});
     for (name, value) in settings.as_object().unwrap() {
@@ -108,10 +150,21 @@ fn a_subscription_is_created_changed_listed_and_deleted() {
     }
     dev.publish(&[mail(r#""data":1"#), mail(r#""data":2"#)]);
     dev.kill();
-    assert!(dev.subscription_ok(create).starts_with("updated subscription mailer"));
-    assert!(dev.subscription_ok("show mailer").contains("\n  waiting: 2\n"));
+    assert!(
+        dev.subscription_ok(create)
+            .starts_with("updated subscription mailer")
+    );
+    assert!(
+        dev.subscription_ok("show mailer")
+            .contains("\n  waiting: 2\n")
+    );
     let list = dev.subscription_ok("list");
-    let columns = |line: &str| line.split_whitespace().take(3).collect::<Vec<_>>().join(" ");
+    let columns = |line: &str| {
+        line.split_whitespace()
+            .take(3)
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     assert_eq!(
         Vec::from_iter(list.lines().map(columns)),
         ["NAME WAITING OUTSTANDING", "dead 0 0", "mailer 2 0"]
@@ -139,13 +192,24 @@ fn errors_say_what_is_wrong() {
         ("show nobody", 1, "not found"),
         ("delete mailer --hub other", 1, "hub other"),
         ("replay nobody", 1, "not found"),
-        ("list --connect ws://127.0.0.1:1/client", 2, "connection string"),
+        (
+            "list --connect ws://127.0.0.1:1/client",
+            2,
+            "connection string",
+        ),
         ("list --connect http://127.0.0.1:1", 1, "oncewire dev"),
         (&wrong_key, 2, "access key"),
     ] {
         let (code, stdout, stderr) = dev.subscription(arguments);
-        assert_eq!((code, stdout.as_str()), (expected_code, ""), "{arguments}: {stderr}");
-        assert!(stderr.contains(expected) && !stderr.contains(KEY), "{arguments}: {stderr}");
+        assert_eq!(
+            (code, stdout.as_str()),
+            (expected_code, ""),
+            "{arguments}: {stderr}"
+        );
+        assert!(
+            stderr.contains(expected) && !stderr.contains(KEY),
+            "{arguments}: {stderr}"
+        );
     }
 }
 
@@ -163,19 +227,41 @@ fn each_dead_letter_is_replayed_once_and_unchanged() {
         dev.work("mailer", "deadLetter");
     }
     dev.wait_for_count("dead", "waiting", 4);
-    for (arguments, count) in [("replay dead --count 1", 1), ("replay dead", 3), ("replay dead", 0)] {
-        assert_eq!(dev.subscription_ok(arguments), format!("replayed dead letters: {count}\n"));
+    for (arguments, count) in [
+        ("replay dead --count 1", 1),
+        ("replay dead", 3),
+        ("replay dead", 0),
+    ] {
+        assert_eq!(
+            dev.subscription_ok(arguments),
+            format!("replayed dead letters: {count}\n")
+        );
     }
-    assert_eq!((&dev.show("dead")["completed"], &dev.show("mailer")["waiting"]), (&json!(4), &json!(4)));
+    assert_eq!(
+        (
+            &dev.show("dead")["completed"],
+            &dev.show("mailer")["waiting"]
+        ),
+        (&json!(4), &json!(4))
+    );
     for content in contents {
         let response = dev.work("mailer", "deadLetter");
-        assert!(response.contains(content) && response.contains(r#""metadata":{"trace":"7"}"#), "{response}");
+        assert!(
+            response.contains(content) && response.contains(r#""metadata":{"trace":"7"}"#),
+            "{response}"
+        );
     }
 
     dev.wait_for_count("dead", "waiting", 4);
     dev.subscription_ok("create retry --group retry");
     dev.subscription_ok("replay dead --to retry");
-    assert_eq!((&dev.show("retry")["waiting"], &dev.show("mailer")["waiting"]), (&json!(4), &json!(0)));
+    assert_eq!(
+        (
+            &dev.show("retry")["waiting"],
+            &dev.show("mailer")["waiting"]
+        ),
+        (&json!(4), &json!(0))
+    );
 }
 
 #[test]
@@ -228,7 +314,10 @@ fn a_replay_that_is_killed_at_the_last_attempt_keeps_the_dead_letter() {
     dev.wait_for_count("last", "outstanding", 1);
     drop(replay);
     assert!(dev.work("mailer", "complete").contains("second"));
-    assert_eq!(dev.subscription_ok("replay last").trim(), "replayed dead letters: 1");
+    assert_eq!(
+        dev.subscription_ok("replay last").trim(),
+        "replayed dead letters: 1"
+    );
     assert!(dev.work("mailer", "complete").contains("first"));
     assert_eq!(dev.show("last")["deliveriesMax"], 2);
 }
@@ -236,7 +325,8 @@ fn a_replay_that_is_killed_at_the_last_attempt_keeps_the_dead_letter() {
 #[test]
 fn a_replay_that_cannot_add_an_attempt_does_not_use_the_last_one() {
     let dev = Dev::with_dead_letters("");
-    let create = "create last --group dead --deliveries-max 100 --backoff-seconds 0 --ack-wait-seconds 600";
+    let create =
+        "create last --group dead --deliveries-max 100 --backoff-seconds 0 --ack-wait-seconds 600";
     dev.subscription_ok(create);
     let fail = |attempts| {
         dev.work("mailer", "deadLetter");
@@ -244,14 +334,23 @@ fn a_replay_that_cannot_add_an_attempt_does_not_use_the_last_one() {
     };
     dev.publish(&[mail(r#""data":"first""#)]);
     fail(0);
-    assert_eq!(dev.subscription_ok("replay last").trim(), "replayed dead letters: 1");
+    assert_eq!(
+        dev.subscription_ok("replay last").trim(),
+        "replayed dead letters: 1"
+    );
 
     fail(99);
     let (code, _, stderr) = dev.subscription("replay last");
-    assert!(code == 1 && stderr.contains("--dead-letter-group of its own"), "{stderr}");
+    assert!(
+        code == 1 && stderr.contains("--dead-letter-group of its own"),
+        "{stderr}"
+    );
     dev.subscription_ok("create spare --group spare");
     dev.subscription_ok(&format!("{create} --dead-letter-group spare"));
-    assert_eq!(dev.subscription_ok("replay last").trim(), "replayed dead letters: 1");
+    assert_eq!(
+        dev.subscription_ok("replay last").trim(),
+        "replayed dead letters: 1"
+    );
     assert!(dev.work("mailer", "complete").contains("first"));
 }
 
@@ -278,18 +377,25 @@ fn the_stored_log_of_a_subscription_is_inspected_verified_and_audited() {
     dev.wait_for_count("dead", "waiting", 1);
     let run = |arguments: &str| {
         let arguments: Vec<_> = arguments.split(' ').collect();
-        let (code, stdout, stderr) = run_to_completion(&mut oncewire_in(dev.directory.path(), &arguments));
+        let (code, stdout, stderr) =
+            run_to_completion(&mut oncewire_in(dev.directory.path(), &arguments));
         assert_eq!(code, 0, "{stderr}");
         stdout
     };
     run("log backup --data-dir data --to copy");
     let kinds = run("log inspect --data-dir copy");
-    for kind in ["changes of subscriptions: 2,", "workers joined: ", "deliveries to workers: "] {
+    for kind in [
+        "changes of subscriptions: 2,",
+        "workers joined: ",
+        "deliveries to workers: ",
+    ] {
         assert!(kinds.contains(kind), "{kinds}");
     }
     run("log verify --data-dir copy");
     let audit = run("audit --data-dir copy");
-    let line =
-        "subscription mailer: received 3, waiting 1, outstanding 0, completed 1, deadLettered 1, skipped 0\n";
-    assert!(audit.starts_with("hub chat: balanced") && audit.ends_with(line), "{audit}");
+    let line = "subscription mailer: received 3, waiting 1, outstanding 0, completed 1, deadLettered 1, skipped 0\n";
+    assert!(
+        audit.starts_with("hub chat: balanced") && audit.ends_with(line),
+        "{audit}"
+    );
 }

@@ -31,7 +31,10 @@ impl Terminal {
                 let _ = sender.send(String::from_utf8_lossy(&piece[..length]).into_owned());
             }
         });
-        Self { running: RunningProcess { child, lines }, screen: String::new() }
+        Self {
+            running: RunningProcess { child, lines },
+            screen: String::new(),
+        }
     }
 
     fn wait_for(&mut self, text: &str) {
@@ -46,7 +49,13 @@ impl Terminal {
     }
 
     fn press(&mut self, keys: &str) {
-        self.running.child.stdin.as_ref().unwrap().write_all(keys.as_bytes()).unwrap();
+        self.running
+            .child
+            .stdin
+            .as_ref()
+            .unwrap()
+            .write_all(keys.as_bytes())
+            .unwrap();
     }
 
     /// Types a line at the prompt, and waits for the next prompt.
@@ -64,7 +73,10 @@ impl Terminal {
 #[ignore = "needs the program script"]
 fn the_prompt_survives_errors_has_a_history_and_restores_the_terminal() {
     let mut dev = Dev::start(&["--store", "memory"]);
-    let line = format!("NO_COLOR=1 oncewire client --user ann --connect {} && stty -a", dev.endpoint);
+    let line = format!(
+        "NO_COLOR=1 oncewire client --user ann --connect {} && stty -a",
+        dev.endpoint
+    );
     let mut terminal = Terminal::run(dev.directory.path(), &line);
     terminal.enter("jion lobby");
     terminal.wait_for("error: jion: unknown command");
@@ -89,7 +101,10 @@ fn another_client_cannot_send_control_characters_to_a_terminal() {
     let line = format!("oncewire listen g --count 1 --connect {}", dev.endpoint);
     let mut terminal = Terminal::run(dev.directory.path(), &line);
     terminal.wait_for("listening to g");
-    assert_eq!(run_to_completion(&mut dev.command(&["send", "g", "\x1b]0;title\x07\n\u{9b}\u{202e}"])).0, 0);
+    assert_eq!(
+        run_to_completion(&mut dev.command(&["send", "g", "\x1b]0;title\x07\n\u{9b}\u{202e}"])).0,
+        0
+    );
     terminal.wait_for("\x1b[36m[g]\x1b[0m \\u001b]0;title\\u0007\\n\\u009b\\u202e\r\n");
 }
 
@@ -105,8 +120,14 @@ fn progress_bars_and_colours_appear_only_on_a_terminal() {
         let piped = run_to_completion(
             oncewire_in(directory.path(), &Vec::from_iter(command.split(' '))).env("TERM", "xterm"),
         );
-        assert_eq!((piped.0, piped.1.contains('\x1b'), piped.2.as_str()), (0, false, ""));
-        let mut terminal = Terminal::run(directory.path(), &format!("rm -rf backup; oncewire {command}"));
+        assert_eq!(
+            (piped.0, piped.1.contains('\x1b'), piped.2.as_str()),
+            (0, false, "")
+        );
+        let mut terminal = Terminal::run(
+            directory.path(),
+            &format!("rm -rf backup; oncewire {command}"),
+        );
         terminal.wait_for(bar);
         assert_eq!(terminal.running.end().0, Some(0));
     }
@@ -119,7 +140,12 @@ fn progress_bars_and_colours_appear_only_on_a_terminal() {
         terminal.press("\x03");
         terminal.wait_for("stopped");
         terminal.wait_for("restoring hubs ");
-        assert_eq!(terminal.screen.contains("\x1b[0m"), has_colours, "{:?}", terminal.screen);
+        assert_eq!(
+            terminal.screen.contains("\x1b[0m"),
+            has_colours,
+            "{:?}",
+            terminal.screen
+        );
         terminal.running.end();
     }
 }

@@ -30,7 +30,10 @@ async fn producer_crash_before_send(hub: &mut Hub) {
     assert_eq!(texts_until_end(&observer).await, [""; 0]);
 
     let mut producer = hub.spawn("producer 8");
-    assert_eq!([producer.line().await, producer.line().await], ["ready", "accepted 5"]);
+    assert_eq!(
+        [producer.line().await, producer.line().await],
+        ["ready", "accepted 5"]
+    );
     producer.succeeds().await;
     hub.publish("in", ["end"]).await;
     assert_eq!(texts_until_end(&observer).await, numbers(0..8));
@@ -43,7 +46,10 @@ async fn producer_crash_before_the_ack_arrives(hub: &mut Hub) {
     hub.stall(Direction::ServerToClient);
     producer.proceed().await;
     for number in numbers(0..5) {
-        assert_eq!(soon(observer.next_message()).await.unwrap().text(), Some(&*number));
+        assert_eq!(
+            soon(observer.next_message()).await.unwrap().text(),
+            Some(&*number)
+        );
     }
     producer.kill().await;
     hub.cut().await;
@@ -71,7 +77,10 @@ async fn assert_processed_once(hub: &Hub, mut consumer: Process, count: u64) {
 /// Asserts that the consumer's database has each of `count` numbers once, in order.
 fn assert_database(hub: &Hub, count: u64) {
     let rows = std::fs::read_to_string(hub.path("database")).unwrap();
-    let texts: Vec<_> = rows.lines().map(|row| row.split_once(' ').unwrap().1).collect();
+    let texts: Vec<_> = rows
+        .lines()
+        .map(|row| row.split_once(' ').unwrap().1)
+        .collect();
     assert_eq!(texts, [numbers(0..count), vec!["end".to_owned()]].concat());
 }
 
@@ -124,7 +133,10 @@ async fn worker_crash_between_commit_and_ack(hub: &mut Hub) {
     transformer.wait_for("received").await;
     hub.stall(Direction::ServerToClient);
     hub.resume(Direction::ClientToServer);
-    assert_eq!(soon(observer.next_message()).await.unwrap().text(), Some("0"));
+    assert_eq!(
+        soon(observer.next_message()).await.unwrap().text(),
+        Some("0")
+    );
     transformer.kill().await;
     hub.cut().await;
     let _transformer = hub.spawn("transformer");

@@ -35,12 +35,23 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
         vec![0, 255].into(),
     ];
     for content in contents {
-        assert!(!soon(client.publish("g", content)).await.unwrap().is_duplicate);
+        assert!(
+            !soon(client.publish("g", content))
+                .await
+                .unwrap()
+                .is_duplicate
+        );
     }
     let messages: Vec<_> = soon(client.messages().take(3).map(Result::unwrap).collect()).await;
     let text = &messages[0];
-    assert_eq!((text.text(), text.id(), text.group()), (Some("grüß"), Some("m-1"), Some("g")));
-    assert_eq!(text.user_id(), (hub.setup != Setup::Protobuf).then_some("ann"));
+    assert_eq!(
+        (text.text(), text.id(), text.group()),
+        (Some("grüß"), Some("m-1"), Some("g"))
+    );
+    assert_eq!(
+        text.user_id(),
+        (hub.setup != Setup::Protobuf).then_some("ann")
+    );
     assert_eq!(text.metadata().get_ignoring_case("key"), Some("value"));
     assert_eq!(messages[1].json::<Value>().unwrap(), json!({"a": [1]}));
     assert_eq!(
@@ -52,13 +63,25 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
     let repeat = Content::text("grüß").id("m-1").metadata("key", "value");
     assert!(soon(other.publish("g", repeat)).await.unwrap().is_duplicate);
     let conflict = soon(other.publish("g", Content::text("other").id("m-1"))).await;
-    assert_eq!(conflict.unwrap_err().name(), Some(ErrorName::PayloadMismatch));
-    let forwarded = Content::text("grüß").metadata("Message-Id", "m-1").id("m-2");
-    assert!(!soon(other.publish("g", forwarded)).await.unwrap().is_duplicate);
+    assert_eq!(
+        conflict.unwrap_err().name(),
+        Some(ErrorName::PayloadMismatch)
+    );
+    let forwarded = Content::text("grüß")
+        .metadata("Message-Id", "m-1")
+        .id("m-2");
+    assert!(
+        !soon(other.publish("g", forwarded))
+            .await
+            .unwrap()
+            .is_duplicate
+    );
 }
 
 async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
-    let builder = hub.builder_for(&Token::bare().role("webpubsub.sendToGroup.g")).stop_on_session_loss();
+    let builder = hub
+        .builder_for(&Token::bare().role("webpubsub.sendToGroup.g"))
+        .stop_on_session_loss();
     let (client, mut events) = Events::connect(builder).await;
     for (group, content) in [
         (" ", Content::text("blank group")),
@@ -66,35 +89,74 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
         ("g", Content::text("x").ttl_seconds(301)),
         ("g", Value::Null.into()),
     ] {
-        assert!(matches!(client.publish(group, content).await, Err(Error::Invalid(_))));
+        assert!(matches!(
+            client.publish(group, content).await,
+            Err(Error::Invalid(_))
+        ));
     }
-    let with_state = client.invoke("event", Content::text("x").state("lost")).await;
-    assert!(matches!(with_state, Err(Error::Invalid(_))), "{with_state:?}");
+    let with_state = client
+        .invoke("event", Content::text("x").state("lost"))
+        .await;
+    assert!(
+        matches!(with_state, Err(Error::Invalid(_))),
+        "{with_state:?}"
+    );
     let too_large = client.publish("g", "x".repeat(1 << 20)).await;
-    let Err(Error::TooLarge { bytes, limit }) = too_large else { panic!("{too_large:?}") };
-    soon(client.publish("g", "x".repeat((1 << 20) - (bytes - limit)))).await.unwrap();
-    assert_eq!(soon(client.join("g")).await.unwrap_err().name(), Some(ErrorName::Forbidden));
-    assert_eq!(soon(client.open_stream("h")).await.unwrap_err().name(), Some(ErrorName::Forbidden));
-    assert_eq!(soon(client.invoke("unknown", "")).await.unwrap_err().name(), Some(ErrorName::BadRequest));
-    assert_eq!(soon(client.transaction().commit()).await.unwrap_err().name(), Some(ErrorName::BadRequest));
+    let Err(Error::TooLarge { bytes, limit }) = too_large else {
+        panic!("{too_large:?}")
+    };
+    soon(client.publish("g", "x".repeat((1 << 20) - (bytes - limit))))
+        .await
+        .unwrap();
+    assert_eq!(
+        soon(client.join("g")).await.unwrap_err().name(),
+        Some(ErrorName::Forbidden)
+    );
+    assert_eq!(
+        soon(client.open_stream("h")).await.unwrap_err().name(),
+        Some(ErrorName::Forbidden)
+    );
+    assert_eq!(
+        soon(client.invoke("unknown", "")).await.unwrap_err().name(),
+        Some(ErrorName::BadRequest)
+    );
+    assert_eq!(
+        soon(client.transaction().commit())
+            .await
+            .unwrap_err()
+            .name(),
+        Some(ErrorName::BadRequest)
+    );
 
     let connection_id = events.connection_id().await;
     drop(client.try_publish("forbidden", "nobody waits").unwrap());
     events.wait_for(|event| matches!(event, Event::Failed { error, .. } if error.name() == Some(ErrorName::Forbidden))).await;
     hub.end_session(&connection_id).await;
-    assert!(matches!(soon(client.next_message()).await, Err(Error::SessionLost(_))));
-    assert!(matches!(client.publish("g", "late").await, Err(Error::SessionLost(_))));
+    assert!(matches!(
+        soon(client.next_message()).await,
+        Err(Error::SessionLost(_))
+    ));
+    assert!(matches!(
+        client.publish("g", "late").await,
+        Err(Error::SessionLost(_))
+    ));
 }
 
 #[test]
 fn connecting_fails_with_the_reason_and_without_the_token() {
     run(Setup::Json, async |hub| {
-        let error = soon(hub.builder_for(&Token::bare().key("another key")).connect()).await.unwrap_err();
+        let error = soon(hub.builder_for(&Token::bare().key("another key")).connect())
+            .await
+            .unwrap_err();
         assert!(error.to_string().starts_with("401 Unauthorized"), "{error}");
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let quoting_url = format!("ws://{}/?access_token=secret", listener.local_addr().unwrap());
-        let quote =
-            |uri: axum::http::Uri| async move { (axum::http::StatusCode::NOT_FOUND, uri.to_string()) };
+        let quoting_url = format!(
+            "ws://{}/?access_token=secret",
+            listener.local_addr().unwrap()
+        );
+        let quote = |uri: axum::http::Uri| async move {
+            (axum::http::StatusCode::NOT_FOUND, uri.to_string())
+        };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(quote)).into_future());
         for url in [
             "http://127.0.0.1/?access_token=secret",
@@ -103,7 +165,10 @@ fn connecting_fails_with_the_reason_and_without_the_token() {
             &quoting_url,
         ] {
             let error = soon(Client::builder(url).connect()).await.unwrap_err();
-            assert!(matches!(error, Error::Connect(_)) && !format!("{error} {error:?}").contains("secret"));
+            assert!(
+                matches!(error, Error::Connect(_))
+                    && !format!("{error} {error:?}").contains("secret")
+            );
         }
     });
 }
@@ -112,22 +177,58 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
     hub.publish("kept.a", numbers(0..5)).await;
     let (client, mut events) = Events::connect(hub.builder()).await;
     let refusal = soon(client.join_with_rewind("kept.a", "0123456789abcdef.1")).await;
-    assert!(matches!(refusal, Err(Error::Refused { name: ErrorName::Compacted, position: Some(_), .. })));
-    let rewind = soon(client.join_with_rewind("kept.a", "2")).await.unwrap().rewind.unwrap();
+    assert!(matches!(
+        refusal,
+        Err(Error::Refused {
+            name: ErrorName::Compacted,
+            position: Some(_),
+            ..
+        })
+    ));
+    let rewind = soon(client.join_with_rewind("kept.a", "2"))
+        .await
+        .unwrap()
+        .rewind
+        .unwrap();
     assert_eq!((rewind.rewound, rewind.is_complete), (2, true));
-    let position = soon(client.next_message()).await.unwrap().position().unwrap().to_owned();
+    let position = soon(client.next_message())
+        .await
+        .unwrap()
+        .position()
+        .unwrap()
+        .to_owned();
     // These share a revision, and the application has not read them when the session ends.
-    soon(client.transaction().publish("kept.a", "5").publish("kept.a", "6").commit()).await.unwrap();
+    soon(
+        client
+            .transaction()
+            .publish("kept.a", "5")
+            .publish("kept.a", "6")
+            .commit(),
+    )
+    .await
+    .unwrap();
 
     hub.set_refusing(true);
     hub.end_session(&events.connection_id().await).await;
     hub.publish("kept.a", ["7", "end"]).await;
     hub.cut().await;
-    events.wait_for(|event| matches!(event, Event::Rejoined { is_complete: true, .. })).await;
+    events
+        .wait_for(|event| {
+            matches!(
+                event,
+                Event::Rejoined {
+                    is_complete: true,
+                    ..
+                }
+            )
+        })
+        .await;
     assert_eq!(texts_until_end(&client).await, numbers(4..8));
 
     let other = hub.bystander(&[]).await;
-    soon(other.join_with_rewind("kept.a", &position)).await.unwrap();
+    soon(other.join_with_rewind("kept.a", &position))
+        .await
+        .unwrap();
     assert_eq!(texts_until_end(&other).await, numbers(4..8));
 
     hub.set_refusing(true);
@@ -157,7 +258,8 @@ async fn end_session_with_gap(hub: &Hub, events: &mut Events) {
 }
 
 async fn a_rejoin_of_a_group_in_the_token_is_not_complete(hub: &mut Hub) {
-    let (client, mut events) = Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
+    let (client, mut events) =
+        Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
     soon(client.join("kept.a")).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
     assert!(!is_rejoin_complete(&mut events).await);
@@ -165,13 +267,19 @@ async fn a_rejoin_of_a_group_in_the_token_is_not_complete(hub: &mut Hub) {
 
 async fn connect_with_store(hub: &Hub) -> (Client, Events) {
     let store = FileStore::open(hub.path("store")).unwrap();
-    Events::connect(hub.builder().store(store).acknowledge(Acknowledge::Processed)).await
+    Events::connect(
+        hub.builder()
+            .store(store)
+            .acknowledge(Acknowledge::Processed),
+    )
+    .await
 }
 
 async fn a_rejoin_after_a_restart_repeats_nothing(hub: &mut Hub) {
     let (client, mut events) = connect_with_store(hub).await;
     soon(client.join("kept.a")).await.unwrap();
-    hub.publish("kept.a", ["committed to the application's database"]).await;
+    hub.publish("kept.a", ["committed to the application's database"])
+        .await;
     drop(soon(client.next_message()).await.unwrap());
     soon(client.suspend()).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
@@ -198,19 +306,31 @@ async fn a_restart_reports_the_unprocessed_messages_of_a_lost_session(hub: &mut 
 }
 
 async fn wait_for_members(presence: &mut Presence, count: usize) {
-    while presence.members().is_none_or(|members| members.len() != count) {
+    while presence
+        .members()
+        .is_none_or(|members| members.len() != count)
+    {
         soon(presence.changed()).await.unwrap();
     }
 }
 
 async fn presence_survives_a_restart_of_the_watcher(hub: &mut Hub) {
-    let connect =
-        async || soon(hub.builder().store(FileStore::open(hub.path("store")).unwrap()).connect()).await;
+    let connect = async || {
+        soon(
+            hub.builder()
+                .store(FileStore::open(hub.path("store")).unwrap())
+                .connect(),
+        )
+        .await
+    };
     let first = hub.bystander(&["room"]).await;
     let client = connect().await.unwrap();
     let mut presence = soon(client.watch("room")).await.unwrap();
     wait_for_members(&mut presence, 1).await;
-    assert_eq!(presence.members().unwrap()[0].user_id.as_deref(), Some("ann"));
+    assert_eq!(
+        presence.members().unwrap()[0].user_id.as_deref(),
+        Some("ann")
+    );
     assert!(matches!(client.watch("room").await, Err(Error::Invalid(_))));
     soon(client.suspend()).await.unwrap();
 
@@ -222,7 +342,11 @@ async fn presence_survives_a_restart_of_the_watcher(hub: &mut Hub) {
     wait_for_members(&mut presence, 1).await;
     soon(client.join("g")).await.unwrap();
     soon(client.publish("g", "end")).await.unwrap();
-    assert_eq!(texts_until_end(&client).await, [""; 0], "presence messages are not for the application");
+    assert_eq!(
+        texts_until_end(&client).await,
+        [""; 0],
+        "presence messages are not for the application"
+    );
 }
 
 async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
@@ -231,7 +355,11 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
         let message = soon(reader.next_message()).await.unwrap();
         let part = message.stream().unwrap();
         let error = part.error.as_ref().map(|error| error.message.clone());
-        (part.number, error.unwrap_or_else(|| message.text().unwrap().to_owned()), part.is_end)
+        (
+            part.number,
+            error.unwrap_or_else(|| message.text().unwrap().to_owned()),
+            part.is_end,
+        )
     };
     let client = soon(hub.builder().connect()).await.unwrap();
     hub.stall(Direction::ClientToServer);
@@ -251,12 +379,25 @@ async fn a_stream_survives_cuts_at_each_step(hub: &mut Hub) {
         assert_eq!(next_part().await, (3, String::new(), true));
         hub.cut().await;
     };
-    soon(async { tokio::join!(stream.end(), lose_the_confirmation) }).await.0.unwrap();
+    soon(async { tokio::join!(stream.end(), lose_the_confirmation) })
+        .await
+        .0
+        .unwrap();
 
-    soon(soon(client.open_stream("g")).await.unwrap().abort("no answer")).await.unwrap();
+    soon(
+        soon(client.open_stream("g"))
+            .await
+            .unwrap()
+            .abort("no answer"),
+    )
+    .await
+    .unwrap();
     assert_eq!(next_part().await, (1, "no answer".into(), true));
     drop(soon(client.open_stream("g")).await.unwrap());
-    assert_eq!(next_part().await, (1, "The writer was dropped.".into(), true));
+    assert_eq!(
+        next_part().await,
+        (1, "The writer was dropped.".into(), true)
+    );
 }
 
 async fn wait_for_calls(hub: &Hub, count: usize) {
@@ -269,12 +410,23 @@ async fn wait_for_calls(hub: &Hub, count: usize) {
 }
 
 async fn an_invocation_is_executed_once_across_a_cut(hub: &mut Hub) {
-    let client = soon(hub.builder().max_outstanding(1).connect()).await.unwrap();
+    let client = soon(hub.builder().max_outstanding(1).connect())
+        .await
+        .unwrap();
     let call = || client.invoke("echo", Content::text("tea").id("cart-7"));
     let first = soon(call()).await.unwrap();
-    assert_eq!((&first.payload.as_ref().unwrap().bytes[..], first.is_duplicate), (&b"tea #1"[..], false));
+    assert_eq!(
+        (
+            &first.payload.as_ref().unwrap().bytes[..],
+            first.is_duplicate
+        ),
+        (&b"tea #1"[..], false)
+    );
     hub.stall(Direction::ServerToClient);
-    let second = soon(async { tokio::join!(call(), hub.cut()) }).await.0.unwrap();
+    let second = soon(async { tokio::join!(call(), hub.cut()) })
+        .await
+        .0
+        .unwrap();
     assert_eq!((second.payload, second.is_duplicate), (first.payload, true));
 
     // A call whose future is dropped gives its capacity back.
@@ -283,22 +435,33 @@ async fn an_invocation_is_executed_once_across_a_cut(hub: &mut Hub) {
         () = wait_for_calls(hub, 2) => {}
     }
     soon(client.send_event("echo", "event")).await.unwrap();
-    assert_eq!(soon(client.next_message()).await.unwrap().text(), Some("event #3"));
+    assert_eq!(
+        soon(client.next_message()).await.unwrap().text(),
+        Some("event #3")
+    );
 }
 
 async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
     let observer = hub.bystander(&["out"]).await;
-    let (client, mut events) = Events::connect(hub.builder().acknowledge(Acknowledge::Processed)).await;
+    let (client, mut events) =
+        Events::connect(hub.builder().acknowledge(Acknowledge::Processed)).await;
     soon(client.join("in")).await.unwrap();
     hub.publish("in", numbers(0..3)).await;
     let inputs: Vec<_> = soon(client.messages().take(3).map(Result::unwrap).collect()).await;
     let commit = |group, index: usize| {
-        client.transaction().publish(group, index.to_string()).processed(&inputs[index]).commit()
+        client
+            .transaction()
+            .publish(group, index.to_string())
+            .processed(&inputs[index])
+            .commit()
     };
     let mut second = Box::pin(commit("out", 1));
     assert!((&mut second).now_or_never().is_none());
     let companion_group = "room!presence";
-    assert_eq!(soon(commit(companion_group, 0)).await.unwrap_err().name(), Some(ErrorName::Forbidden));
+    assert_eq!(
+        soon(commit(companion_group, 0)).await.unwrap_err().name(),
+        Some(ErrorName::Forbidden)
+    );
     assert!((&mut second).now_or_never().is_none());
     soon(commit("out", 0)).await.unwrap();
     soon(second).await.unwrap();
@@ -316,16 +479,22 @@ async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
 /// The first stands in for the transaction of a crashed process, which was still in flight when the input was
 /// delivered again.
 async fn a_second_transaction_for_an_input_is_a_duplicate(hub: &mut Hub) {
-    let client = soon(hub.builder().acknowledge(Acknowledge::Processed).connect()).await.unwrap();
+    let client = soon(hub.builder().acknowledge(Acknowledge::Processed).connect())
+        .await
+        .unwrap();
     soon(client.join("g")).await.unwrap();
     soon(client.publish("g", "input")).await.unwrap();
     let input = soon(client.next_message()).await.unwrap();
     let sequence_id = input.watermark().sequence_id;
     let first = json!({"type": "transaction", "ackId": (1 << 52) + sequence_id, "sequenceId": sequence_id,
         "messages": [{"group": "g", "dataType": "text", "data": "first"}]});
-    let first = decode_upstream(Encoding::Json, FrameKind::Text, &first.to_string().into()).unwrap();
+    let first =
+        decode_upstream(Encoding::Json, FrameKind::Text, &first.to_string().into()).unwrap();
     soon(client.try_request(first).unwrap()).await.unwrap();
-    let second = client.transaction().publish("g", "second").processed(&input);
+    let second = client
+        .transaction()
+        .publish("g", "second")
+        .processed(&input);
     assert!(soon(second.commit()).await.unwrap().is_duplicate);
     soon(client.publish("g", "end")).await.unwrap();
     assert_eq!(texts_until_end(&client).await, ["first"]);

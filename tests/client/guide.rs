@@ -31,19 +31,31 @@ macro_rules! samples {
 samples!(hello, producer, ledger, receipts, worker, room);
 
 fn rust_blocks(page: &str) -> Vec<&str> {
-    page.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect()
+    page.split("```rust\n")
+        .skip(1)
+        .map(|rest| rest.split_once("```").unwrap().0)
+        .collect()
 }
 
 #[test]
 fn the_pages_show_the_samples_that_are_tested() {
-    assert_eq!(rust_blocks(include_str!("../../docs/start/rust.md")), SAMPLES);
-    assert_eq!(rust_blocks(include_str!("../../clients/rust/README.md")), SAMPLES[..1]);
+    assert_eq!(
+        rust_blocks(include_str!("../../docs/start/rust.md")),
+        SAMPLES
+    );
+    assert_eq!(
+        rust_blocks(include_str!("../../clients/rust/README.md")),
+        SAMPLES[..1]
+    );
 }
 
 #[test]
 fn the_short_samples_print_what_the_guide_says() {
     run(Setup::Json, async |hub| {
-        for (sample, output) in [("sample hello", "hello"), ("sample room", "one long answer, for ann")] {
+        for (sample, output) in [
+            ("sample hello", "hello"),
+            ("sample room", "one long answer, for ann"),
+        ] {
             let mut process = hub.spawn(sample);
             assert_eq!(process.line().await, output);
             process.succeeds().await;
@@ -64,7 +76,10 @@ fn the_payments_add_up_although_their_consumers_are_killed() {
         receipts.kill().await;
         assert_eq!(producer.line().await, "published 100 payments");
         producer.succeeds().await;
-        assert_eq!(hub.spawn("sample producer").line().await, "published 0 payments");
+        assert_eq!(
+            hub.spawn("sample producer").line().await,
+            "published 0 payments"
+        );
 
         let (mut ledger, _receipts) = (hub.spawn("sample ledger"), hub.spawn("sample receipts"));
         ledger.wait_for("balance 5050").await;
@@ -78,7 +93,8 @@ fn the_payments_add_up_although_their_consumers_are_killed() {
 #[test]
 fn the_worker_does_a_task_from_before_its_start() {
     run(Setup::Json, async |hub| {
-        hub.rest("PUT", "subscriptions/shouting", r#"{"groups":["tasks"]}"#).await;
+        hub.rest("PUT", "subscriptions/shouting", r#"{"groups":["tasks"]}"#)
+            .await;
         hub.publish("tasks", ["hello"]).await;
         assert_eq!(hub.spawn("sample worker").line().await, "HELLO");
     });

@@ -4,7 +4,12 @@
 //! `ONCEWIRE_FULL_SIZE=1`, the tests that kill at random run at their full size.
 
 // Test helpers panic on failure, like the tests themselves.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout)]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stdout
+)]
 
 /// Defines a module for each scenario, which runs it in both encodings on one gateway, and across three.
 macro_rules! scenarios {

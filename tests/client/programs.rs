@@ -12,10 +12,19 @@ pub fn run(program: &str, protocol: Protocol) {
     if name == "sample" {
         return crate::guide::run_sample(argument);
     }
-    let urls = std::env::var("URLS").unwrap().split(' ').map(str::to_owned).collect();
-    let builder =
-        builder(urls, protocol).store(FileStore::open(name).unwrap()).acknowledge(Acknowledge::Processed);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let urls = std::env::var("URLS")
+        .unwrap()
+        .split(' ')
+        .map(str::to_owned)
+        .collect();
+    let builder = builder(urls, protocol)
+        .store(FileStore::open(name).unwrap())
+        .acknowledge(Acknowledge::Processed);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
         match name {
             "producer" => produce(builder, argument).await,
@@ -41,7 +50,9 @@ async fn produce(builder: Builder, argument: &str) {
     let (count, pause_at) = argument.split_once(' ').unwrap_or((argument, ""));
     let client = builder.max_outstanding(10).connect().await.unwrap();
     reach("ready", pause_at);
-    let first = client.restored_state().map_or(0, |state| str::from_utf8(state).unwrap().parse().unwrap());
+    let first = client
+        .restored_state()
+        .map_or(0, |state| str::from_utf8(state).unwrap().parse().unwrap());
     for number in first..count.parse::<u64>().unwrap() {
         let content = Content::text(number.to_string()).state((number + 1).to_string());
         client.enqueue("in", content).await.unwrap();
@@ -55,12 +66,19 @@ async fn produce(builder: Builder, argument: &str) {
 
 /// Appends each message of `out` to the file `database`, with its watermark in the same write.
 async fn consume(builder: Builder, pause_at: &str) {
-    let mut database = std::fs::File::options().create(true).append(true).open("database").unwrap();
+    let mut database = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open("database")
+        .unwrap();
     let rows = std::fs::read_to_string("database").unwrap();
     // SIGKILL can split a write that crosses a page boundary. A database would roll it back.
     let rows = &rows[..rows.rfind('\n').map_or(0, |end| end + 1)];
     database.set_len(rows.len() as u64).unwrap();
-    let watermark = rows.lines().last().map(|row| row.split_once(' ').unwrap().0.parse().unwrap());
+    let watermark = rows
+        .lines()
+        .last()
+        .map(|row| row.split_once(' ').unwrap().0.parse().unwrap());
     let client = builder.watermark(watermark).connect().await.unwrap();
     client.join("out").await.unwrap();
     println!("ready");
@@ -68,7 +86,9 @@ async fn consume(builder: Builder, pause_at: &str) {
         let message = client.next_message().await.unwrap();
         let text = message.text().unwrap().to_owned();
         reach(&format!("received {text}"), pause_at);
-        database.write_all(format!("{} {text}\n", message.watermark()).as_bytes()).unwrap();
+        database
+            .write_all(format!("{} {text}\n", message.watermark()).as_bytes())
+            .unwrap();
         reach(&format!("committed {text}"), pause_at);
         message.processed();
     }
@@ -82,8 +102,15 @@ async fn transform(builder: Builder) {
     loop {
         let input = client.next_message().await.unwrap();
         println!("received");
-        let output = Content::text(input.text().unwrap()).metadata("by", std::process::id().to_string());
-        client.transaction().publish("out", output).processed(&input).commit().await.unwrap();
+        let output =
+            Content::text(input.text().unwrap()).metadata("by", std::process::id().to_string());
+        client
+            .transaction()
+            .publish("out", output)
+            .processed(&input)
+            .commit()
+            .await
+            .unwrap();
     }
 }
 
@@ -96,9 +123,15 @@ async fn work(builder: Builder, pause_at: &str) {
         let job = jobs.next().await.unwrap();
         println!("attempt {}", job.attempt());
         reach("working", pause_at);
-        let transaction = client.transaction().publish("out", job.message().text().unwrap());
+        let transaction = client
+            .transaction()
+            .publish("out", job.message().text().unwrap());
         if let Err(error) = transaction.complete(&job).commit().await {
-            assert_eq!(error.name(), Some(oncewire_client::ErrorName::Stale), "{error}");
+            assert_eq!(
+                error.name(),
+                Some(oncewire_client::ErrorName::Stale),
+                "{error}"
+            );
         }
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use oncewire_client::{
-    Acknowledge, Client, Content, Error, Event, FileStore, OUTSTANDING_BYTES_MAX, PendingAck, Request,
+    Acknowledge, Client, Content, Error, Event, FileStore, OUTSTANDING_BYTES_MAX, PendingAck,
+    Request,
 };
 use oncewire_proxy::{Action, Direction};
 use oncewire_soak::send_signal;
@@ -43,26 +44,40 @@ async fn assert_all_succeed(acks: Vec<PendingAck>) {
 async fn an_idle_socket_is_pinged_and_kept(hub: &mut Hub) {
     let (frames, mut frames_on_socket) = tokio::sync::watch::channel(0);
     let reset = frames.clone();
-    let builder = hub.builder().response_timeout(RESPONSE_TIMEOUT).on_frame(move |direction, _| {
-        frames.send_modify(|count| *count += u32::from(direction == oncewire_client::Direction::Received));
-    });
+    let builder = hub
+        .builder()
+        .response_timeout(RESPONSE_TIMEOUT)
+        .on_frame(move |direction, _| {
+            frames.send_modify(|count| {
+                *count += u32::from(direction == oncewire_client::Direction::Received)
+            });
+        });
     let builder = builder.on_event(move |event| {
         if matches!(event, Event::Disconnected { .. }) {
             reset.send_replace(0);
         }
     });
     let _client = soon(builder.connect()).await.unwrap();
-    soon(frames_on_socket.wait_for(|count| *count >= 2)).await.unwrap();
+    soon(frames_on_socket.wait_for(|count| *count >= 2))
+        .await
+        .unwrap();
 }
 
 async fn a_zombie_socket_is_replaced_while_publishing(hub: &mut Hub) {
-    let (client, mut events) = Events::connect(hub.builder().response_timeout(RESPONSE_TIMEOUT)).await;
+    let (client, mut events) =
+        Events::connect(hub.builder().response_timeout(RESPONSE_TIMEOUT)).await;
     soon(client.join("g")).await.unwrap();
     let count = size(300, 1_000);
     let mut acks = enqueue_all(&client, numbers(0..count / 2)).await;
     // The client's socket stays open, and the proxy swallows all that it writes.
     hub.inject(Action::ServerDies);
-    acks.extend(enqueue_all(&client, [numbers(count / 2..count), vec!["end".into()]].concat()).await);
+    acks.extend(
+        enqueue_all(
+            &client,
+            [numbers(count / 2..count), vec!["end".into()]].concat(),
+        )
+        .await,
+    );
     assert_all_succeed(acks).await;
     assert_eq!(texts_until_end(&client).await, numbers(0..count));
     events
@@ -73,13 +88,16 @@ async fn a_zombie_socket_is_replaced_while_publishing(hub: &mut Hub) {
 }
 
 async fn a_frozen_gateway_is_left(hub: &mut Hub) {
-    let (client, mut events) = Events::connect(hub.builder().response_timeout(RESPONSE_TIMEOUT)).await;
+    let (client, mut events) =
+        Events::connect(hub.builder().response_timeout(RESPONSE_TIMEOUT)).await;
     soon(client.join("g")).await.unwrap();
     let mut acks = enqueue_all(&client, numbers(0..50)).await;
     let process_id = hub.current_gateway().process_id().unwrap();
     send_signal("STOP", process_id).unwrap();
     acks.extend(enqueue_all(&client, [numbers(50..90), vec!["end".into()]].concat()).await);
-    events.wait_for(|event| matches!(event, Event::Disconnected { .. })).await;
+    events
+        .wait_for(|event| matches!(event, Event::Disconnected { .. }))
+        .await;
     if hub.setup != Setup::Cluster {
         send_signal("CONT", process_id).unwrap();
     }
@@ -119,7 +137,9 @@ async fn after_a_wipe_exactly_the_unknown_requests_are_listed(hub: &mut Hub) {
     client.save().await.unwrap();
     hub.set_refusing(true);
     hub.inject(Action::CutRst);
-    events.wait_for(|event| matches!(event, Event::Disconnected { .. })).await;
+    events
+        .wait_for(|event| matches!(event, Event::Disconnected { .. }))
+        .await;
     let unsent = enqueue_all(&client, [numbers(6..9), vec!["end".into()]].concat()).await;
     hub.wipe().await;
     let observer = hub.bystander(&["g"]).await;
@@ -127,18 +147,27 @@ async fn after_a_wipe_exactly_the_unknown_requests_are_listed(hub: &mut Hub) {
 
     assert_eq!(unknown_texts(&mut events).await, numbers(3..6));
     for result in soon(join_all(unanswered)).await {
-        assert!(matches!(&result, Err(Error::Unknown(cause)) if matches!(**cause, Error::SessionLost(_))));
+        assert!(
+            matches!(&result, Err(Error::Unknown(cause)) if matches!(**cause, Error::SessionLost(_)))
+        );
     }
     assert_all_succeed(unsent).await;
     assert_eq!(texts_until_end(&observer).await, numbers(6..9));
 }
 
 async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub) {
-    let builder = |hub: &Hub| hub.builder().store(FileStore::open(hub.path("store")).unwrap());
+    let builder = |hub: &Hub| {
+        hub.builder()
+            .store(FileStore::open(hub.path("store")).unwrap())
+    };
     let client = soon(builder(hub).connect()).await.unwrap();
     soon(client.join("g")).await.unwrap();
     assert_all_succeed(enqueue_all(&client, numbers(0..3)).await).await;
-    let old_watermark = soon(client.next_message()).await.unwrap().watermark().clone();
+    let old_watermark = soon(client.next_message())
+        .await
+        .unwrap()
+        .watermark()
+        .clone();
     hub.stall(Direction::ServerToClient);
     enqueue_all(&client, numbers(3..6)).await;
     soon(client.suspend()).await.unwrap();
@@ -148,13 +177,28 @@ async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub
     let (client, mut events) = Events::connect(builder(hub)).await;
     assert!(!client.is_resumed());
     assert_eq!(unknown_texts(&mut events).await, numbers(3..6));
-    events.wait_for(|event| matches!(event, Event::Rejoined { is_complete: false, .. })).await;
+    events
+        .wait_for(|event| {
+            matches!(
+                event,
+                Event::Rejoined {
+                    is_complete: false,
+                    ..
+                }
+            )
+        })
+        .await;
     soon(client.suspend()).await.unwrap();
 
     // The new session numbers its messages from 1 again, so the old watermark must not hide them.
     hub.publish("g", ["first", "end"]).await;
-    assert!(matches!(builder(hub).watermark(None).connect().await, Err(Error::Invalid(_))));
-    let builder = builder(hub).acknowledge(Acknowledge::Processed).watermark(old_watermark);
+    assert!(matches!(
+        builder(hub).watermark(None).connect().await,
+        Err(Error::Invalid(_))
+    ));
+    let builder = builder(hub)
+        .acknowledge(Acknowledge::Processed)
+        .watermark(old_watermark);
     let client = soon(builder.connect()).await.unwrap();
     assert!(client.is_resumed());
     assert_eq!(texts_until_end(&client).await, ["first"]);
@@ -162,12 +206,20 @@ async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub
 
 async fn outstanding_requests_and_bytes_are_limited(hub: &mut Hub) {
     let observer = hub.bystander(&["g"]).await;
-    let client = soon(hub.builder().max_outstanding(3).connect()).await.unwrap();
+    let client = soon(hub.builder().max_outstanding(3).connect())
+        .await
+        .unwrap();
     hub.stall(Direction::ServerToClient);
     enqueue_all(&client, numbers(0..3)).await;
-    assert!(matches!(client.try_publish("g", "never"), Err(Error::OutstandingLimit)));
+    assert!(matches!(
+        client.try_publish("g", "never"),
+        Err(Error::OutstandingLimit)
+    ));
     let mut waiting = join_all(
-        [numbers(3..20), vec!["end".into()]].concat().into_iter().map(|text| client.publish("g", text)),
+        [numbers(3..20), vec!["end".into()]]
+            .concat()
+            .into_iter()
+            .map(|text| client.publish("g", text)),
     );
     assert!((&mut waiting).now_or_never().is_none());
     hub.cut().await;
@@ -177,18 +229,32 @@ async fn outstanding_requests_and_bytes_are_limited(hub: &mut Hub) {
     hub.stall(Direction::ServerToClient);
     let large = || Content::text("x".repeat(OUTSTANDING_BYTES_MAX as usize * 2 / 5));
     let results = [(); 3].map(|()| client.try_publish("large", large()));
-    assert!(matches!(results, [Ok(_), Ok(_), Err(Error::OutstandingLimit)]), "{results:?}");
-    assert!(matches!(hub.builder().max_outstanding(513).connect().await, Err(Error::Invalid(_))));
+    assert!(
+        matches!(results, [Ok(_), Ok(_), Err(Error::OutstandingLimit)]),
+        "{results:?}"
+    );
+    assert!(matches!(
+        hub.builder().max_outstanding(513).connect().await,
+        Err(Error::Invalid(_))
+    ));
 }
 
 async fn a_full_backlog_neither_blocks_acks_nor_loses_messages(hub: &mut Hub) {
-    let builder = hub.builder().acknowledge(Acknowledge::Processed).backlog_bytes_max(20 * 1024);
+    let builder = hub
+        .builder()
+        .acknowledge(Acknowledge::Processed)
+        .backlog_bytes_max(20 * 1024);
     let (client, mut events) = Events::connect(builder).await;
     soon(client.join("g")).await.unwrap();
-    assert_all_succeed(enqueue_all(&client, [numbers(0..40), vec!["end".into()]].concat()).await).await;
-    events.wait_for(|event| matches!(event, Event::Backlog { messages: 9 | 10 })).await;
+    assert_all_succeed(enqueue_all(&client, [numbers(0..40), vec!["end".into()]].concat()).await)
+        .await;
+    events
+        .wait_for(|event| matches!(event, Event::Backlog { messages: 9 | 10 }))
+        .await;
     assert_eq!(texts_until_end(&client).await, numbers(0..40));
     events
-        .wait_for(|event| matches!(event, Event::Disconnected { reason } if reason.contains("no room")))
+        .wait_for(
+            |event| matches!(event, Event::Disconnected { reason } if reason.contains("no room")),
+        )
         .await;
 }

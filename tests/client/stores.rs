@@ -34,10 +34,15 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
     run(Setup::Json, async |hub| {
         let (store, sent) = (TestStore::default(), Arc::new(Mutex::new(Vec::new())));
         let frames = Arc::clone(&sent);
-        let builder = hub.builder().store(store.clone()).acknowledge(Acknowledge::Processed);
+        let builder = hub
+            .builder()
+            .store(store.clone())
+            .acknowledge(Acknowledge::Processed);
         let (client, mut events) = Events::connect(builder.on_frame(move |direction, frame| {
             let text = String::from_utf8_lossy(frame).into_owned();
-            frames.lock().extend((direction == Direction::Sent && !text.contains("ping")).then_some(text));
+            frames
+                .lock()
+                .extend((direction == Direction::Sent && !text.contains("ping")).then_some(text));
         }))
         .await;
         soon(client.join("g")).await.unwrap();
@@ -49,7 +54,9 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
         input.processed();
         let ack = client.try_publish("g", "end").unwrap();
         for _ in 0..2 {
-            events.wait_for(|event| matches!(event, Event::StoreFailed(_))).await;
+            events
+                .wait_for(|event| matches!(event, Event::StoreFailed(_)))
+                .await;
         }
         assert_eq!(*sent.lock(), [""; 0]);
         store.is_broken.store(false, Ordering::Relaxed);
@@ -58,7 +65,10 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
 
         store.is_broken.store(true, Ordering::Relaxed);
         assert!(matches!(soon(client.suspend()).await, Err(Error::Store(_))));
-        assert!(matches!(hub.builder().store(store.clone()).connect().await, Err(Error::Store(_))));
+        assert!(matches!(
+            hub.builder().store(store.clone()).connect().await,
+            Err(Error::Store(_))
+        ));
     });
 }
 
@@ -66,7 +76,11 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
 fn a_session_is_resumed_while_the_store_fails_and_that_acknowledges_nothing() {
     run(Setup::Json, async |hub| {
         let store = TestStore::default();
-        let builder = |hub: &Hub| hub.builder().store(store.clone()).acknowledge(Acknowledge::Processed);
+        let builder = |hub: &Hub| {
+            hub.builder()
+                .store(store.clone())
+                .acknowledge(Acknowledge::Processed)
+        };
         let (client, mut events) = Events::connect(builder(hub)).await;
         soon(client.join("g")).await.unwrap();
         hub.publish("g", ["input", "end"]).await;
@@ -75,7 +89,9 @@ fn a_session_is_resumed_while_the_store_fails_and_that_acknowledges_nothing() {
         store.is_broken.store(true, Ordering::Relaxed);
         input.processed();
         client.reconnect();
-        events.wait_for(|event| matches!(event, Event::Resumed)).await;
+        events
+            .wait_for(|event| matches!(event, Event::Resumed))
+            .await;
         assert!(matches!(soon(client.suspend()).await, Err(Error::Store(_))));
 
         store.is_broken.store(false, Ordering::Relaxed);
@@ -89,7 +105,10 @@ fn a_damaged_store_is_refused_and_left_as_it_is() {
     run(Setup::Json, async |hub| {
         let store = TestStore::default();
         *store.value.lock() = Some(b"damaged".to_vec());
-        assert!(matches!(hub.builder().store(store.clone()).connect().await, Err(Error::Store(_))));
+        assert!(matches!(
+            hub.builder().store(store.clone()).connect().await,
+            Err(Error::Store(_))
+        ));
         assert_eq!(store.value.lock().as_deref(), Some(&b"damaged"[..]));
     });
 }
@@ -104,23 +123,35 @@ fn the_next_process_continues_at_the_first_unprocessed_message_with_the_state_be
         };
         let client = soon(builder(hub).connect()).await.unwrap();
         soon(client.join("g")).await.unwrap();
-        hub.publish("g", [numbers(0..5), vec!["end".into()]].concat()).await;
+        hub.publish("g", [numbers(0..5), vec!["end".into()]].concat())
+            .await;
         let mut messages = Vec::new();
         for _ in 0..4 {
             messages.push(Some(soon(client.next_message()).await.unwrap()));
         }
         for index in [3, 1, 0] {
-            messages[index].take().unwrap().processed_with_state(format!("after {index}"));
+            messages[index]
+                .take()
+                .unwrap()
+                .processed_with_state(format!("after {index}"));
         }
         soon(client.suspend()).await.unwrap();
         assert!(matches!(client.next_message().await, Err(Error::Closed)));
 
-        let client = soon(builder(hub).protocol(Protocol::Json).connect()).await.unwrap();
-        assert_eq!((client.is_resumed(), client.restored_state()), (true, Some(&"after 1".into())));
+        let client = soon(builder(hub).protocol(Protocol::Json).connect())
+            .await
+            .unwrap();
+        assert_eq!(
+            (client.is_resumed(), client.restored_state()),
+            (true, Some(&"after 1".into()))
+        );
         assert_eq!(texts_until_end(&client).await, numbers(2..5));
         soon(client.close()).await.unwrap();
 
         let client = soon(builder(hub).connect()).await.unwrap();
-        assert_eq!((client.is_resumed(), client.restored_state()), (false, Some(&"after 1".into())));
+        assert_eq!(
+            (client.is_resumed(), client.restored_state()),
+            (false, Some(&"after 1".into()))
+        );
     });
 }

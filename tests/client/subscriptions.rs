@@ -23,11 +23,13 @@ scenarios!(
 
 /// Creates the subscription `jobs` on the group `in`. By default, no lease runs out.
 async fn create(hub: &Hub, settings: Value) {
-    let mut all =
-        json!({"groups": ["in"], "ackWaitSeconds": 600, "deliveriesMax": 100, "outstandingMax": 10});
+    let mut all = json!({"groups": ["in"], "ackWaitSeconds": 600, "deliveriesMax": 100, "outstandingMax": 10});
     all["backoffSeconds"] = json!([0]);
-    all.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
-    hub.rest("PUT", "subscriptions/jobs", &all.to_string()).await;
+    all.as_object_mut()
+        .unwrap()
+        .extend(settings.as_object().unwrap().clone());
+    hub.rest("PUT", "subscriptions/jobs", &all.to_string())
+        .await;
 }
 
 async fn wait_for_completions(hub: &Hub, count: u64) {
@@ -40,13 +42,31 @@ async fn wait_for_completions(hub: &Hub, count: u64) {
 }
 
 async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
-    create(hub, json!({"outstandingMax": 1, "deadLetterGroup": "kept.dead"})).await;
-    let without_role = soon(hub.builder_for(&Token::user("bob")).connect()).await.unwrap();
-    assert_eq!(soon(without_role.subscribe("jobs", 1)).await.unwrap_err().name(), Some(ErrorName::Forbidden));
+    create(
+        hub,
+        json!({"outstandingMax": 1, "deadLetterGroup": "kept.dead"}),
+    )
+    .await;
+    let without_role = soon(hub.builder_for(&Token::user("bob")).connect())
+        .await
+        .unwrap();
+    assert_eq!(
+        soon(without_role.subscribe("jobs", 1))
+            .await
+            .unwrap_err()
+            .name(),
+        Some(ErrorName::Forbidden)
+    );
     let client = hub.bystander(&["kept.dead"]).await;
-    assert_eq!(soon(client.subscribe("other", 1)).await.unwrap_err().name(), Some(ErrorName::BadRequest));
+    assert_eq!(
+        soon(client.subscribe("other", 1)).await.unwrap_err().name(),
+        Some(ErrorName::BadRequest)
+    );
     let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
-    assert!(matches!(client.subscribe("jobs", 1).await, Err(Error::Invalid(_))));
+    assert!(matches!(
+        client.subscribe("jobs", 1).await,
+        Err(Error::Invalid(_))
+    ));
     hub.publish("in", ["good", "bad"]).await;
 
     let job = soon(jobs.next()).await.unwrap();
@@ -56,20 +76,35 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
     drop(soon(jobs.next()).await.unwrap());
     let job = soon(jobs.next()).await.unwrap();
     assert_eq!((job.key(), job.attempt()), (&*key, 3));
-    soon(client.transaction().complete(&job).commit()).await.unwrap();
+    soon(client.transaction().complete(&job).commit())
+        .await
+        .unwrap();
     assert!(!job.is_cancelled());
-    assert_eq!(soon(job.complete()).await.unwrap_err().name(), Some(ErrorName::Stale));
+    assert_eq!(
+        soon(job.complete()).await.unwrap_err().name(),
+        Some(ErrorName::Stale)
+    );
 
     let job = soon(jobs.next()).await.unwrap();
     assert_ne!(job.key(), key);
     soon(job.dead_letter()).await.unwrap();
-    assert_eq!(soon(client.next_message()).await.unwrap().text(), Some("bad"));
+    assert_eq!(
+        soon(client.next_message()).await.unwrap().text(),
+        Some("bad")
+    );
 
     drop(jobs);
-    soon(client.publish("in", "for the next worker")).await.unwrap();
+    soon(client.publish("in", "for the next worker"))
+        .await
+        .unwrap();
     let other = hub.bystander(&[]).await;
-    let job = soon(soon(other.subscribe("jobs", 1)).await.unwrap().next()).await.unwrap();
-    assert_eq!((job.message().text(), job.attempt()), (Some("for the next worker"), 1));
+    let job = soon(soon(other.subscribe("jobs", 1)).await.unwrap().next())
+        .await
+        .unwrap();
+    assert_eq!(
+        (job.message().text(), job.attempt()),
+        (Some("for the next worker"), 1)
+    );
 }
 
 /// On an overloaded machine a renewal can be too late. So this counts renewals, and takes the job again if so.
@@ -79,9 +114,14 @@ async fn a_lease_is_renewed_and_its_loss_cancels_the_job(hub: &mut Hub) {
     let counter = Arc::clone(&renewals);
     let count_renewals = move |direction, frame: &[u8]| {
         let text = String::from_utf8_lossy(frame);
-        counter.add_permits(usize::from(direction == FrameDirection::Sent && text.contains("renew")));
+        counter.add_permits(usize::from(
+            direction == FrameDirection::Sent && text.contains("renew"),
+        ));
     };
-    let builder = hub.builder().protocol(oncewire_client::Protocol::Json).on_frame(count_renewals);
+    let builder = hub
+        .builder()
+        .protocol(oncewire_client::Protocol::Json)
+        .on_frame(count_renewals);
     let client = soon(builder.connect()).await.unwrap();
     let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
     hub.publish("in", ["long"]).await;
@@ -101,13 +141,26 @@ async fn a_lease_is_renewed_and_its_loss_cancels_the_job(hub: &mut Hub) {
     assert!(successor.attempt() > job.attempt());
     hub.cut().await;
     soon(job.cancelled()).await;
-    let late = soon(client.transaction().publish("out", "late").complete(&job).commit()).await;
+    let late = soon(
+        client
+            .transaction()
+            .publish("out", "late")
+            .complete(&job)
+            .commit(),
+    )
+    .await;
     assert_eq!(late.unwrap_err().name(), Some(ErrorName::Stale));
 }
 
 async fn a_job_whose_lease_ran_out_in_the_outbox_is_not_handed_over(hub: &mut Hub) {
     create(hub, json!({"ackWaitSeconds": 1})).await;
-    let client = soon(hub.builder().response_timeout(Duration::from_secs(600)).connect()).await.unwrap();
+    let client = soon(
+        hub.builder()
+            .response_timeout(Duration::from_secs(600))
+            .connect(),
+    )
+    .await
+    .unwrap();
     let mut jobs = soon(client.subscribe("jobs", 1)).await.unwrap();
     hub.stall(Direction::ServerToClient);
     hub.publish("in", ["stale"]).await;
@@ -131,17 +184,24 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
         while hub.rest("GET", "subscriptions/jobs", "").await["workers"] == 0 {}
         hub.cut().await;
     };
-    let mut jobs = soon(async { tokio::join!(client.subscribe("jobs", 2), lose_the_ack) }).await.0.unwrap();
+    let mut jobs = soon(async { tokio::join!(client.subscribe("jobs", 2), lose_the_ack) })
+        .await
+        .0
+        .unwrap();
     hub.publish("in", ["0"]).await;
     let first = soon(jobs.next()).await.unwrap();
 
     hub.restart(1).await;
     hub.publish("in", ["1"]).await;
-    soon(soon(jobs.next()).await.unwrap().complete()).await.unwrap();
+    soon(soon(jobs.next()).await.unwrap().complete())
+        .await
+        .unwrap();
 
     hub.end_session(&connection_id).await;
     events.connection_id().await;
-    soon(first.complete()).await.expect("a lease outlives its session");
+    soon(first.complete())
+        .await
+        .expect("a lease outlives its session");
     hub.publish("in", ["2"]).await;
     let last = soon(jobs.next()).await.unwrap();
     assert_eq!(last.message().text(), Some("2"));
@@ -150,7 +210,10 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
 
     hub.rest("DELETE", "subscriptions/jobs", "").await;
     client.reconnect();
-    assert_eq!(soon(jobs.next()).await.unwrap_err().name(), Some(ErrorName::BadRequest));
+    assert_eq!(
+        soon(jobs.next()).await.unwrap_err().name(),
+        Some(ErrorName::BadRequest)
+    );
 }
 
 /// The producer and the worker share a session, whose settlements must pass the publish that waits.
@@ -165,7 +228,10 @@ async fn slow_consumer(hub: &mut Hub) {
     events
         .wait_for(|event| matches!(event, Event::Retrying(error) if error.name == ErrorName::TooManyRequests))
         .await;
-    assert!(matches!(client.try_publish("in", "never"), Err(Error::OutstandingLimit)));
+    assert!(matches!(
+        client.try_publish("in", "never"),
+        Err(Error::OutstandingLimit)
+    ));
     for text in numbers(0..8) {
         let job = soon(jobs.next()).await.unwrap();
         assert_eq!(job.message().text(), Some(&*text));
@@ -189,8 +255,13 @@ async fn killed_workers_publish_one_output_for_each_job(hub: &mut Hub) {
     create(hub, json!({"ackWaitSeconds": 2, "outstandingMax": 100})).await;
     let (rounds, observer) = (size(5, 40), hub.bystander(&["out"]).await);
     for round in 0..rounds {
-        hub.publish("in", numbers(round * 10..round * 10 + 10)).await;
-        let mut worker = hub.spawn(if round == 0 { "worker working" } else { "worker" });
+        hub.publish("in", numbers(round * 10..round * 10 + 10))
+            .await;
+        let mut worker = hub.spawn(if round == 0 {
+            "worker working"
+        } else {
+            "worker"
+        });
         worker.wait_for("working").await;
         tokio::time::sleep(Duration::from_micros(rand::random_range(0..20_000))).await;
         worker.kill().await;

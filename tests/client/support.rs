@@ -38,17 +38,28 @@ pub fn run(setup: Setup, scenario: impl AsyncFnOnce(&mut Hub)) {
     if let Ok(program) = std::env::var("PROGRAM") {
         return crate::programs::run(&program, protocol(setup));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async { scenario(&mut Hub::start(setup).await).await });
 }
 
 fn protocol(setup: Setup) -> Protocol {
-    if setup == Setup::Protobuf { Protocol::Protobuf } else { Protocol::Json }
+    if setup == Setup::Protobuf {
+        Protocol::Protobuf
+    } else {
+        Protocol::Json
+    }
 }
 
 /// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
 pub fn size(usual: u64, full: u64) -> u64 {
-    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { full } else { usual }
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() {
+        full
+    } else {
+        usual
+    }
 }
 
 /// Awaits `future`, and panics if it hangs.
@@ -109,23 +120,37 @@ pub struct Handler {
 }
 
 impl Handler {
-    async fn respond(self: Arc<Self>, headers: HeaderMap, body: String) -> impl axum::response::IntoResponse {
+    async fn respond(
+        self: Arc<Self>,
+        headers: HeaderMap,
+        body: String,
+    ) -> impl axum::response::IntoResponse {
         let event = headers.get("ce-eventname");
-        let number = self.calls.fetch_add(usize::from(event.is_some()), Ordering::Relaxed) + 1;
+        let number = self
+            .calls
+            .fetch_add(usize::from(event.is_some()), Ordering::Relaxed)
+            + 1;
         if event.is_some_and(|event| event == "held") {
             self.releases.acquire().await.unwrap().forget();
         }
-        ([("webhook-allowed-origin", "*")], format!("{body} #{number}"))
+        (
+            [("webhook-allowed-origin", "*")],
+            format!("{body} #{number}"),
+        )
     }
 }
 
 impl Hub {
     async fn start(setup: Setup) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let handler = Arc::new(Handler { calls: AtomicUsize::new(0), releases: Semaphore::new(0) });
+        let handler = Arc::new(Handler {
+            calls: AtomicUsize::new(0),
+            releases: Semaphore::new(0),
+        });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (handler_address, serving) = (listener.local_addr().unwrap(), Arc::clone(&handler));
-        let router = axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
+        let router =
+            axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
         tokio::spawn(axum::serve(listener, router).into_future());
 
         let nats = (setup == Setup::Cluster).then(|| Nats::start(1).unwrap());
@@ -155,12 +180,27 @@ impl Hub {
             let mut arguments = vec![format!("--config={}", file.display())];
             arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
             let binary = env!("CARGO_BIN_EXE_oncewire").into();
-            let gateway = Gateway::start(GatewayCommand { binary, arguments }).await.unwrap();
-            (Proxy::start(([127, 0, 0, 1], 0).into(), gateway.address()).await.unwrap(), gateway)
+            let gateway = Gateway::start(GatewayCommand { binary, arguments })
+                .await
+                .unwrap();
+            (
+                Proxy::start(([127, 0, 0, 1], 0).into(), gateway.address())
+                    .await
+                    .unwrap(),
+                gateway,
+            )
         };
         let count = if nats.is_some() { 3 } else { 1 };
         let (proxies, gateways) = join_all((0..count).map(start)).await.into_iter().unzip();
-        Self { setup, gateways, handler, proxies, spawn_count: 0, _nats: nats, directory }
+        Self {
+            setup,
+            gateways,
+            handler,
+            proxies,
+            spawn_count: 0,
+            _nats: nats,
+            directory,
+        }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -173,14 +213,26 @@ impl Hub {
     }
 
     pub fn builder_for(&self, token: &Token) -> Builder {
-        builder(self.proxies.iter().map(|proxy| url(proxy.address(), token)).collect(), protocol(self.setup))
+        builder(
+            self.proxies
+                .iter()
+                .map(|proxy| url(proxy.address(), token))
+                .collect(),
+            protocol(self.setup),
+        )
     }
 
     /// Connects a client in `groups` that faults of the proxies do not affect, to the last gateway first.
     pub async fn bystander(&self, groups: &[&str]) -> Client {
-        let running = self.gateways.iter().rev().filter(|gateway| gateway.process_id().is_some());
+        let running = self
+            .gateways
+            .iter()
+            .rev()
+            .filter(|gateway| gateway.process_id().is_some());
         let urls = running.map(|gateway| url(gateway.address(), &all_roles()));
-        let client = soon(builder(urls.collect(), protocol(self.setup)).connect()).await.unwrap();
+        let client = soon(builder(urls.collect(), protocol(self.setup)).connect())
+            .await
+            .unwrap();
         for group in groups {
             soon(client.join(group)).await.unwrap();
         }
@@ -202,7 +254,9 @@ impl Hub {
     }
 
     pub fn resume(&self, direction: Direction) {
-        self.proxies.iter().for_each(|proxy| proxy.resume(direction));
+        self.proxies
+            .iter()
+            .for_each(|proxy| proxy.resume(direction));
     }
 
     /// Applies an action to the present sockets.
@@ -218,19 +272,30 @@ impl Hub {
         self.inject(Action::CutRst);
         for proxy in &self.proxies {
             let stopped = proxy.report().accepted;
-            soon(proxy.wait_for(oncewire_proxy::Totals { stopped, ..Default::default() })).await;
-            Direction::BOTH.into_iter().for_each(|direction| proxy.resume(direction));
+            soon(proxy.wait_for(oncewire_proxy::Totals {
+                stopped,
+                ..Default::default()
+            }))
+            .await;
+            Direction::BOTH
+                .into_iter()
+                .for_each(|direction| proxy.resume(direction));
         }
         self.set_refusing(false);
     }
 
     pub fn set_refusing(&self, is_refusing: bool) {
-        self.proxies.iter().for_each(|proxy| proxy.refuse(if is_refusing { u64::MAX } else { 0 }));
+        self.proxies
+            .iter()
+            .for_each(|proxy| proxy.refuse(if is_refusing { u64::MAX } else { 0 }));
     }
 
     /// Returns the gateway of the client under test. A gateway that was still starting the hub has sent it on.
     pub fn current_gateway(&mut self) -> &mut Gateway {
-        let index = self.proxies.iter().position(|proxy| proxy.report().forwarding > 0);
+        let index = self
+            .proxies
+            .iter()
+            .position(|proxy| proxy.report().forwarding > 0);
         &mut self.gateways[index.unwrap_or_default()]
     }
 
@@ -243,14 +308,27 @@ impl Hub {
 
     /// Kills all gateways, and starts them on an empty store.
     pub async fn wipe(&mut self) {
-        join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
+        join_all(
+            self.gateways
+                .iter_mut()
+                .map(async |gateway| gateway.kill().await.unwrap()),
+        )
+        .await;
         let settings = std::fs::read_to_string(self.path("oncewire.toml")).unwrap();
-        std::fs::write(self.path("oncewire.toml"), settings.replace("prefix = 'ow", "prefix = 'owx"))
-            .unwrap();
+        std::fs::write(
+            self.path("oncewire.toml"),
+            settings.replace("prefix = 'ow", "prefix = 'owx"),
+        )
+        .unwrap();
         if self.setup != Setup::Cluster {
             std::fs::remove_dir_all(self.path("data")).unwrap();
         }
-        join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
+        join_all(
+            self.gateways
+                .iter_mut()
+                .map(async |gateway| gateway.restart().await.unwrap()),
+        )
+        .await;
     }
 
     /// Sends a REST request for the hub until it is not answered 503, and returns the body of its success.
@@ -265,7 +343,8 @@ impl Hub {
         );
         soon(async {
             loop {
-                let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
+                let (mut stream, mut response) =
+                    (TcpStream::connect(address).await.unwrap(), String::new());
                 stream.write_all(request.as_bytes()).await.unwrap();
                 stream.read_to_string(&mut response).await.unwrap();
                 if !response.starts_with("HTTP/1.1 503") {
@@ -281,13 +360,18 @@ impl Hub {
 
     /// Ends a session, as the application's server can.
     pub async fn end_session(&self, connection_id: &str) {
-        self.rest("DELETE", &format!("connections/{connection_id}"), "").await;
+        self.rest("DELETE", &format!("connections/{connection_id}"), "")
+            .await;
     }
 
     /// Starts one of the `programs` in the hub's directory. The first connects to the first gateway, and each
     /// later one to the next.
     pub fn spawn(&mut self, program: &str) -> Process {
-        let mut urls: Vec<_> = self.proxies.iter().map(|proxy| url(proxy.address(), &all_roles())).collect();
+        let mut urls: Vec<_> = self
+            .proxies
+            .iter()
+            .map(|proxy| url(proxy.address(), &all_roles()))
+            .collect();
         urls.rotate_left(self.spawn_count % self.proxies.len());
         self.spawn_count += 1;
         Process::start(program, &urls, self.directory.path())
@@ -320,20 +404,30 @@ impl Process {
                 "--nocapture",
                 "-q",
             ])
-            .envs([("PROGRAM", program), ("URLS", &urls.join(" ")), ("CLIENT_URL", &urls[0])])
+            .envs([
+                ("PROGRAM", program),
+                ("URLS", &urls.join(" ")),
+                ("CLIENT_URL", &urls[0]),
+            ])
             .current_dir(directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        Self { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child }
+        Self {
+            lines: BufReader::new(child.stdout.take().unwrap()).lines(),
+            child,
+        }
     }
 
     /// Returns the next line that the program prints, without those of the test harness.
     pub async fn line(&mut self) -> String {
         loop {
-            let line = soon(self.lines.next_line()).await.unwrap().expect("the program has ended");
+            let line = soon(self.lines.next_line())
+                .await
+                .unwrap()
+                .expect("the program has ended");
             if !line.is_empty() && line != "running 1 test" {
                 return line;
             }
@@ -347,7 +441,13 @@ impl Process {
 
     /// Lets the program continue after a pause.
     pub async fn proceed(&mut self) {
-        self.child.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap();
+        self.child
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(b"\n")
+            .await
+            .unwrap();
     }
 
     /// Sends SIGKILL, and waits until the process is gone.

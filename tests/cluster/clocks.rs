@@ -8,12 +8,23 @@ use crate::support::*;
 async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
     let library = libfaketime();
     let (cluster, directory) = (Cluster::start(), tempfile::tempdir().unwrap());
-    let (clock, next) = (directory.path().join("clock"), directory.path().join("next"));
-    let set_clock =
-        |offset| std::fs::write(&next, offset).and_then(|()| std::fs::rename(&next, &clock)).unwrap();
+    let (clock, next) = (
+        directory.path().join("clock"),
+        directory.path().join("next"),
+    );
+    let set_clock = |offset| {
+        std::fs::write(&next, offset)
+            .and_then(|()| std::fs::rename(&next, &clock))
+            .unwrap()
+    };
     let mut command = cluster.serve("a");
-    command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", &clock);
-    command.envs([("FAKETIME_NO_CACHE", "1"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+    command
+        .env("LD_PRELOAD", library)
+        .env("FAKETIME_TIMESTAMP_FILE", &clock);
+    command.envs([
+        ("FAKETIME_NO_CACHE", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ]);
     for (offset, said) in [("+1h", "clock is +3"), ("-1h", "clock is -3")] {
         set_clock(offset);
         expect_output(&mut command, 2, &[said, "run NTP"]).await;
@@ -21,5 +32,6 @@ async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
     set_clock("+0");
     let a = Node::start(&mut command).await;
     set_clock("+1h");
-    a.wait_for_line("/api/health", r#"{"status":"clock-skew"}"#).await;
+    a.wait_for_line("/api/health", r#"{"status":"clock-skew"}"#)
+        .await;
 }

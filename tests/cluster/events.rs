@@ -21,31 +21,41 @@ struct Handler(Arc<Mutex<Vec<[String; 3]>>>);
 
 impl Handler {
     async fn with_cluster(cluster: fn(&str) -> Cluster, settings: &str) -> (Self, Cluster) {
-        let (handler, listener) = (Self::default(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let (handler, listener) = (
+            Self::default(),
+            TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        );
         let cluster = cluster(&format!(
             "{settings}\n[[hubs.chat.event_handlers]]\nurl_template = 'http://{}/'\nabuse_protection = false\n\
              timeout_seconds = 60\nuser_event_pattern = '*'\nsystem_events = ['connect', 'connected', 'disconnected']",
             listener.local_addr().unwrap()
         ));
         let serving = handler.clone();
-        let router = axum::Router::new().fallback(move |headers, _body: String| serving.respond(headers));
+        let router =
+            axum::Router::new().fallback(move |headers, _body: String| serving.respond(headers));
         tokio::spawn(axum::serve(listener, router).into_future());
         (handler, cluster)
     }
 
     async fn respond(self, headers: HeaderMap) -> StatusCode {
-        let event =
-            ["ce-eventname", "ce-userid", "ce-id"].map(|name| headers[name].to_str().unwrap().to_owned());
+        let event = ["ce-eventname", "ce-userid", "ce-id"]
+            .map(|name| headers[name].to_str().unwrap().to_owned());
         let is_held = event[0] == "slow" && self.received("slow").is_empty();
         self.0.lock().push(event);
-        if is_held { std::future::pending().await } else { StatusCode::NO_CONTENT }
+        if is_held {
+            std::future::pending().await
+        } else {
+            StatusCode::NO_CONTENT
+        }
     }
 
     /// Returns the user and id of each event named `wanted`, sorted.
     fn received(&self, wanted: &str) -> Vec<(String, String)> {
         let all = self.0.lock().clone().into_iter();
-        let mut received: Vec<_> =
-            all.filter(|[name, ..]| name == wanted).map(|[_, user, id]| (user, id)).collect();
+        let mut received: Vec<_> = all
+            .filter(|[name, ..]| name == wanted)
+            .map(|[_, user, id]| (user, id))
+            .collect();
         received.sort();
         received
     }
@@ -70,24 +80,42 @@ async fn an_event_in_flight_at_a_takeover_is_resent_with_the_same_id() {
     ann.request_refused(event("quick", 1), "Duplicate").await;
     ann.request_ok(event("slow", 2)).await;
     let slow = handler.received("slow");
-    assert_eq!((slow.len(), &slow[0], handler.received("quick").len()), (2, &slow[1], 1));
+    assert_eq!(
+        (slow.len(), &slow[0], handler.received("quick").len()),
+        (2, &slow[1], 1)
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn each_session_end_is_notified_once_by_whichever_gateway_is_responsible() {
-    let (handler, cluster) = Handler::with_cluster(Cluster::with, "session_retention_seconds = 1").await;
+    let (handler, cluster) =
+        Handler::with_cluster(Cluster::with, "session_retention_seconds = 1").await;
     let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));
     let _lost = (a.reliable("orphan").await, a.session("plain", JSON).await);
-    let (leaving, _closed, _staying) =
-        (b.reliable("leaving").await, c.reliable("closed").await, c.reliable("staying").await);
+    let (leaving, _closed, _staying) = (
+        b.reliable("leaving").await,
+        c.reliable("closed").await,
+        c.reliable("staying").await,
+    );
     leaving.close(1000).await;
-    assert_eq!(a.status("POST", "users/closed/:closeConnections").await, 204);
+    assert_eq!(
+        a.status("POST", "users/closed/:closeConnections").await,
+        204
+    );
     a.kill().await;
 
     handler.wait_for("disconnected", 4).await;
-    tokio::join!(b.wait_for_gauge("sessions", 1), c.wait_for_gauge("sessions", 1), wait_quiet_period());
-    let users: Vec<_> = handler.received("disconnected").into_iter().map(|(user, _)| user).collect();
+    tokio::join!(
+        b.wait_for_gauge("sessions", 1),
+        c.wait_for_gauge("sessions", 1),
+        wait_quiet_period()
+    );
+    let users: Vec<_> = handler
+        .received("disconnected")
+        .into_iter()
+        .map(|(user, _)| user)
+        .collect();
     assert_eq!(users, ["closed", "leaving", "orphan", "plain"]);
 }
 
@@ -102,7 +130,10 @@ async fn a_rolling_restart_loses_nothing_and_notifies_no_session_end() {
         other.wait_for_gauge("hub_nodes", 2).await;
         tokio::join!(old.stop(), ann.expect_close(1001));
         other.wait_for_gauge("hub_nodes", 1).await;
-        assert!(!other.log().contains("declared gone"), "the gateway announced its own stop");
+        assert!(
+            !other.log().contains("declared gone"),
+            "the gateway announced its own stop"
+        );
 
         // Messages acknowledged before the stop are not redelivered.
         ann = other.recover(&identity).await;
@@ -114,7 +145,13 @@ async fn a_rolling_restart_loses_nothing_and_notifies_no_session_end() {
         ann.expect(json!({"type": "pong"})).await;
         (old, other) = (other, cluster.node(name).await);
     }
-    assert_eq!((handler.received("connect").len(), handler.received("disconnected").len()), (1, 0));
+    assert_eq!(
+        (
+            handler.received("connect").len(),
+            handler.received("disconnected").len()
+        ),
+        (1, 0)
+    );
 }
 
 #[tokio::test]
@@ -126,9 +163,13 @@ async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
     let ann = first.identity();
     a.signal(Signal::TERM);
     first.expect_close(1001).await;
-    a.wait_for_line("/api/health", r#"{"status":"stopping"}"#).await;
+    a.wait_for_line("/api/health", r#"{"status":"stopping"}"#)
+        .await;
     assert_eq!(
-        (a.recovery_connector(&ann).status().await, a.new_session_connector("cy", RELIABLE).status().await),
+        (
+            a.recovery_connector(&ann).status().await,
+            a.new_session_connector("cy", RELIABLE).status().await
+        ),
         (503, 503)
     );
     assert_eq!(a.status("PUT", "users/ann/groups/more").await, 200);
@@ -144,7 +185,11 @@ async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     let settings = "handshakes_pending_max = 8192\nheader_read_timeout_seconds = 60";
     let (handler, cluster) = Handler::with_cluster(Cluster::for_scaled_test, settings).await;
     let (a, b) = cluster.pair().await;
-    let old: Vec<_> = stream::iter(0..sessions).map(|_| a.reliable("ann")).buffered(32).collect().await;
+    let old: Vec<_> = stream::iter(0..sessions)
+        .map(|_| a.reliable("ann"))
+        .buffered(32)
+        .collect()
+        .await;
     handler.wait_for("connected", sessions).await;
     b.wait_for_gauge("sessions_remote", sessions).await;
 
@@ -155,8 +200,15 @@ async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
         socket
     }))
     .await;
-    print_elapsed(&format!("{sessions} sessions moved, and a request of each was acknowledged"), began);
+    print_elapsed(
+        &format!("{sessions} sessions moved, and a request of each was acknowledged"),
+        began,
+    );
     join_all(old.into_iter().map(Socket::expect_cut)).await;
     b.wait_for_gauge("sessions_local", sessions).await;
-    assert_eq!(handler.0.lock().len(), 2 * sessions, "only their `connect` and `connected`");
+    assert_eq!(
+        handler.0.lock().len(),
+        2 * sessions,
+        "only their `connect` and `connected`"
+    );
 }

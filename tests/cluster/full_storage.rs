@@ -46,7 +46,10 @@ async fn resume(node: &Node, identity: &Identity, may_overshoot: bool) -> Socket
 /// NATS reports an account's usage up to 1.5 s late. Two gateways that fill a small account faster than that may
 /// overshoot into the reserve for resumes, which must then wait for the next trim.
 async fn fills_and_heals(limits: &str, may_overshoot: bool) {
-    let cluster = Cluster::on(Nats::start_with(3, limits).unwrap(), "session_retention_seconds = 600");
+    let cluster = Cluster::on(
+        Nats::start_with(3, limits).unwrap(),
+        "session_retention_seconds = 600",
+    );
     let (a, b) = cluster.pair().await;
     let (mut ann, away) = (a.reliable("ann").await, a.reliable("away").await.identity());
     let mut bob = Connector::new(b.address)
@@ -62,7 +65,12 @@ async fn fills_and_heals(limits: &str, may_overshoot: bool) {
     let refused = join_all([fill(&mut ann, 2), fill(&mut bob, 1)]).await;
     a.wait_for_line("/api/health", FULL).await;
     b.wait_for_line("/metrics", "oncewire_storage_full 1").await;
-    expect_output(&mut cluster.command(&["cluster", "status"]), 1, &["storage is full"]).await;
+    expect_output(
+        &mut cluster.command(&["cluster", "status"]),
+        1,
+        &["storage is full"],
+    )
+    .await;
     let mut moved = resume(&b, &away, may_overshoot).await;
     moved.expect(message(1, "room", "ann", "before")).await;
 
@@ -70,20 +78,31 @@ async fn fills_and_heals(limits: &str, may_overshoot: bool) {
     a.kill().await;
     let a = cluster.node("a").await;
     let mut ann = resume(&a, &ann.identity(), may_overshoot).await;
-    wait_until(async || ann.request_ack(publish_no_echo(refused[0], "after")).await == success(refused[0]))
-        .await;
+    wait_until(async || {
+        ann.request_ack(publish_no_echo(refused[0], "after")).await == success(refused[0])
+    })
+    .await;
     moved.expect(message(2, "room", "ann", "after")).await;
-    wait_until(async || bob.request_ack(publish_no_echo(refused[1], "after")).await == success(refused[1]))
-        .await;
+    wait_until(async || {
+        bob.request_ack(publish_no_echo(refused[1], "after")).await == success(refused[1])
+    })
+    .await;
     for log in [log, b.log()] {
-        assert!(log.contains("storage is full") && !log.contains("quorum"), "{log}");
+        assert!(
+            log.contains("storage is full") && !log.contains("quorum"),
+            "{log}"
+        );
     }
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn servers_at_max_file_store_refuse_publishes_and_heal() {
-    fills_and_heals("jetstream { sync_interval: always, max_file_store: 12MB }", false).await;
+    fills_and_heals(
+        "jetstream { sync_interval: always, max_file_store: 12MB }",
+        false,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -95,22 +114,35 @@ async fn an_account_at_max_file_refuses_publishes_and_heals() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn an_account_filled_by_another_application_is_reported_as_full_and_keeps_its_sockets() {
-    let cluster = Cluster::on(Nats::start_with(1, &account("4MB")).unwrap(), "isolation_close_seconds = 12");
+    let cluster = Cluster::on(
+        Nats::start_with(1, &account("4MB")).unwrap(),
+        "isolation_close_seconds = 12",
+    );
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
     let request = |subject: &str, body: &str| cluster.nats.request(subject, body).unwrap();
-    request("$JS.API.STREAM.CREATE.OTHER", r#"{"name":"OTHER","subjects":["other"]}"#);
+    request(
+        "$JS.API.STREAM.CREATE.OTHER",
+        r#"{"name":"OTHER","subjects":["other"]}"#,
+    );
     for bytes in [500_000, 20_000, 500, 1] {
         while request("other", &"x".repeat(bytes))["error"].is_null() {}
     }
 
     a.wait_for_line("/metrics", "oncewire_isolated 1").await;
     a.wait_for_line("/api/health", FULL).await;
-    ann.request_refused(publish_no_echo(1, "later"), "InternalServerError").await;
-    let status = cluster.command(&["cluster", "status"]).output().await.unwrap();
+    ann.request_refused(publish_no_echo(1, "later"), "InternalServerError")
+        .await;
+    let status = cluster
+        .command(&["cluster", "status"])
+        .output()
+        .await
+        .unwrap();
     for text in [String::from_utf8(status.stdout).unwrap(), a.log()] {
         assert!(
-            text.contains("storage is full") && text.contains("max_file") && !text.contains("quorum"),
+            text.contains("storage is full")
+                && text.contains("max_file")
+                && !text.contains("quorum"),
             "{text}"
         );
     }

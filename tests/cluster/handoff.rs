@@ -25,12 +25,15 @@ async fn a_session_moves_with_its_groups_its_messages_and_its_ack_ids() {
     let mut moved = b.recover(&ann.identity()).await;
     ann.expect_cut().await;
     moved.expect(message(1, "room", "bob", "one")).await;
-    moved.request_refused(publish_no_echo(1, "hello"), "Duplicate").await;
+    moved
+        .request_refused(publish_no_echo(1, "hello"), "Duplicate")
+        .await;
     moved.request_ok(publish_no_echo(2, "again")).await;
     bob.expect(message(2, "room", "ann", "again")).await;
     bob.request_ok(publish_no_echo(2, "two")).await;
     moved.expect(message(2, "room", "bob", "two")).await;
-    a.wait_for_line("/metrics", "oncewire_sockets{hub=\"chat\"} 0").await;
+    a.wait_for_line("/metrics", "oncewire_sockets{hub=\"chat\"} 0")
+        .await;
 }
 
 #[tokio::test]
@@ -63,7 +66,14 @@ async fn a_client_that_has_seen_more_than_the_rolled_back_stores_is_closed_and_t
     let (ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
     let (data, folder) = (cluster.nats.data_directory(0), tempfile::tempdir().unwrap());
     let copy = |from: &Path, to: &Path| {
-        assert!(Command::new("cp").arg("-R").args([from, to]).status().unwrap().success())
+        assert!(
+            Command::new("cp")
+                .arg("-R")
+                .args([from, to])
+                .status()
+                .unwrap()
+                .success()
+        )
     };
     cluster.nats.freeze(0).unwrap();
     copy(&data, &folder.path().join("copy"));
@@ -86,7 +96,8 @@ async fn a_client_that_has_seen_more_than_the_rolled_back_stores_is_closed_and_t
     ann.expect(message(1, "room", "cy", "new")).await;
     ann.send(sequence_ack(20)).await;
     ann.expect_close(1008).await;
-    b.wait_for_line("/metrics", "oncewire_sessions_rolled_back_total 1").await;
+    b.wait_for_line("/metrics", "oncewire_sessions_rolled_back_total 1")
+        .await;
     cy.request_ok(publish_no_echo(26, "on")).await;
 }
 
@@ -98,8 +109,17 @@ async fn a_gateway_finds_a_hub_that_another_one_has_just_created() {
     assert_eq!(c.status("HEAD", "users/ann").await, 404);
     let ann = a.reliable("ann").await;
     assert_eq!(c.status("HEAD", "users/ann").await, 200);
-    b.recover(&ann.identity()).await.request_ok(publish_no_echo(1, "here")).await;
-    b.recovery_connector(&ann.identity()).hub("other").open().await.unwrap().expect_close(1008).await;
+    b.recover(&ann.identity())
+        .await
+        .request_ok(publish_no_echo(1, "here"))
+        .await;
+    b.recovery_connector(&ann.identity())
+        .hub("other")
+        .open()
+        .await
+        .unwrap()
+        .expect_close(1008)
+        .await;
 }
 
 #[tokio::test]
@@ -109,7 +129,11 @@ async fn a_session_that_ended_at_one_gateway_is_refused_at_the_other() {
     let (a, b) = cluster.pair().await;
     let mut ann = a.reliable("ann").await;
     let identity = ann.identity();
-    assert_eq!(b.status("DELETE", &format!("connections/{}", identity.connection_id)).await, 204);
+    assert_eq!(
+        b.status("DELETE", &format!("connections/{}", identity.connection_id))
+            .await,
+        204
+    );
     assert_eq!(ann.read().await["event"], "disconnected");
     b.recover(&identity).await.expect_close(1008).await;
 }
@@ -120,9 +144,15 @@ async fn a_request_that_needs_nats_is_503_while_it_is_unreachable() {
     let mut cluster = Cluster::with("handshake_timeout_seconds = 1\nrequest_timeout_seconds = 1");
     let a = cluster.node("a").await;
     cluster.nats.kill(0);
-    let identity = Identity { connection_id: "c".to_owned(), reconnection_token: "t".to_owned() };
+    let identity = Identity {
+        connection_id: "c".to_owned(),
+        reconnection_token: "t".to_owned(),
+    };
     assert_eq!(
-        tokio::join!(a.recovery_connector(&identity).status(), a.status("HEAD", "users/ann")),
+        tokio::join!(
+            a.recovery_connector(&identity).status(),
+            a.status("HEAD", "users/ann")
+        ),
         (503, 503)
     );
     a.wait_for_line("/livez", "ok").await;
@@ -138,8 +168,14 @@ async fn a_restart_under_the_same_name_takes_the_place_of_a_killed_gateway() {
     a.kill().await;
 
     let a = cluster.node("a").await;
-    a.recover(&ann.identity()).await.request_refused(publish_no_echo(1, "before"), "Duplicate").await;
-    assert_eq!(a.recover(&bob.identity()).await.drain().await, [message(1, "room", "ann", "before")]);
+    a.recover(&ann.identity())
+        .await
+        .request_refused(publish_no_echo(1, "before"), "Duplicate")
+        .await;
+    assert_eq!(
+        a.recover(&bob.identity()).await.drain().await,
+        [message(1, "room", "ann", "before")]
+    );
     a.stop().await;
 }
 
@@ -156,7 +192,12 @@ async fn a_frozen_gateway_whose_name_was_taken_ends_when_it_wakes() {
 
     frozen.signal(Signal::CONT);
     ann.expect_cut().await;
-    assert!(frozen.expect_exit(3).await.contains("the cluster went on without this gateway"));
+    assert!(
+        frozen
+            .expect_exit(3)
+            .await
+            .contains("the cluster went on without this gateway")
+    );
     bob.expect_quiet().await;
 }
 
@@ -170,7 +211,11 @@ async fn of_simultaneous_resumes_at_three_gateways_exactly_one_lives() {
         let sockets = join_all([&a, &b, &c].map(|node| node.recover(&identity))).await;
         // A socket may answer before the last resume is in the log, so only the second request counts.
         let sockets = responsive_sockets(sockets, 2 * round).await;
-        assert_eq!(responsive_sockets(sockets, 2 * round + 1).await.len(), 1, "round {round}");
+        assert_eq!(
+            responsive_sockets(sockets, 2 * round + 1).await.len(),
+            1,
+            "round {round}"
+        );
     }
 }
 
@@ -178,7 +223,12 @@ async fn of_simultaneous_resumes_at_three_gateways_exactly_one_lives() {
 async fn responsive_sockets(sockets: Vec<Socket>, ack_id: u64) -> Vec<Socket> {
     let mut alive = Vec::new();
     for mut socket in sockets {
-        socket.try_send(publish_no_echo(ack_id, "alive").to_string().into(), Duration::from_secs(60)).await;
+        socket
+            .try_send(
+                publish_no_echo(ack_id, "alive").to_string().into(),
+                Duration::from_secs(60),
+            )
+            .await;
         loop {
             match socket.next().await {
                 Event::Message(ack) if ack["ackId"] == ack_id => break alive.push(socket),

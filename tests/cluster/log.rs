@@ -17,21 +17,45 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     ann.request_ok(publish_no_echo(1, "hello")).await;
     let identity = ann.identity();
     drop(ann);
-    log(&["inspect"], 0, &["hub chat: ok", "publishes: ", "sessions opened: "]).await;
+    log(
+        &["inspect"],
+        0,
+        &["hub chat: ok", "publishes: ", "sessions opened: "],
+    )
+    .await;
     log(&["verify", "--hub", "chat"], 0, &["1 sessions: ok"]).await;
     log(&["remove", "--hub", "other"], 1, &["there is no hub other"]).await;
     log(&["new-epoch"], 1, &["stop all gateways first"]).await;
     a.stop().await;
     log(&["new-epoch", "--keep"], 2, &["--keep"]).await;
-    log(&["new-epoch", "--data-dir", "typed"], 1, &["no data directory typed"]).await;
+    log(
+        &["new-epoch", "--data-dir", "typed"],
+        1,
+        &["no data directory typed"],
+    )
+    .await;
 
-    cluster.nats.request("$JS.API.STREAM.PURGE.OW_H_chat", r#"{"keep":1}"#).unwrap();
+    cluster
+        .nats
+        .request("$JS.API.STREAM.PURGE.OW_H_chat", r#"{"keep":1}"#)
+        .unwrap();
     log(&["verify"], 1, &["hub chat: failed: the log begins at"]).await;
-    cluster.nats.request("$JS.API.STREAM.DELETE.OW_H_chat", "").unwrap();
-    log(&["verify"], 1, &["the stream is gone", "oncewire log new-epoch"]).await;
+    cluster
+        .nats
+        .request("$JS.API.STREAM.DELETE.OW_H_chat", "")
+        .unwrap();
+    log(
+        &["verify"],
+        1,
+        &["the stream is gone", "oncewire log new-epoch"],
+    )
+    .await;
     log(&["new-epoch"], 0, &["hub chat: empty, in a new epoch"]).await;
     let a = cluster.node("a").await;
-    a.reliable("bob").await.request_ok(publish_no_echo(1, "anew")).await;
+    a.reliable("bob")
+        .await
+        .request_ok(publish_no_echo(1, "anew"))
+        .await;
     a.recover(&identity).await.expect_close(1008).await;
     a.stop().await;
     log(&["remove", "--hub", "chat"], 0, &["hub chat: removed"]).await;

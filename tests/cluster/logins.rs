@@ -36,11 +36,14 @@ impl Files {
     fn issue_certificates(&self) {
         let mut authority = CertificateParams::default();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+        let authority =
+            CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
         self.write("ca", &authority.pem());
         for (name, host) in [("server", "127.0.0.1"), ("client", "gateway")] {
-            let (mut params, key) =
-                (CertificateParams::new([host.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+            let (mut params, key) = (
+                CertificateParams::new([host.to_owned()]).unwrap(),
+                KeyPair::generate().unwrap(),
+            );
             params.distinguished_name.push(DnType::CommonName, name);
             self.write(name, &params.signed_by(&key, &authority).unwrap().pem());
             self.write(&format!("{name}-key"), &key.serialize_pem());
@@ -74,7 +77,10 @@ impl Files {
 async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survived() {
     let (operator, files) = (Operator::new(), Files::new());
     let nats = Nats::start_with(1, &operator.configuration(json!({ "disk_storage": -1 }))).unwrap();
-    let mut cluster = Cluster::on(nats, &format!("nats_credentials = {:?}", files.path("creds")));
+    let mut cluster = Cluster::on(
+        nats,
+        &format!("nats_credentials = {:?}", files.path("creds")),
+    );
     let valid = operator.credentials(0);
     files.write("creds", &valid);
     let a = cluster.node("a").await;
@@ -88,14 +94,24 @@ async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survi
     files.write("creds", &operator.credentials(now_unix_seconds() + 2));
     cluster.nats.restart_all().unwrap();
     wait_until(async || cluster.nats.log(0).matches("authentication error").count() >= 5).await;
-    let (url, status) = (&cluster.nats.urls()[0], &mut cluster.command(&["cluster", "status"]));
+    let (url, status) = (
+        &cluster.nats.urls()[0],
+        &mut cluster.command(&["cluster", "status"]),
+    );
     expect_output(status, 1, &[url, "may have expired"]).await;
     files.write("creds", &operator.credentials(0));
     publish_until_stored(&mut ann, 2, "renewed").await;
 
-    assert_eq!(bob.drain().await, [message(1, "room", "ann", "half"), message(2, "room", "ann", "renewed")]);
+    assert_eq!(
+        bob.drain().await,
+        [
+            message(1, "room", "ann", "half"),
+            message(2, "room", "ann", "renewed")
+        ]
+    );
     let log = a.log();
-    let is_rejection = |line: &&str| line.contains("authorization violation") && line.contains(url.as_str());
+    let is_rejection =
+        |line: &&str| line.contains("authorization violation") && line.contains(url.as_str());
     assert_eq!(log.lines().filter(is_rejection).count(), 1, "{log}");
     assert!(!log.contains("async_nats"), "{log}");
 }
@@ -105,15 +121,23 @@ async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survi
 async fn a_renewed_password_file_is_read() {
     let files = Files::new();
     files.write("password", "first");
-    let nats =
-        Nats::start_with(1, &format!("authorization {{ user: ann, password: first, {PATIENT} }}")).unwrap();
-    let settings =
-        format!("nats_user = 'ann'\nnats_password = '{{file:{}}}'", files.path("password").display());
+    let nats = Nats::start_with(
+        1,
+        &format!("authorization {{ user: ann, password: first, {PATIENT} }}"),
+    )
+    .unwrap();
+    let settings = format!(
+        "nats_user = 'ann'\nnats_password = '{{file:{}}}'",
+        files.path("password").display()
+    );
     let mut cluster = Cluster::on(nats, &settings);
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
     files.write("password", "second");
-    cluster.nats.edit_configuration(0, "first", "second").unwrap();
+    cluster
+        .nats
+        .edit_configuration(0, "first", "second")
+        .unwrap();
     cluster.nats.restart_all().unwrap();
     publish_until_stored(&mut ann, 1, "renewed").await;
 }
@@ -124,16 +148,30 @@ async fn gateways_and_commands_use_client_certificates_and_either_order_of_the_h
     let files = Files::new();
     files.issue_certificates();
     let mapped_user = format!("authorization {{ users: [{{ user: gateway }}], {PATIENT} }}");
-    for (tls_options, other_options) in
-        [("verify: true", ""), ("verify_and_map: true, handshake_first: true", &mapped_user)]
-    {
+    for (tls_options, other_options) in [
+        ("verify: true", ""),
+        ("verify_and_map: true, handshake_first: true", &mapped_user),
+    ] {
         let cluster = files.tls_cluster(tls_options, other_options);
-        expect_output(&mut cluster.serve("a"), 2, &[&cluster.nats.urls()[0], "set nats_tls_cert"]).await;
+        expect_output(
+            &mut cluster.serve("a"),
+            2,
+            &[&cluster.nats.urls()[0], "set nats_tls_cert"],
+        )
+        .await;
         let a = Node::start(&mut files.with_certificate(cluster.serve("a"))).await;
-        a.reliable("ann").await.request_ok(publish_no_echo(1, "secure")).await;
+        a.reliable("ann")
+            .await
+            .request_ok(publish_no_echo(1, "secure"))
+            .await;
         a.stop().await;
         for command in [&["log", "verify"][..], &["audit"], &["log", "new-epoch"]] {
-            expect_output(&mut files.with_certificate(cluster.command(command)), 0, &["chat"]).await;
+            expect_output(
+                &mut files.with_certificate(cluster.command(command)),
+                0,
+                &["chat"],
+            )
+            .await;
         }
     }
 }
@@ -159,7 +197,10 @@ async fn a_renewed_authority_and_client_certificate_are_read_and_half_written_on
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn the_documented_permissions_suffice_and_fewer_get_advice() {
-    let (publish, subscribe) = (r#""ow.>", "$JS.API.>", "_INBOX.>""#, r#""ow.>", "_INBOX.>""#);
+    let (publish, subscribe) = (
+        r#""ow.>", "$JS.API.>", "_INBOX.>""#,
+        r#""ow.>", "_INBOX.>""#,
+    );
     let user = |name, publish, subscribe| {
         format!(
             "{{ user: {name}, password: p, permissions: {{ publish: [{publish}], subscribe: [{subscribe}] }} }}\n"
@@ -170,16 +211,32 @@ async fn the_documented_permissions_suffice_and_fewer_get_advice() {
         user("api", subscribe, subscribe),
         user("inbox", publish, r#""ow.>""#),
     ];
-    let nats =
-        Nats::start_with(1, &format!("authorization {{ {PATIENT}, users: [{}] }}", users.concat())).unwrap();
+    let nats = Nats::start_with(
+        1,
+        &format!("authorization {{ {PATIENT}, users: [{}] }}", users.concat()),
+    )
+    .unwrap();
     let cluster = Cluster::on(nats, "nats_password = 'p'");
     let a = Node::start(cluster.serve("a").args(["--nats-user", "all"])).await;
-    a.reliable("ann").await.request_ok(publish_no_echo(1, "allowed")).await;
+    a.reliable("ann")
+        .await
+        .request_ok(publish_no_echo(1, "allowed"))
+        .await;
     assert!(!a.log().contains("Violation"));
-    for (user, denied) in [("api", "Publish to \"$JS.API"), ("inbox", "Subscription to \"_INBOX")] {
-        for (mut command, code) in [(cluster.serve("b"), 2), (cluster.command(&["cluster", "status"]), 1)] {
-            expect_output(command.args(["--nats-user", user]), code, &[denied, "allow the NATS user to"])
-                .await;
+    for (user, denied) in [
+        ("api", "Publish to \"$JS.API"),
+        ("inbox", "Subscription to \"_INBOX"),
+    ] {
+        for (mut command, code) in [
+            (cluster.serve("b"), 2),
+            (cluster.command(&["cluster", "status"]), 1),
+        ] {
+            expect_output(
+                command.args(["--nats-user", user]),
+                code,
+                &[denied, "allow the NATS user to"],
+            )
+            .await;
         }
     }
 }
@@ -188,9 +245,13 @@ async fn the_documented_permissions_suffice_and_fewer_get_advice() {
 #[ignore = "needs nats-server"]
 async fn a_failed_connect_names_the_servers() {
     let ports = [Port::free().unwrap(), Port::free().unwrap()];
-    let urls = ports.each_ref().map(|port| format!("nats://{}", port.address));
+    let urls = ports
+        .each_ref()
+        .map(|port| format!("nats://{}", port.address));
     let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
-    command.args(["cluster", "status", "--nats-url", &urls.join(",")]).kill_on_drop(true);
+    command
+        .args(["cluster", "status", "--nats-url", &urls.join(",")])
+        .kill_on_drop(true);
     expect_output(&mut command, 1, &[&urls[0], &urls[1], "refused"]).await;
 }
 
@@ -198,24 +259,52 @@ async fn a_failed_connect_names_the_servers() {
 #[ignore = "needs nats-server"]
 async fn a_cluster_works_on_ipv6_alone() {
     let mut cluster = Cluster::start();
-    let (client, monitor) = (cluster.nats.address(0), cluster.nats.monitor_urls()[0].replace("http://", ""));
-    let (url, monitor_port) =
-        (format!("nats://[::1]:{}", client.port()), monitor.rsplit_once(':').unwrap().1);
-    cluster.nats.edit_configuration(0, &client.to_string(), &format!("\"[::1]:{}\"", client.port())).unwrap();
-    cluster.nats.edit_configuration(0, &monitor, &format!("\"[::]:{monitor_port}\"")).unwrap();
+    let (client, monitor) = (
+        cluster.nats.address(0),
+        cluster.nats.monitor_urls()[0].replace("http://", ""),
+    );
+    let (url, monitor_port) = (
+        format!("nats://[::1]:{}", client.port()),
+        monitor.rsplit_once(':').unwrap().1,
+    );
+    cluster
+        .nats
+        .edit_configuration(
+            0,
+            &client.to_string(),
+            &format!("\"[::1]:{}\"", client.port()),
+        )
+        .unwrap();
+    cluster
+        .nats
+        .edit_configuration(0, &monitor, &format!("\"[::]:{monitor_port}\""))
+        .unwrap();
     cluster.nats.restart_all().unwrap();
-    let (monitor_url, admin_port) = (format!("http://[::1]:{monitor_port}"), Port::free().unwrap());
-    let [admin, wildcard] = ["[::1]", "0.0.0.0"].map(|host| format!("{host}:{}", admin_port.address.port()));
+    let (monitor_url, admin_port) = (
+        format!("http://[::1]:{monitor_port}"),
+        Port::free().unwrap(),
+    );
+    let [admin, wildcard] =
+        ["[::1]", "0.0.0.0"].map(|host| format!("{host}:{}", admin_port.address.port()));
     let nats = ["--nats-url", &url, "--nats-monitor-url", &monitor_url];
-    let a =
-        Node::start(cluster.serve("a").args(nats).args(["--listen", "[::1]:0", "--admin-listen", &admin]))
-            .await;
+    let a = Node::start(cluster.serve("a").args(nats).args([
+        "--listen",
+        "[::1]:0",
+        "--admin-listen",
+        &admin,
+    ]))
+    .await;
     assert!(a.address.is_ipv6());
     let mut ann = a.reliable("ann").await;
     ann.request_ok(publish_no_echo(1, "six")).await;
     assert_eq!(a.status("HEAD", "users/ann").await, 200);
     // As the image runs it, without the gateway's flags.
     let mut health = cluster.command(&["health", "--live"]);
-    expect_output(health.env("ONCEWIRE_DEFAULT_ADMIN_LISTEN", wildcard), 0, &["alive"]).await;
+    expect_output(
+        health.env("ONCEWIRE_DEFAULT_ADMIN_LISTEN", wildcard),
+        0,
+        &["alive"],
+    )
+    .await;
     expect_output(cluster.command(&["log", "verify"]).args(nats), 0, &["chat"]).await;
 }

@@ -7,7 +7,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 #[path = "../gateway/support/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "shared with tests/gateway, which uses the rest")]
+#[allow(
+    dead_code,
+    unused_imports,
+    reason = "shared with tests/gateway, which uses the rest"
+)]
 mod support;
 
 mod accounts;

@@ -67,7 +67,11 @@ impl Cluster {
     /// Returns an `oncewire` command with the cluster's configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
-        command.args(arguments).arg("--config").arg(self.config.path()).kill_on_drop(true);
+        command
+            .args(arguments)
+            .arg("--config")
+            .arg(self.config.path())
+            .kill_on_drop(true);
         command
     }
 
@@ -83,9 +87,15 @@ impl Cluster {
 
     /// Starts a gateway that connects to NATS through a proxy, and returns both.
     pub async fn node_behind_proxy(&self, name: &str) -> (Node, Proxy) {
-        let link = Proxy::start(([127, 0, 0, 1], 0).into(), self.nats.address(0)).await.unwrap();
+        let link = Proxy::start(([127, 0, 0, 1], 0).into(), self.nats.address(0))
+            .await
+            .unwrap();
         (
-            Node::start(self.serve(name).args(["--nats-url", &format!("nats://{}", link.address())])).await,
+            Node::start(
+                self.serve(name)
+                    .args(["--nats-url", &format!("nats://{}", link.address())]),
+            )
+            .await,
             link,
         )
     }
@@ -107,23 +117,44 @@ impl Node {
     /// Runs a command of [`Cluster::serve`], and waits until the gateway is ready.
     pub async fn start(command: &mut Command) -> Self {
         let log = NamedTempFile::new().unwrap();
-        let mut child = command.stdout(Stdio::piped()).stderr(log.reopen().unwrap()).spawn().unwrap();
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(log.reopen().unwrap())
+            .spawn()
+            .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // Create the node first, so that a failed start prints its log on drop.
-        let mut node = Self { child, address: ([0; 4], 0).into(), log };
-        let ready = with_timeout(lines.next_line()).await.unwrap().expect("the gateway starts");
-        node.address = ready.strip_prefix("ready: http://").unwrap().parse().unwrap();
+        let mut node = Self {
+            child,
+            address: ([0; 4], 0).into(),
+            log,
+        };
+        let ready = with_timeout(lines.next_line())
+            .await
+            .unwrap()
+            .expect("the gateway starts");
+        node.address = ready
+            .strip_prefix("ready: http://")
+            .unwrap()
+            .parse()
+            .unwrap();
         node
     }
 
     /// Returns a connector for a new session in the group `room`.
     pub fn new_session_connector(&self, user: &str, subprotocol: &str) -> Connector {
-        Connector::new(self.address).token(&Token::user(user).group("room")).offer(subprotocol)
+        Connector::new(self.address)
+            .token(&Token::user(user).group("room"))
+            .offer(subprotocol)
     }
 
     /// Opens a session in the group `room` and reads its `connected` message.
     pub async fn session(&self, user: &str, subprotocol: &str) -> Socket {
-        let mut socket = self.new_session_connector(user, subprotocol).open().await.unwrap();
+        let mut socket = self
+            .new_session_connector(user, subprotocol)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         socket
     }
@@ -135,7 +166,9 @@ impl Node {
 
     /// Returns a connector that resumes a session.
     pub fn recovery_connector(&self, identity: &Identity) -> Connector {
-        Connector::new(self.address).recover(identity).offer(RELIABLE)
+        Connector::new(self.address)
+            .recover(identity)
+            .offer(RELIABLE)
     }
 
     /// Opens a socket that resumes a session. A refusal arrives on it as a close frame.
@@ -161,15 +194,25 @@ impl Node {
     /// Waits until the response to a `GET` of `path` contains `line`.
     pub async fn wait_for_line(&self, path: &str, line: &str) {
         wait_until(async || {
-            let body = HttpRequest::new(self.address, "GET", path).send().await.body;
-            String::from_utf8(body).unwrap().split('\n').any(|found| found == line)
+            let body = HttpRequest::new(self.address, "GET", path)
+                .send()
+                .await
+                .body;
+            String::from_utf8(body)
+                .unwrap()
+                .split('\n')
+                .any(|found| found == line)
         })
         .await;
     }
 
     /// Waits until a gauge of the default test hub has `value`.
     pub async fn wait_for_gauge(&self, gauge: &str, value: usize) {
-        self.wait_for_line("/metrics", &format!("oncewire_{gauge}{{hub=\"{HUB}\"}} {value}")).await;
+        self.wait_for_line(
+            "/metrics",
+            &format!("oncewire_{gauge}{{hub=\"{HUB}\"}} {value}"),
+        )
+        .await;
     }
 
     /// Returns the gateway's standard error so far.
@@ -191,7 +234,12 @@ impl Node {
     pub async fn freeze(&self) {
         self.signal(Signal::STOP);
         wait_until(async || {
-            waitpid(Some(self.pid()), WaitOptions::UNTRACED | WaitOptions::NOHANG).unwrap().is_some()
+            waitpid(
+                Some(self.pid()),
+                WaitOptions::UNTRACED | WaitOptions::NOHANG,
+            )
+            .unwrap()
+            .is_some()
         })
         .await;
     }
@@ -207,7 +255,10 @@ impl Node {
 
     /// Waits for the gateway to exit with `code`, and returns its log.
     pub async fn expect_exit(mut self, code: i32) -> String {
-        assert_eq!(with_timeout(self.child.wait()).await.unwrap().code(), Some(code));
+        assert_eq!(
+            with_timeout(self.child.wait()).await.unwrap().code(),
+            Some(code)
+        );
         self.log()
     }
 
@@ -220,7 +271,10 @@ impl Node {
 }
 
 impl Drop for Node {
-    #[expect(clippy::print_stderr, reason = "a failing test prints its gateways' logs")]
+    #[expect(
+        clippy::print_stderr,
+        reason = "a failing test prints its gateways' logs"
+    )]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the gateway at {}:\n{}", self.address, self.log());
@@ -250,7 +304,8 @@ pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Outpu
 
 /// Publishes to `room` with `noEcho` set, and retries until that succeeds.
 pub async fn publish_until_stored(socket: &mut Socket, ack_id: u64, text: &str) {
-    wait_until(async || socket.request_ack(publish_no_echo(ack_id, text)).await == success(ack_id)).await;
+    wait_until(async || socket.request_ack(publish_no_echo(ack_id, text)).await == success(ack_id))
+        .await;
 }
 
 /// Returns a publish to `room` with `noEcho` set.
@@ -262,7 +317,11 @@ pub fn publish_no_echo(ack_id: u64, text: &str) -> serde_json::Value {
 
 /// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
 pub fn scaled_count(usual: usize, full: usize) -> usize {
-    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { full } else { usual }
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() {
+        full
+    } else {
+        usual
+    }
 }
 
 /// Prints the elapsed time, for information only.

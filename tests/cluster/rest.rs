@@ -9,7 +9,9 @@ use crate::nodes::*;
 use crate::support::*;
 
 fn send(node: &Node, id: usize, text: &str) -> HttpRequest {
-    let ask = node.rest_request("POST", ":send").header("x-ms-client-request-id", &format!("request-{id}"));
+    let ask = node
+        .rest_request("POST", ":send")
+        .header("x-ms-client-request-id", &format!("request-{id}"));
     ask.header("content-type", "text/plain").body(text)
 }
 
@@ -32,7 +34,10 @@ async fn the_same_request_at_two_gateways_at_once_is_executed_once() {
         assert_eq!(ann.read().await["data"], id.to_string());
     }
     ann.expect_quiet().await;
-    print_elapsed(&format!("{requests} requests were sent twice and executed once"), began);
+    print_elapsed(
+        &format!("{requests} requests were sent twice and executed once"),
+        began,
+    );
 }
 
 #[tokio::test]
@@ -44,7 +49,11 @@ async fn of_two_requests_under_one_strict_id_one_is_refused() {
     for id in 0..20 {
         let (at_a, at_b) = (send(&a, id, "a"), send(&b, id, "b"));
         let (first, second) = tokio::join!(at_a.send(), at_b.send());
-        let expected = if ann.read().await["data"] == "a" { (202, 409) } else { (409, 202) };
+        let expected = if ann.read().await["data"] == "a" {
+            (202, 409)
+        } else {
+            (409, 202)
+        };
         assert_eq!((first.status, second.status), expected);
     }
     ann.expect_quiet().await;
@@ -54,15 +63,26 @@ async fn of_two_requests_under_one_strict_id_one_is_refused() {
 #[ignore = "needs nats-server"]
 async fn what_is_written_at_one_gateway_is_read_at_the_next() {
     let cluster = Cluster::for_scaled_test("");
-    let nodes: [Node; 3] = tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
+    let nodes: [Node; 3] =
+        tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
     let _ann = nodes[0].reliable("ann").await;
     let (writes, began) = (scaled_count(100, 10_000), Instant::now());
     for write in 0..writes {
         let (method, done, found) = [("PUT", 200, 200), ("DELETE", 204, 404)][write % 2];
-        assert_eq!(nodes[write % 3].status(method, "users/ann/groups/g").await, done);
-        assert_eq!(nodes[(write + 1) % 3].status("HEAD", "groups/g").await, found, "write {write}");
+        assert_eq!(
+            nodes[write % 3].status(method, "users/ann/groups/g").await,
+            done
+        );
+        assert_eq!(
+            nodes[(write + 1) % 3].status("HEAD", "groups/g").await,
+            found,
+            "write {write}"
+        );
     }
-    print_elapsed(&format!("{writes} writes were read at the next gateway"), began);
+    print_elapsed(
+        &format!("{writes} writes were read at the next gateway"),
+        began,
+    );
 }
 
 #[tokio::test]
@@ -74,7 +94,10 @@ async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
     link.stall(Direction::ServerToClient);
     let ann = a.reliable("ann").await.identity();
     let member = format!("groups/g/connections/{}", ann.connection_id);
-    let rule = format!("permissions/sendToGroup/connections/{}?targetName=g", ann.connection_id);
+    let rule = format!(
+        "permissions/sendToGroup/connections/{}?targetName=g",
+        ann.connection_id
+    );
     let asks = [
         ("HEAD", "users/ann"),
         ("PUT", "users/ann/groups/g"),
@@ -93,7 +116,11 @@ async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
         }
     );
     assert_eq!(statuses, [200; 5]);
-    assert!(String::from_utf8(listed.body).unwrap().contains(&ann.connection_id));
+    assert!(
+        String::from_utf8(listed.body)
+            .unwrap()
+            .contains(&ann.connection_id)
+    );
     recovered.request_ok(publish_no_echo(1, "here")).await;
 }
 
@@ -101,26 +128,41 @@ async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
 #[ignore = "needs nats-server"]
 async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
     let cluster = Cluster::with("hub_shards = 2");
-    let (a, (b, link), c) =
-        tokio::join!(cluster.node("a"), cluster.node_behind_proxy("b"), cluster.node("c"));
+    let (a, (b, link), c) = tokio::join!(
+        cluster.node("a"),
+        cluster.node_behind_proxy("b"),
+        cluster.node("c")
+    );
     let fence = async |node: &Node, id: &str| {
-        let response =
-            node.rest_request("POST", "producers/p/:fence").header("x-ms-client-request-id", id).send().await;
+        let response = node
+            .rest_request("POST", "producers/p/:fence")
+            .header("x-ms-client-request-id", id)
+            .send()
+            .await;
         assert_eq!(response.status, 200);
         response.json()["producer"].as_str().unwrap().to_owned()
     };
     let old = fence(&a, "old").await;
     let mut ann = c.reliable("ann").await;
     let token = Token::user("zombie").role(&format!("oncewire.producer.{old}"));
-    let mut zombie = Connector::new(b.address).token(&token).offer(RELIABLE).open().await.unwrap();
+    let mut zombie = Connector::new(b.address)
+        .token(&token)
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap();
     zombie.read_connected().await;
     zombie.request_ok(publish("room", 1, "before")).await;
 
     link.stall(Direction::ServerToClient);
     let new = fence(&c, "new").await;
     let [stale, early] = [&old, &new].map(|producer| {
-        let request = b.rest_request("POST", "groups/room/:send").header("content-type", "text/plain");
-        request.header("x-oncewire-producer", producer).body(producer)
+        let request = b
+            .rest_request("POST", "groups/room/:send")
+            .header("content-type", "text/plain");
+        request
+            .header("x-oncewire-producer", producer)
+            .body(producer)
     });
     let (stale, early, (), ()) = tokio::join!(
         stale.send(),
@@ -137,41 +179,73 @@ async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
     );
     assert_eq!(fence(&b, "old").await, old);
     let mut moved = a.recover(&zombie.identity()).await;
-    moved.request_refused(publish("room", 2, "zombie"), "Stale").await;
+    moved
+        .request_refused(publish("room", 2, "zombie"), "Stale")
+        .await;
     let received = ann.drain().await;
-    assert_eq!(Vec::from_iter(received.iter().map(|message| &message["data"])), ["before", &new]);
+    assert_eq!(
+        Vec::from_iter(received.iter().map(|message| &message["data"])),
+        ["before", &new]
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn three_gateways_publish_transactions_and_message_ids_once_and_agree_on_the_audit() {
     let cluster = Cluster::with("hub_shards = 2\nmessage_id_metadata = 'id'");
-    let nodes: [Node; 3] = tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
-    let (mut ann, mut bob) = (nodes[0].reliable("ann").await, nodes[1].session("bob", JSON).await);
+    let nodes: [Node; 3] =
+        tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
+    let (mut ann, mut bob) = (
+        nodes[0].reliable("ann").await,
+        nodes[1].session("bob", JSON).await,
+    );
     let mut expected = Vec::new();
     for id in (0..10).map(|id| id.to_string()) {
-        let body =
-            json!({"messages": [{"group": "room", "data": format!("{id}a")}, {"data": format!("{id}b")}]});
+        let body = json!({"messages": [{"group": "room", "data": format!("{id}a")}, {"data": format!("{id}b")}]});
         let transactions = nodes.each_ref().map(|node| {
-            let request =
-                node.rest_request("POST", ":transaction").header("content-type", "application/json");
-            request.header("x-ms-client-request-id", &id).body(body.to_string())
+            let request = node
+                .rest_request("POST", ":transaction")
+                .header("content-type", "application/json");
+            request
+                .header("x-ms-client-request-id", &id)
+                .body(body.to_string())
         });
-        let sends = [0, 1, 2].map(|n| send(&nodes[n], n, &id).header("x-webpubsub-metadata-id", &id));
+        let sends =
+            [0, 1, 2].map(|n| send(&nodes[n], n, &id).header("x-webpubsub-metadata-id", &id));
         for requests in [transactions, sends] {
-            let responses = futures_util::future::join_all(requests.iter().map(HttpRequest::send)).await;
-            assert!(responses.iter().all(|response| response.status == 202), "{responses:?}");
+            let responses =
+                futures_util::future::join_all(requests.iter().map(HttpRequest::send)).await;
+            assert!(
+                responses.iter().all(|response| response.status == 202),
+                "{responses:?}"
+            );
             assert_eq!(
-                responses.iter().filter(|response| response.has_header("x-oncewire-duplicate")).count(),
+                responses
+                    .iter()
+                    .filter(|response| response.has_header("x-oncewire-duplicate"))
+                    .count(),
                 2
             );
         }
         expected.extend([format!("{id}a"), format!("{id}b"), id]);
     }
-    assert_eq!(send(&nodes[2], 0, "other").header("x-webpubsub-metadata-id", "0").send().await.status, 409);
+    assert_eq!(
+        send(&nodes[2], 0, "other")
+            .header("x-webpubsub-metadata-id", "0")
+            .send()
+            .await
+            .status,
+        409
+    );
     for client in [&mut ann, &mut bob] {
         assert_eq!(
-            Vec::from_iter(client.drain().await.into_iter().map(|mut message| message["data"].take())),
+            Vec::from_iter(
+                client
+                    .drain()
+                    .await
+                    .into_iter()
+                    .map(|mut message| message["data"].take())
+            ),
             expected
         );
     }
@@ -196,5 +270,10 @@ async fn three_gateways_publish_transactions_and_message_ids_once_and_agree_on_t
         &["hub chat: balanced", "suppressed: 40", "waiting: 10"],
     )
     .await;
-    expect_output(&mut cluster.command(&["audit", "--hub", "nobody"]), 2, &["no hub nobody"]).await;
+    expect_output(
+        &mut cluster.command(&["audit", "--hub", "nobody"]),
+        2,
+        &["no hub nobody"],
+    )
+    .await;
 }

@@ -24,7 +24,11 @@ pub struct ConfigFile {
 
 impl ConfigFile {
     pub fn in_cluster(cluster: &Cluster, name: &'static str) -> Self {
-        Self { file: NamedTempFile::new().unwrap(), base: cluster.settings(), name }
+        Self {
+            file: NamedTempFile::new().unwrap(),
+            base: cluster.settings(),
+            name,
+        }
     }
 
     pub fn on_disk(directory: &TempDir) -> Self {
@@ -32,7 +36,11 @@ impl ConfigFile {
         let base = format!(
             "data_dir = {path:?}\nlisten = '127.0.0.1:0'\naccess_key = '{ACCESS_KEY}'\nmetrics = true\n"
         );
-        Self { file: NamedTempFile::new().unwrap(), base, name: "" }
+        Self {
+            file: NamedTempFile::new().unwrap(),
+            base,
+            name: "",
+        }
     }
 
     fn write(&self, settings: &str) {
@@ -43,7 +51,11 @@ impl ConfigFile {
     pub fn serve(&self, binary: &str, settings: &str) -> Command {
         self.write(settings);
         let mut command = Command::new(binary);
-        command.arg("serve").arg("--config").arg(self.file.path()).env("ONCEWIRE_NODE_NAME", self.name);
+        command
+            .arg("serve")
+            .arg("--config")
+            .arg(self.file.path())
+            .env("ONCEWIRE_NODE_NAME", self.name);
         command.kill_on_drop(true);
         command
     }
@@ -70,9 +82,14 @@ impl ConfigFile {
 
 /// Sends the message with this id over REST, and returns true if it was a duplicate.
 async fn is_duplicate(node: &Node, id: &str) -> bool {
-    let request =
-        node.rest_request("POST", "groups/nobody/:send").header("x-webpubsub-metadata-message-id", id);
-    let response = request.header("content-type", "text/plain").body("hi").send().await;
+    let request = node
+        .rest_request("POST", "groups/nobody/:send")
+        .header("x-webpubsub-metadata-message-id", id);
+    let response = request
+        .header("content-type", "text/plain")
+        .body("hi")
+        .send()
+        .await;
     assert_eq!(response.status, 202);
     response.has_header("x-oncewire-duplicate")
 }
@@ -97,20 +114,45 @@ async fn a_single_gateway_with_a_stale_file_keeps_its_ids_until_an_operator_conf
     assert!(!is_duplicate(&node, "1").await, "the send creates the hub");
     node.kill().await;
 
-    let node = Node::start(file.serve(env!("CARGO_BIN_EXE_oncewire"), "").arg("--retry-guard")).await;
+    let node = Node::start(
+        file.serve(env!("CARGO_BIN_EXE_oncewire"), "")
+            .arg("--retry-guard"),
+    )
+    .await;
     assert!(is_duplicate(&node, "1").await);
     node.wait_for_gauge("hub_rules_differ", 1).await;
     wait_for_log(&node, "confirm it with `oncewire rules apply`").await;
-    let changes =
-        ["retry_guard_seconds: 0 -> 10", "message-id -> (off)", "deletes all message ids (the hub has 1)"];
+    let changes = [
+        "retry_guard_seconds: 0 -> 10",
+        "message-id -> (off)",
+        "deletes all message ids (the hub has 1)",
+    ];
     expect_output(&mut file.rules_apply(&["--dry-run"]), 0, &changes).await;
-    expect_output(&mut file.rules_apply(&["--hub", "other"]), 1, &["there is no such hub"]).await;
+    expect_output(
+        &mut file.rules_apply(&["--hub", "other"]),
+        1,
+        &["there is no such hub"],
+    )
+    .await;
     assert!(is_duplicate(&node, "1").await);
 
-    expect_output(&mut file.rules_apply(&[]), 0, &[&changes[..], &["hub chat: changed"]].concat()).await;
+    expect_output(
+        &mut file.rules_apply(&[]),
+        0,
+        &[&changes[..], &["hub chat: changed"]].concat(),
+    )
+    .await;
     assert!(!is_duplicate(&node, "1").await);
-    wait_for_log(&node, r#"action="apply_rules" object="chat" details="retry_guard_seconds: 0 -> 10"#).await;
-    wait_for_log(&node, r#"rules changed hub=chat changes="retry_guard_seconds: 0 -> 10"#).await;
+    wait_for_log(
+        &node,
+        r#"action="apply_rules" object="chat" details="retry_guard_seconds: 0 -> 10"#,
+    )
+    .await;
+    wait_for_log(
+        &node,
+        r#"rules changed hub=chat changes="retry_guard_seconds: 0 -> 10"#,
+    )
+    .await;
     node.wait_for_gauge("hub_rules_differ", 0).await;
     node.stop().await;
 }
@@ -131,11 +173,19 @@ async fn an_operator_confirms_the_file_as_it_is_now_and_not_as_it_was_last_loade
 #[tokio::test]
 async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level() {
     let directory = TempDir::new().unwrap();
-    let (file, held_back) = (ConfigFile::on_disk(&directory), format!("{IDS}feature_level_max = 2"));
+    let (file, held_back) = (
+        ConfigFile::on_disk(&directory),
+        format!("{IDS}feature_level_max = 2"),
+    );
     let node = file.start(&held_back).await;
     assert!(!deduplicates(&node).await);
     wait_for_log(&node, "rules need feature level 3").await;
-    expect_output(&mut file.rules_apply(&[]), 1, &["hub chat: failed", "feature level"]).await;
+    expect_output(
+        &mut file.rules_apply(&[]),
+        1,
+        &["hub chat: failed", "feature level"],
+    )
+    .await;
     node.wait_for_gauge("hub_feature_level", 2).await;
 
     file.reload(&node, IDS);
@@ -151,7 +201,8 @@ async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level(
 #[ignore = "needs nats-server"]
 async fn new_rules_start_at_the_end_of_a_rolling_restart_and_not_with_a_new_leader() {
     let cluster = Cluster::start();
-    let [file_a, file_b, file_c] = ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
+    let [file_a, file_b, file_c] =
+        ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
     // The gateways lead in the order in which they join the hub.
     let a = file_a.start("").await;
     let _ann = a.reliable("ann").await;
@@ -180,7 +231,8 @@ async fn new_rules_start_at_the_end_of_a_rolling_restart_and_not_with_a_new_lead
 #[ignore = "needs nats-server"]
 async fn leaders_with_stale_files_keep_the_ids_until_an_operator_confirms() {
     let cluster = Cluster::start();
-    let [file_a, file_b, file_c] = ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
+    let [file_a, file_b, file_c] =
+        ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
     let (a, b, c) = tokio::join!(file_a.start(IDS), file_b.start(GUARD), file_c.start(ADMIN));
     for node in [&a, &b, &c] {
         assert_eq!(is_duplicate(node, "1").await, !std::ptr::eq(node, &a));
@@ -193,20 +245,44 @@ async fn leaders_with_stale_files_keep_the_ids_until_an_operator_confirms() {
     b.wait_for_gauge("hub_leader", 1).await;
     b.wait_for_gauge("hub_rules_differ", 1).await;
     wait_for_log(&a, "the change deletes message ids").await;
-    let problem =
-        ["gateway b, in hub chat: message_id_metadata: message-id -> (off)", "`oncewire rules apply`"];
+    let problem = [
+        "gateway b, in hub chat: message_id_metadata: message-id -> (off)",
+        "`oncewire rules apply`",
+    ];
     expect_output(&mut cluster.command(&["cluster", "status"]), 1, &problem).await;
     assert!(is_duplicate(&a, "1").await && is_duplicate(&b, "1").await);
 
     let log = c.log();
-    let address = log.split("the admin API address=").nth(1).unwrap().split_whitespace().next().unwrap();
+    let address = log
+        .split("the admin API address=")
+        .nth(1)
+        .unwrap()
+        .split_whitespace()
+        .next()
+        .unwrap();
     let apply = || file_c.rules_apply(&["--url", &format!("http://{address}")]);
-    expect_output(apply().env("ONCEWIRE_ADMIN_KEY", "x".repeat(32)), 2, &["admin key is missing or wrong"])
-        .await;
+    expect_output(
+        apply().env("ONCEWIRE_ADMIN_KEY", "x".repeat(32)),
+        2,
+        &["admin key is missing or wrong"],
+    )
+    .await;
     expect_output(apply().arg("--dry-run"), 0, &["hub chat: would change"]).await;
     assert!(is_duplicate(&c, "1").await);
-    expect_output(&mut apply(), 0, &["hub chat: changed", "deletes all message ids (the hub has 1)"]).await;
-    wait_for_log(&c, r#"caller="key:admin" address=127.0.0.1 action="apply_rules" object="chat""#).await;
+    expect_output(
+        &mut apply(),
+        0,
+        &[
+            "hub chat: changed",
+            "deletes all message ids (the hub has 1)",
+        ],
+    )
+    .await;
+    wait_for_log(
+        &c,
+        r#"caller="key:admin" address=127.0.0.1 action="apply_rules" object="chat""#,
+    )
+    .await;
     b.wait_for_gauge("hub_rules_differ", 0).await;
     assert!(!deduplicates(&b).await);
 }
@@ -215,7 +291,8 @@ async fn leaders_with_stale_files_keep_the_ids_until_an_operator_confirms() {
 #[ignore = "needs nats-server"]
 async fn a_gateway_that_has_not_joined_a_new_hub_holds_back_its_level() {
     let cluster = Cluster::start();
-    let [file_a, file_b, file_c] = ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
+    let [file_a, file_b, file_c] =
+        ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
     let c = file_c.start(&format!("{IDS}feature_level_max = 2")).await;
     let (a, b) = tokio::join!(file_a.start(IDS), file_b.start(IDS));
     assert!(!deduplicates(&a).await && !deduplicates(&b).await);

@@ -17,26 +17,49 @@ use crate::support::*;
 
 async fn engine_in_this_process(cluster: &Cluster, checkpoints: CheckpointConfig) -> Engine {
     let config = Arc::new(cluster.config());
-    let store = Arc::new(NatsStore::connect(nats_settings(&config), BootId(1)).await.unwrap());
-    let options = EngineOptions { checkpoint_config: checkpoints, ..EngineOptions::default() };
+    let store = Arc::new(
+        NatsStore::connect(nats_settings(&config), BootId(1))
+            .await
+            .unwrap(),
+    );
+    let options = EngineOptions {
+        checkpoint_config: checkpoints,
+        ..EngineOptions::default()
+    };
     Engine::with_options(config, store, BootId(1), options)
 }
 
 fn hub_stream(cluster: &Cluster) -> Value {
-    cluster.nats.request("$JS.API.STREAM.INFO.OW_H_chat", "").unwrap()
+    cluster
+        .nats
+        .request("$JS.API.STREAM.INFO.OW_H_chat", "")
+        .unwrap()
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn unsafely_configured_nats_servers_are_refused_with_advice() {
     for (server, replicas, said) in [
-        ("max_payload: 1MB", "1", "max_payload of 1048576 bytes: raise it"),
+        (
+            "max_payload: 1MB",
+            "1",
+            "max_payload of 1048576 bytes: raise it",
+        ),
         ("jetstream {}", "1", "set `sync_interval: always`"),
         ("", "3", "run three NATS servers"),
-        ("authorization { user: ann, password: hush }", "1", "nats_password"),
+        (
+            "authorization { user: ann, password: hush }",
+            "1",
+            "nats_password",
+        ),
     ] {
         let cluster = Cluster::on(Nats::start_with(1, server).unwrap(), "");
-        expect_output(cluster.serve("a").args(["--nats-replicas", replicas]), 2, &[said]).await;
+        expect_output(
+            cluster.serve("a").args(["--nats-replicas", replicas]),
+            2,
+            &[said],
+        )
+        .await;
     }
 }
 
@@ -48,7 +71,12 @@ async fn a_server_that_is_too_old_is_refused() {
     let url = format!("http://{}", listener.local_addr().unwrap());
     let monitor = async || r#"{"server_name": "old", "version": "2.9.10", "max_payload": 8388608}"#;
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(monitor)).into_future());
-    expect_output(cluster.serve("a").args(["--nats-monitor-url", &url]), 2, &["upgrade it to 2.15"]).await;
+    expect_output(
+        cluster.serve("a").args(["--nats-monitor-url", &url]),
+        2,
+        &["upgrade it to 2.15"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -58,8 +86,13 @@ async fn a_gateway_logs_in_and_keeps_the_password_out_of_its_log() {
         Nats::start_with(1, "authorization { user: ann, password: hush }").unwrap(),
         "nats_user = 'ann'",
     );
-    let a =
-        Node::start(cluster.serve("a").env("ONCEWIRE_NATS_PASSWORD", "hush").args(["--log", "trace"])).await;
+    let a = Node::start(
+        cluster
+            .serve("a")
+            .env("ONCEWIRE_NATS_PASSWORD", "hush")
+            .args(["--log", "trace"]),
+    )
+    .await;
     wait_until(async || a.log().contains("joined the cluster")).await;
     assert!(!a.log().contains("hush"));
 }
@@ -71,10 +104,18 @@ async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() 
     let a = cluster.node("a").await;
     // Make sure that a is clearly the older gateway.
     wait_until(async || {
-        let metrics =
-            String::from_utf8(HttpRequest::new(a.address, "GET", "/metrics").send().await.body).unwrap();
-        metrics.lines().find_map(|line| line.strip_prefix("oncewire_heartbeats_total ")?.parse::<u64>().ok())
-            >= Some(3)
+        let metrics = String::from_utf8(
+            HttpRequest::new(a.address, "GET", "/metrics")
+                .send()
+                .await
+                .body,
+        )
+        .unwrap();
+        metrics.lines().find_map(|line| {
+            line.strip_prefix("oncewire_heartbeats_total ")?
+                .parse::<u64>()
+                .ok()
+        }) >= Some(3)
     })
     .await;
     let said = ["a gateway named a is running", "--node-name"];
@@ -92,13 +133,26 @@ async fn a_gateway_that_can_not_read_the_log_does_not_start() {
     a.reliable("ann").await;
     a.stop().await;
     // A record batch: format, batcher id, number 1, no predecessor, and one record with only a version byte.
-    let group =
-        [&[1][..], &[7; 16], &1u64.to_le_bytes(), &[0; 8], &1u32.to_le_bytes(), &[RECORD_VERSION + 1]]
-            .concat();
+    let group = [
+        &[1][..],
+        &[7; 16],
+        &1u64.to_le_bytes(),
+        &[0; 8],
+        &1u32.to_le_bytes(),
+        &[RECORD_VERSION + 1],
+    ]
+    .concat();
     let subject = hub_stream(&cluster)["config"]["subjects"][0].take();
-    cluster.nats.request(subject.as_str().unwrap(), str::from_utf8(&group).unwrap()).unwrap();
-    expect_output(&mut cluster.serve("a"), 2, &["newer gateways have written to the hub chat", "upgrade it"])
-        .await;
+    cluster
+        .nats
+        .request(subject.as_str().unwrap(), str::from_utf8(&group).unwrap())
+        .unwrap();
+    expect_output(
+        &mut cluster.serve("a"),
+        2,
+        &["newer gateways have written to the hub chat", "upgrade it"],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,7 +162,10 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
     let a = cluster.node("a").await;
     let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await.identity());
     ann.request_ok(publish_no_echo(1, "kept")).await;
-    let (published, identity) = (hub_stream(&cluster)["state"]["last_seq"].as_u64(), ann.identity());
+    let (published, identity) = (
+        hub_stream(&cluster)["state"]["last_seq"].as_u64(),
+        ann.identity(),
+    );
     drop(ann);
     a.stop().await;
 
@@ -122,18 +179,34 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
     };
     let leader = engine_in_this_process(&cluster, often).await;
     tokio::spawn(leader.clone().run_cluster_task(0, || "ready"));
-    let hub = with_timeout(leader.get_or_create_hub(&HubName::new(HUB).unwrap())).await.unwrap();
+    let hub = with_timeout(leader.get_or_create_hub(&HubName::new(HUB).unwrap()))
+        .await
+        .unwrap();
     wait_until(async || {
         let selection = Selection::unfiltered(Audience::User(UserId::new("nobody")));
-        hub.execute(Action::Remove { selection, groups: Vec::new() }, None).await.unwrap();
+        hub.execute(
+            Action::Remove {
+                selection,
+                groups: Vec::new(),
+            },
+            None,
+        )
+        .await
+        .unwrap();
         hub_stream(&cluster)["state"]["first_seq"].as_u64() > published
     })
     .await;
     leader.close().await.unwrap();
 
     let b = cluster.node("b").await;
-    b.recover(&identity).await.request_refused(publish_no_echo(1, "kept"), "Duplicate").await;
-    assert_eq!(b.recover(&bob).await.drain().await, [message(1, "room", "ann", "kept")]);
+    b.recover(&identity)
+        .await
+        .request_refused(publish_no_echo(1, "kept"), "Duplicate")
+        .await;
+    assert_eq!(
+        b.recover(&bob).await.drain().await,
+        [message(1, "room", "ann", "kept")]
+    );
 }
 
 #[tokio::test]
@@ -141,14 +214,28 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
 async fn settings_incompatible_with_nats_are_refused_before_connecting() {
     let nats = "--store nats --nats-url nats://127.0.0.1:1";
     for (arguments, said) in [
-        (format!("serve {nats} --nats-replicas 1"), "--allow-single-replica"),
+        (
+            format!("serve {nats} --nats-replicas 1"),
+            "--allow-single-replica",
+        ),
         (format!("serve {nats}"), "--allow-unchecked-sync"),
-        (format!("serve {nats},nats://127.0.0.1:2 --nats-monitor-url http://127.0.0.1:3"), "of every server"),
-        (format!("serve {nats} --durability os"), "durability is not supported by the nats store"),
+        (
+            format!("serve {nats},nats://127.0.0.1:2 --nats-monitor-url http://127.0.0.1:3"),
+            "of every server",
+        ),
+        (
+            format!("serve {nats} --durability os"),
+            "durability is not supported by the nats store",
+        ),
         ("dev --store nats".to_owned(), "use serve --store nats"),
     ] {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-        expect_output(command.args(arguments.split(' ')).kill_on_drop(true), 2, &[said]).await;
+        expect_output(
+            command.args(arguments.split(' ')).kill_on_drop(true),
+            2,
+            &[said],
+        )
+        .await;
     }
 }
 
@@ -157,8 +244,14 @@ async fn settings_incompatible_with_nats_are_refused_before_connecting() {
 async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
     let cluster = Cluster::start();
     let secret = "a secret that is not kept in NATS at all";
-    let with_secret =
-        async |name| Node::start(cluster.serve(name).env("ONCEWIRE_RECONNECTION_SECRET", secret)).await;
+    let with_secret = async |name| {
+        Node::start(
+            cluster
+                .serve(name)
+                .env("ONCEWIRE_RECONNECTION_SECRET", secret),
+        )
+        .await
+    };
     let (a, b, without) = tokio::join!(with_secret("a"), with_secret("b"), cluster.node("c"));
     let ann = a.reliable("ann").await.identity();
     wait_until(async || without.log().contains("different reconnection secrets")).await;
@@ -168,11 +261,19 @@ async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
         "1008 would make the client give its session up"
     );
     wait_until(async || {
-        let status = cluster.command(&["cluster", "status"]).output().await.unwrap();
-        String::from_utf8_lossy(&status.stdout).contains("sessions can't move between (a, b) and (c)")
+        let status = cluster
+            .command(&["cluster", "status"])
+            .output()
+            .await
+            .unwrap();
+        String::from_utf8_lossy(&status.stdout)
+            .contains("sessions can't move between (a, b) and (c)")
     })
     .await;
-    b.recover(&ann).await.request_ok(publish_no_echo(1, "here")).await;
+    b.recover(&ann)
+        .await
+        .request_ok(publish_no_echo(1, "here"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,14 +291,24 @@ async fn a_start_that_came_too_late_is_retried() {
         a.stop().await;
         tokio::spawn(late.clone().run_cluster_task(0, || "ready"));
     });
-    assert_eq!(hub.unwrap().has_sessions(Audience::User(UserId::new("ann"))).await, Ok(true));
+    assert_eq!(
+        hub.unwrap()
+            .has_sessions(Audience::User(UserId::new("ann")))
+            .await,
+        Ok(true)
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn creating_a_token_needs_no_nats_password() {
     let cluster = Cluster::with("nats_user = 'ann'");
-    expect_output(&mut cluster.command(&["token", "--hub", "chat"]), 0, &["/client/hubs/chat"]).await;
+    expect_output(
+        &mut cluster.command(&["token", "--hub", "chat"]),
+        0,
+        &["/client/hubs/chat"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -210,9 +321,25 @@ async fn recoveries_for_nonexistent_hubs_do_not_exhaust_the_handshake_limit() {
     engine.get_or_create_hub(&known).await.unwrap();
     // No lookup completes until this task yields.
     let mut waiting = Vec::from_iter((0..64).map(|_| engine.hub_for_resume(&invented).boxed()));
-    assert!(waiting.iter_mut().all(|recovery| recovery.now_or_never().is_none()));
-    assert!(matches!(engine.hub_for_resume(&invented).now_or_never(), Some(Err(_))));
-    assert!(matches!(engine.hub_for_resume(&known).now_or_never(), Some(Ok(Some(_)))));
-    assert!(try_join_all(waiting).await.unwrap().iter().all(Option::is_none));
+    assert!(
+        waiting
+            .iter_mut()
+            .all(|recovery| recovery.now_or_never().is_none())
+    );
+    assert!(matches!(
+        engine.hub_for_resume(&invented).now_or_never(),
+        Some(Err(_))
+    ));
+    assert!(matches!(
+        engine.hub_for_resume(&known).now_or_never(),
+        Some(Ok(Some(_)))
+    ));
+    assert!(
+        try_join_all(waiting)
+            .await
+            .unwrap()
+            .iter()
+            .all(Option::is_none)
+    );
     assert!(matches!(engine.hub_for_resume(&invented).await, Ok(None)));
 }

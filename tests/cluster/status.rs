@@ -10,16 +10,27 @@ async fn the_status_shows_leaders_and_session_counts_and_its_exit_code_reports_p
     expect_output(&mut status(), 1, &["start a gateway first"]).await;
 
     let (a, b) = cluster.pair().await;
-    let sockets = (a.reliable("ann").await, b.reliable("bob").await, b.reliable("cy").await);
+    let sockets = (
+        a.reliable("ann").await,
+        b.reliable("bob").await,
+        b.reliable("cy").await,
+    );
     let version = env!("CARGO_PKG_VERSION");
-    let (first, second) =
-        (format!("a ready {version} 1 of 1 1 1 0 0"), format!("b ready {version} 0 of 1 2 2 0 0"));
+    let (first, second) = (
+        format!("a ready {version} 1 of 1 1 1 0 0"),
+        format!("b ready {version} 0 of 1 2 2 0 0"),
+    );
     wait_until(async || {
         let output = status().output().await.unwrap();
-        let words =
-            String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
+        let words = String::from_utf8(output.stdout)
+            .unwrap()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         output.status.success()
-            && [&first, &second, "OW_H_chat n0", "No problems found."].iter().all(|part| words.contains(part))
+            && [&first, &second, "OW_H_chat n0", "No problems found."]
+                .iter()
+                .all(|part| words.contains(part))
     })
     .await;
 

@@ -14,12 +14,25 @@ async fn a_message_is_one_trace_and_each_gateway_counts_its_own_part() {
     bob.expect(message(1, "room", "ann", "across")).await;
     bob.send(sequence_ack(1)).await;
 
-    collector.wait_for_chain(&["sequence ack", "deliver", "fold", "publish"]).await;
+    collector
+        .wait_for_chain(&["sequence ack", "deliver", "fold", "publish"])
+        .await;
     for (node, incoming, outgoing) in [(&a, 1, 0), (&b, 0, 1)] {
-        node.wait_for_line("/metrics", &format!("oncewire_messages_in_total {incoming}")).await;
-        node.wait_for_line("/metrics", &format!("oncewire_messages_out_total {outgoing}")).await;
-        node.wait_for_line("/metrics", r#"oncewire_clients{state="remote",subprotocol="json_reliable"} 1"#)
-            .await;
+        node.wait_for_line(
+            "/metrics",
+            &format!("oncewire_messages_in_total {incoming}"),
+        )
+        .await;
+        node.wait_for_line(
+            "/metrics",
+            &format!("oncewire_messages_out_total {outgoing}"),
+        )
+        .await;
+        node.wait_for_line(
+            "/metrics",
+            r#"oncewire_clients{state="remote",subprotocol="json_reliable"} 1"#,
+        )
+        .await;
         node.wait_for_gauge("hub_connected", 1).await;
     }
     assert_eq!(collector.spans_named("publish").len(), 1);

@@ -23,7 +23,8 @@ const WINDOW: usize = 8;
 const PADDING_BYTES: usize = 8_000;
 
 fn previous_binary() -> String {
-    std::env::var("ONCEWIRE_PREVIOUS_BINARY").expect("ONCEWIRE_PREVIOUS_BINARY names the previous release")
+    std::env::var("ONCEWIRE_PREVIOUS_BINARY")
+        .expect("ONCEWIRE_PREVIOUS_BINARY names the previous release")
 }
 
 /// The progress of the clients.
@@ -37,8 +38,13 @@ struct Load {
 impl Load {
     /// Runs `steps` under load, and checks that each client gets every message once and in order.
     #[expect(clippy::print_stdout, reason = "reports the size of a manual run")]
-    async fn run(&self, addresses: &[SocketAddr], steps: impl Future<Output = Vec<Node>>) -> Vec<Node> {
-        let clients = (0..CLIENTS).map(|index| self.run_client(index, addresses[index % addresses.len()]));
+    async fn run(
+        &self,
+        addresses: &[SocketAddr],
+        steps: impl Future<Output = Vec<Node>>,
+    ) -> Vec<Node> {
+        let clients =
+            (0..CLIENTS).map(|index| self.run_client(index, addresses[index % addresses.len()]));
         let steps = async {
             let nodes = steps.await;
             self.wait_for_progress().await;
@@ -47,7 +53,10 @@ impl Load {
         };
         let (received, nodes) = tokio::join!(join_all(clients), steps);
         assert_eq!(received, [self.acknowledged.get(); CLIENTS]);
-        println!("{} messages reached each of {CLIENTS} clients once and in order", self.acknowledged.get());
+        println!(
+            "{} messages reached each of {CLIENTS} clients once and in order",
+            self.acknowledged.get()
+        );
         nodes
     }
 
@@ -58,7 +67,8 @@ impl Load {
 
     /// Publishes numbered messages, the last of which says so. Returns the number of messages received.
     async fn run_client(&self, index: usize, address: SocketAddr) -> usize {
-        let connector = Connector::new(address).token(&Token::user(&format!("user{index}")).group("room"));
+        let connector =
+            Connector::new(address).token(&Token::user(&format!("user{index}")).group("room"));
         let mut driver = Driver::start(connector, ClientSettings::default());
         assert!(matches!(driver.next().await, Output::Connected { .. }));
         self.connected.set(self.connected.get() + 1);
@@ -68,10 +78,16 @@ impl Load {
         while ended < CLIENTS || in_flight > 0 {
             while in_flight < WINDOW && !has_sent_last {
                 has_sent_last = self.is_ending.get();
-                let text = format!("{index} {sent} {has_sent_last} {}", "x".repeat(PADDING_BYTES));
+                let text = format!(
+                    "{index} {sent} {has_sent_last} {}",
+                    "x".repeat(PADDING_BYTES)
+                );
                 let request = Upstream::SendToGroup {
                     group: GroupName::new("room").unwrap(),
-                    payload: Payload { kind: PayloadKind::Text, bytes: text.into() },
+                    payload: Payload {
+                        kind: PayloadKind::Text,
+                        bytes: text.into(),
+                    },
                     metadata: Metadata::default(),
                     ack_id: Some(driver.fresh_ack_id()),
                     no_echo: false,
@@ -81,14 +97,20 @@ impl Load {
                 (sent, in_flight) = (sent + 1, in_flight + 1);
             }
             match driver.next().await {
-                Output::Outcome { outcome: Outcome::Done | Outcome::Duplicate, .. } => {
+                Output::Outcome {
+                    outcome: Outcome::Done | Outcome::Duplicate,
+                    ..
+                } => {
                     in_flight -= 1;
                     self.acknowledged.set(self.acknowledged.get() + 1);
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 Output::Deliver { message, .. } => {
-                    let words =
-                        Vec::from_iter(std::str::from_utf8(&message.payload.bytes).unwrap().split(' '));
+                    let words = Vec::from_iter(
+                        std::str::from_utf8(&message.payload.bytes)
+                            .unwrap()
+                            .split(' '),
+                    );
                     let next = &mut received[words[0].parse::<usize>().unwrap()];
                     assert_eq!(words[1], next.to_string());
                     *next += 1;
@@ -115,30 +137,61 @@ impl Load {
 async fn manual_a_rolling_upgrade_loses_nothing_and_stops_no_old_gateway() {
     let (cluster, old, load) = (Cluster::start(), previous_binary(), Load::default());
     let files = ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
-    let mut nodes =
-        join_all(files.iter().map(async |file| Node::start(&mut file.serve(&old, "")).await)).await;
+    let mut nodes = join_all(
+        files
+            .iter()
+            .map(async |file| Node::start(&mut file.serve(&old, "")).await),
+    )
+    .await;
     let addresses = Vec::from_iter(nodes.iter().map(|node| node.address));
     // Gateway `a` is rolled back once.
-    let replacements = [(0, NEW, IDS), (1, NEW, IDS), (0, &old, ""), (2, NEW, IDS), (0, NEW, IDS)];
+    let replacements = [
+        (0, NEW, IDS),
+        (1, NEW, IDS),
+        (0, &old, ""),
+        (2, NEW, IDS),
+        (0, NEW, IDS),
+    ];
     let steps = async {
         for (step, (index, binary, settings)) in replacements.into_iter().enumerate() {
-            let node = load.replace(nodes.remove(index), &files[index], binary, settings).await;
+            let node = load
+                .replace(nodes.remove(index), &files[index], binary, settings)
+                .await;
             nodes.insert(index, node);
             // The gateway that has just started creates a hub, which all others must be able to join.
             for node in [&nodes[index]].into_iter().chain(&nodes) {
                 let connector = Connector::new(node.address).hub(&format!("new{step}"));
-                connector.token(&Token::user("ann")).offer(JSON).open().await.unwrap().read_connected().await;
+                connector
+                    .token(&Token::user("ann"))
+                    .offer(JSON)
+                    .open()
+                    .await
+                    .unwrap()
+                    .read_connected()
+                    .await;
             }
         }
         for node in &nodes {
-            node.wait_for_line("/metrics", r#"oncewire_hub_feature_level{hub="new0"} 3"#).await;
+            node.wait_for_line("/metrics", r#"oncewire_hub_feature_level{hub="new0"} 3"#)
+                .await;
             wait_until(async || deduplicates(node).await).await;
         }
         let late_file = ConfigFile::in_cluster(&cluster, "late");
-        expect_output(&mut late_file.serve(&old, ""), 2, &["newer gateways have written"]).await;
+        expect_output(
+            &mut late_file.serve(&old, ""),
+            2,
+            &["newer gateways have written"],
+        )
+        .await;
         nodes
     };
-    join_all(load.run(&addresses, steps).await.into_iter().map(Node::stop)).await;
+    join_all(
+        load.run(&addresses, steps)
+            .await
+            .into_iter()
+            .map(Node::stop),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -155,5 +208,11 @@ async fn manual_a_single_gateway_can_be_rolled_back_while_its_level_is_held() {
         assert!(deduplicates(&node).await);
         vec![node]
     };
-    join_all(load.run(&addresses, steps).await.into_iter().map(Node::stop)).await;
+    join_all(
+        load.run(&addresses, steps)
+            .await
+            .into_iter()
+            .map(Node::stop),
+    )
+    .await;
 }

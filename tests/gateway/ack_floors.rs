@@ -16,7 +16,10 @@ async fn start_with_small_outboxes() -> (CrashFixture, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");
     std::fs::write(&file, format!("outbox_messages_max = {OUTBOX_LIMIT}\n")).unwrap();
-    (CrashFixture::with(&["--config", file.to_str().unwrap()]).await, directory)
+    (
+        CrashFixture::with(&["--config", file.to_str().unwrap()]).await,
+        directory,
+    )
 }
 
 /// A subscriber, a publisher, and the number of messages published so far.
@@ -31,15 +34,24 @@ struct Pair {
 impl Pair {
     async fn open(fixture: &CrashFixture) -> Self {
         let (subscriber, publisher) = fixture.pair().await;
-        let (subscriber_identity, publisher_identity) = (subscriber.identity(), publisher.identity());
-        Self { subscriber, publisher, subscriber_identity, publisher_identity, published: 0 }
+        let (subscriber_identity, publisher_identity) =
+            (subscriber.identity(), publisher.identity());
+        Self {
+            subscriber,
+            publisher,
+            subscriber_identity,
+            publisher_identity,
+            published: 0,
+        }
     }
 
     /// Publishes `messages` messages and expects each to arrive.
     async fn publish_and_receive(&mut self, messages: u64) {
         for _ in 0..messages {
             self.published += 1;
-            self.publisher.request_ok(publish("g", self.published, &self.published.to_string())).await;
+            self.publisher
+                .request_ok(publish("g", self.published, &self.published.to_string()))
+                .await;
             let arrived = self.subscriber.read().await;
             assert_eq!(arrived, numbered(self.published));
         }
@@ -67,14 +79,29 @@ impl Pair {
 
     /// Stops the gateway gracefully, restarts it, and resumes both sessions.
     async fn restart_gracefully(self, fixture: &mut CrashFixture) -> Self {
-        let Self { subscriber, publisher, subscriber_identity, publisher_identity, published } = self;
-        let (stopped, (), ()) =
-            tokio::join!(fixture.gateway.stop(), subscriber.expect_close(1001), publisher.expect_close(1001));
+        let Self {
+            subscriber,
+            publisher,
+            subscriber_identity,
+            publisher_identity,
+            published,
+        } = self;
+        let (stopped, (), ()) = tokio::join!(
+            fixture.gateway.stop(),
+            subscriber.expect_close(1001),
+            publisher.expect_close(1001)
+        );
         stopped.unwrap();
         fixture.gateway.restart().await.unwrap();
         let subscriber = fixture.resume(&subscriber_identity).await;
         let publisher = fixture.resume(&publisher_identity).await;
-        Self { subscriber, publisher, subscriber_identity, publisher_identity, published }
+        Self {
+            subscriber,
+            publisher,
+            subscriber_identity,
+            publisher_identity,
+            published,
+        }
     }
 }
 
@@ -101,12 +128,18 @@ async fn acknowledged_messages_are_not_redelivered_after_sigterm() {
 #[tokio::test]
 async fn a_client_that_answers_the_close_of_a_stop_with_1000_gets_its_session_back() {
     let mut fixture = CrashFixture::start().await;
-    let Pair { mut subscriber, publisher, subscriber_identity, .. } = Pair::open(&fixture).await;
+    let Pair {
+        mut subscriber,
+        publisher,
+        subscriber_identity,
+        ..
+    } = Pair::open(&fixture).await;
     let answer = async {
         subscriber.expect_close_frame_unanswered(1001).await;
         subscriber.answer_close(1000).await;
     };
-    let (stopped, (), ()) = tokio::join!(fixture.gateway.stop(), answer, publisher.expect_close(1001));
+    let (stopped, (), ()) =
+        tokio::join!(fixture.gateway.stop(), answer, publisher.expect_close(1001));
     stopped.unwrap();
     fixture.gateway.restart().await.unwrap();
     fixture.resume(&subscriber_identity).await;
@@ -124,7 +157,10 @@ async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_ki
         // The last ack floors may not have reached the log.
         let again = pair.subscriber.drain().await;
         let all: Vec<_> = (1..=published).map(numbered).collect();
-        assert!(all.ends_with(&again) && again.len() as u64 <= OUTBOX_LIMIT, "{again:?}");
+        assert!(
+            all.ends_with(&again) && again.len() as u64 <= OUTBOX_LIMIT,
+            "{again:?}"
+        );
     }
     pair.publish_and_receive(1).await;
 }
@@ -139,7 +175,11 @@ async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_si
         let published = pair.published;
         pair = pair.restart_gracefully(&mut fixture).await;
         let again = pair.subscriber.drain().await;
-        assert_eq!(again, [numbered(published - 1), numbered(published)], "only the unacknowledged messages");
+        assert_eq!(
+            again,
+            [numbered(published - 1), numbered(published)],
+            "only the unacknowledged messages"
+        );
         pair.acknowledge_all().await;
     }
 }

@@ -14,8 +14,12 @@ async fn the_second_of_two_equal_requests_is_a_duplicate_and_receivers_get_one_m
         let mut subscriber = gateway.reliable("s").await;
         subscriber.request_ok(join("g", 1)).await;
         publisher.request_ok(publish("g", 5, "once")).await;
-        publisher.request_refused(publish("g", 5, "once"), "Duplicate").await;
-        publisher.request_refused(publish("g", 5, "once"), "Duplicate").await;
+        publisher
+            .request_refused(publish("g", 5, "once"), "Duplicate")
+            .await;
+        publisher
+            .request_refused(publish("g", 5, "once"), "Duplicate")
+            .await;
         assert_eq!(subscriber.drain().await, [message(1, "g", "p", "once")]);
     }
 }
@@ -26,23 +30,42 @@ async fn a_request_that_was_forbidden_is_executed_under_the_same_ack_id_once_per
     let mut publisher = gateway.session(RELIABLE, &Token::bare().named("p")).await;
     let mut subscriber = gateway.reliable("s").await;
     subscriber.request_ok(join("g", 1)).await;
-    publisher.request_refused(publish("g", 5, "hi"), "Forbidden").await;
+    publisher
+        .request_refused(publish("g", 5, "hi"), "Forbidden")
+        .await;
 
-    let hub = gateway.engine().get_or_create_hub(&HubName::new(HUB).unwrap()).await.unwrap();
+    let hub = gateway
+        .engine()
+        .get_or_create_hub(&HubName::new(HUB).unwrap())
+        .await
+        .unwrap();
     let connection_id = ConnectionId::new(&publisher.identity().connection_id);
     let group = GroupName::new("g").unwrap();
     let rule = |allow| {
         let (connection_id, group) = (connection_id.clone(), group.clone());
-        Action::ChangePermission { connection_id, permission: Permission::SendToGroup, group, allow }
+        Action::ChangePermission {
+            connection_id,
+            permission: Permission::SendToGroup,
+            group,
+            allow,
+        }
     };
     hub.execute(rule(true), None).await.unwrap();
     publisher.request_ok(publish("g", 5, "hi")).await;
-    publisher.request_refused(publish("g", 5, "hi"), "Duplicate").await;
-    publisher.request_refused(publish("other", 6, "hi"), "Forbidden").await;
+    publisher
+        .request_refused(publish("g", 5, "hi"), "Duplicate")
+        .await;
+    publisher
+        .request_refused(publish("other", 6, "hi"), "Forbidden")
+        .await;
 
     hub.execute(rule(false), None).await.unwrap();
-    publisher.request_refused(publish("g", 7, "no more"), "Forbidden").await;
-    publisher.request_refused(publish("g", 5, "hi"), "Duplicate").await;
+    publisher
+        .request_refused(publish("g", 7, "no more"), "Forbidden")
+        .await;
+    publisher
+        .request_refused(publish("g", 5, "hi"), "Duplicate")
+        .await;
     assert_eq!(subscriber.drain().await, [message(1, "g", "p", "hi")]);
 }
 
@@ -51,13 +74,25 @@ async fn grants_survive_a_recovery() {
     let gateway = Gateway::start().await;
     let publisher = gateway.session(RELIABLE, &Token::bare().named("p")).await;
     let identity = publisher.identity();
-    let hub = gateway.engine().get_or_create_hub(&HubName::new(HUB).unwrap()).await.unwrap();
+    let hub = gateway
+        .engine()
+        .get_or_create_hub(&HubName::new(HUB).unwrap())
+        .await
+        .unwrap();
     let connection_id = ConnectionId::new(&identity.connection_id);
     let group = GroupName::new("g").unwrap();
     let permission = Permission::JoinLeaveGroup;
-    hub.execute(Action::ChangePermission { connection_id, permission, group, allow: true }, None)
-        .await
-        .unwrap();
+    hub.execute(
+        Action::ChangePermission {
+            connection_id,
+            permission,
+            group,
+            allow: true,
+        },
+        None,
+    )
+    .await
+    .unwrap();
     publisher.cut();
     let mut publisher = gateway.recover(&identity).await;
     publisher.request_ok(join("g", 1)).await;
@@ -70,9 +105,15 @@ async fn an_ack_id_that_was_used_for_another_request_is_refused_and_nothing_is_e
     let gateway = Gateway::start().await;
     let mut socket = gateway.reliable("a").await;
     socket.request_ok(join("g", 5)).await;
-    socket.request_refused(leave("g", 5), "PayloadMismatch").await;
-    socket.request_refused(publish("g", 5, "no"), "PayloadMismatch").await;
-    socket.request_refused(join("h", 5), "PayloadMismatch").await;
+    socket
+        .request_refused(leave("g", 5), "PayloadMismatch")
+        .await;
+    socket
+        .request_refused(publish("g", 5, "no"), "PayloadMismatch")
+        .await;
+    socket
+        .request_refused(join("h", 5), "PayloadMismatch")
+        .await;
     socket.request_refused(join("g", 5), "Duplicate").await;
     socket.send(publish("g", 6, "still a member")).await;
     socket.expect(message(1, "g", "a", "still a member")).await;
@@ -107,7 +148,10 @@ async fn requests_that_differ_in_any_significant_field_are_not_duplicates() {
         )
         .await;
     let ack = socket.read().await;
-    assert_eq!(ack["error"]["name"], "Duplicate", "the same request, serialized differently: {ack}");
+    assert_eq!(
+        ack["error"]["name"], "Duplicate",
+        "the same request, serialized differently: {ack}"
+    );
 }
 
 #[tokio::test]
@@ -120,10 +164,15 @@ async fn ack_ids_are_remembered_over_a_recovery() {
     publisher.request_ok(publish("g", 5, "once")).await;
     publisher.cut();
     let mut publisher = gateway.recover(&identity).await;
-    publisher.request_refused(publish("g", 5, "once"), "Duplicate").await;
+    publisher
+        .request_refused(publish("g", 5, "once"), "Duplicate")
+        .await;
     publisher.request_ok(publish("g", 6, "two")).await;
     let heard = subscriber.drain().await;
-    assert_eq!(heard, [message(1, "g", "p", "once"), message(2, "g", "p", "two")]);
+    assert_eq!(
+        heard,
+        [message(1, "g", "p", "once"), message(2, "g", "p", "two")]
+    );
 }
 
 #[tokio::test]
@@ -140,14 +189,22 @@ async fn at_least_1000_ack_ids_are_remembered_in_any_order() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.reliable("a").await;
     let ids = || (0..1000_u64).map(|n| (n * 7919) % 1009 * 1_000_003);
-    socket.send_together(ids().map(|ack_id| publish("g", ack_id, "x"))).await;
+    socket
+        .send_together(ids().map(|ack_id| publish("g", ack_id, "x")))
+        .await;
     for ack_id in ids() {
         socket.expect(success(ack_id)).await;
     }
-    socket.send_together(ids().map(|ack_id| publish("g", ack_id, "x"))).await;
+    socket
+        .send_together(ids().map(|ack_id| publish("g", ack_id, "x")))
+        .await;
     for ack_id in ids() {
         let ack = socket.read().await;
-        assert_eq!((&ack["ackId"], &ack["error"]["name"]), (&json!(ack_id), &json!("Duplicate")), "{ack}");
+        assert_eq!(
+            (&ack["ackId"], &ack["error"]["name"]),
+            (&json!(ack_id), &json!("Duplicate")),
+            "{ack}"
+        );
     }
 }
 
@@ -158,7 +215,9 @@ async fn the_ack_id_window_drops_the_oldest() {
     for ack_id in 1..=11 {
         socket.request_ok(publish("g", ack_id, "x")).await;
     }
-    socket.request_refused(publish("g", 2, "x"), "Duplicate").await;
+    socket
+        .request_refused(publish("g", 2, "x"), "Duplicate")
+        .await;
     socket.request_ok(publish("g", 1, "x")).await;
 }
 
@@ -170,7 +229,9 @@ async fn a_duplicate_waits_for_its_original() {
     subscriber.request_ok(join("g", 1)).await;
     let mut publisher = gateway.reliable("p").await;
     store.pause();
-    publisher.send_together([publish("g", 5, "once"), publish("g", 5, "once")]).await;
+    publisher
+        .send_together([publish("g", 5, "once"), publish("g", 5, "once")])
+        .await;
     store.wait_for_paused_appends(1).await;
     publisher.send(publish("g", 5, "once")).await;
     publisher.send(json!({"type": "ping"})).await;
@@ -194,14 +255,22 @@ async fn another_request_under_the_ack_id_of_a_pending_one_is_refused() {
     publisher.send(publish("g", 5, "a")).await;
     store.wait_for_paused_appends(1).await;
     publisher.send(publish("g", 5, "b")).await;
-    publisher.send_together([publish("g", 6, "c"), publish("g", 6, "d")]).await;
+    publisher
+        .send_together([publish("g", 6, "c"), publish("g", 6, "d")])
+        .await;
     store.resume();
     for (ack_id, is_first) in [(5, true), (5, false), (6, true), (6, false)] {
         let ack = publisher.read().await;
         assert_eq!(ack["ackId"], ack_id, "{ack}");
         assert_eq!(ack["success"], is_first, "{ack}");
-        assert!(is_first || ack["error"]["name"] == "PayloadMismatch", "{ack}");
+        assert!(
+            is_first || ack["error"]["name"] == "PayloadMismatch",
+            "{ack}"
+        );
     }
     let heard = subscriber.drain().await;
-    assert_eq!(heard, [message(1, "g", "p", "a"), message(2, "g", "p", "c")]);
+    assert_eq!(
+        heard,
+        [message(1, "g", "p", "a"), message(2, "g", "p", "c")]
+    );
 }

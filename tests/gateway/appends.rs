@@ -8,12 +8,17 @@ use crate::support::*;
 
 async fn gateway() -> (Gateway, PausableStore) {
     let store = PausableStore::default();
-    (Gateway::with_store(Arc::new(store.clone()), |_| {}).await, store)
+    (
+        Gateway::with_store(Arc::new(store.clone()), |_| {}).await,
+        store,
+    )
 }
 
 /// Connects a publisher, and a subscriber of `g`.
 async fn connect_pair(gateway: &Gateway) -> (Socket, Socket) {
-    let subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let subscriber = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     (gateway.reliable("p").await, subscriber)
 }
 
@@ -39,7 +44,13 @@ async fn connected_is_not_sent_before_the_session_is_in_the_log() {
     let (gateway, store) = gateway().await;
     let _first = gateway.reliable("a").await;
     store.pause();
-    let opening = tokio::spawn(gateway.connector().token(&Token::user("b")).offer(RELIABLE).open());
+    let opening = tokio::spawn(
+        gateway
+            .connector()
+            .token(&Token::user("b"))
+            .offer(RELIABLE)
+            .open(),
+    );
     store.wait_for_paused_appends(1).await;
     wait_quiet_period().await;
     assert!(!opening.is_finished());
@@ -52,11 +63,18 @@ async fn a_publish_sent_before_the_failure_was_read_does_not_overtake_the_retry(
     let (gateway, store) = gateway().await;
     let (mut publisher, mut subscriber) = connect_pair(&gateway).await;
     store.fail_next(Failure::Definite);
-    publisher.request_refused(publish("g", 1, "one"), "InternalServerError").await;
-    publisher.request_refused(publish("g", 2, "two"), "InternalServerError").await;
+    publisher
+        .request_refused(publish("g", 1, "one"), "InternalServerError")
+        .await;
+    publisher
+        .request_refused(publish("g", 2, "two"), "InternalServerError")
+        .await;
     publisher.request_ok(publish("g", 1, "one")).await;
     publisher.request_ok(publish("g", 2, "two")).await;
-    assert_eq!(subscriber.drain().await, [message(1, "g", "p", "one"), message(2, "g", "p", "two")]);
+    assert_eq!(
+        subscriber.drain().await,
+        [message(1, "g", "p", "one"), message(2, "g", "p", "two")]
+    );
 }
 
 #[tokio::test]
@@ -64,11 +82,15 @@ async fn a_definite_failure_is_answered_and_the_same_ack_id_succeeds_later() {
     let (gateway, store) = gateway().await;
     let (mut publisher, mut subscriber) = connect_pair(&gateway).await;
     store.fail_next(Failure::Definite);
-    publisher.request_refused(publish("g", 1, "once"), "InternalServerError").await;
+    publisher
+        .request_refused(publish("g", 1, "once"), "InternalServerError")
+        .await;
     let failed: Vec<_> = gateway.engine().counters().appends_failed.iter().collect();
     assert_eq!(failed, [("definite", 1), ("indefinite", 0)]);
     publisher.request_ok(publish("g", 1, "once")).await;
-    publisher.request_refused(publish("g", 1, "once"), "Duplicate").await;
+    publisher
+        .request_refused(publish("g", 1, "once"), "Duplicate")
+        .await;
     assert_eq!(subscriber.drain().await, [message(1, "g", "p", "once")]);
 }
 
@@ -79,14 +101,24 @@ async fn an_indefinite_failure_is_retried_by_the_gateway_and_there_is_one_copy()
         let (mut publisher, mut subscriber) = connect_pair(&gateway).await;
         store.fail_next(failure);
         publisher.request_ok(publish("g", 1, "once")).await;
-        publisher.request_refused(publish("g", 1, "once"), "Duplicate").await;
-        assert_eq!(subscriber.drain().await, [message(1, "g", "p", "once")], "{failure:?}");
+        publisher
+            .request_refused(publish("g", 1, "once"), "Duplicate")
+            .await;
+        assert_eq!(
+            subscriber.drain().await,
+            [message(1, "g", "p", "once")],
+            "{failure:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_client_that_sends_again_while_the_outcome_is_unknown_makes_no_second_copy() {
-    for failure in [Failure::IndefiniteStored, Failure::IndefiniteLost, Failure::Definite] {
+    for failure in [
+        Failure::IndefiniteStored,
+        Failure::IndefiniteLost,
+        Failure::Definite,
+    ] {
         let (gateway, store) = gateway().await;
         let (mut publisher, mut subscriber) = connect_pair(&gateway).await;
         let identity = publisher.identity();
@@ -105,7 +137,11 @@ async fn a_client_that_sends_again_while_the_outcome_is_unknown_makes_no_second_
         let is_executed =
             |ack: &serde_json::Value| ack["success"] == true || ack["error"]["name"] == "Duplicate";
         assert!(answers.iter().any(is_executed), "{failure:?}: {answers:?}");
-        assert_eq!(subscriber.drain().await, [message(1, "g", "p", "once")], "{failure:?}");
+        assert_eq!(
+            subscriber.drain().await,
+            [message(1, "g", "p", "once")],
+            "{failure:?}"
+        );
     }
 }
 
@@ -117,11 +153,15 @@ async fn requests_after_a_failed_one_keep_their_order() {
     store.fail_next(Failure::IndefiniteLost);
     publisher.send(publish("g", 1, "1")).await;
     store.wait_for_paused_appends(1).await;
-    publisher.send_together((2..=10).map(|n| publish("g", n, &n.to_string()))).await;
+    publisher
+        .send_together((2..=10).map(|n| publish("g", n, &n.to_string())))
+        .await;
     store.resume();
     for n in 1..=10 {
         publisher.expect(success(n)).await;
-        subscriber.expect(message(n, "g", "p", &n.to_string())).await;
+        subscriber
+            .expect(message(n, "g", "p", &n.to_string()))
+            .await;
     }
 }
 
@@ -130,7 +170,15 @@ async fn a_socket_whose_session_can_not_be_stored_is_asked_to_retry() {
     let (gateway, store) = gateway().await;
     let _first = gateway.reliable("a").await;
     store.fail_next(Failure::Definite);
-    assert_eq!(gateway.connector().token(&Token::user("b")).offer(RELIABLE).status().await, 503);
+    assert_eq!(
+        gateway
+            .connector()
+            .token(&Token::user("b"))
+            .offer(RELIABLE)
+            .status()
+            .await,
+        503
+    );
     gateway.reliable("b").await.request_ok(join("g", 1)).await;
 }
 
@@ -196,7 +244,10 @@ async fn a_client_that_goes_away_while_its_session_is_being_stored_leaves_nothin
     let (gateway, store) = gateway().await;
     let mut publisher = gateway.reliable("p").await;
     store.pause();
-    let connector = gateway.connector().token(&Token::user("gone").group("g")).offer(RELIABLE);
+    let connector = gateway
+        .connector()
+        .token(&Token::user("gone").group("g"))
+        .offer(RELIABLE);
     let opening = tokio::spawn(connector.open());
     store.wait_for_paused_appends(1).await;
     opening.abort();

@@ -17,7 +17,10 @@ fn group() -> GroupName {
 fn text(ack_id: AckId, text: &str) -> Upstream {
     Upstream::SendToGroup {
         group: group(),
-        payload: Payload { kind: PayloadKind::Text, bytes: text.to_owned().into() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: text.to_owned().into(),
+        },
         metadata: Metadata::default(),
         ack_id: Some(ack_id),
         no_echo: false,
@@ -26,14 +29,28 @@ fn text(ack_id: AckId, text: &str) -> Upstream {
 }
 
 /// Connects a client through the proxy and joins it to `g`.
-async fn member(connector: Connector, proxy: &Proxy, user: &str, settings: ClientSettings) -> Driver {
+async fn member(
+    connector: Connector,
+    proxy: &Proxy,
+    user: &str,
+    settings: ClientSettings,
+) -> Driver {
     let connector = connector.token(&Token::user(user)).via(proxy.address());
     let mut driver = Driver::start(connector, settings);
     let ack_id = driver.fresh_ack_id();
-    driver.request(Upstream::JoinGroup { group: group(), ack_id: Some(ack_id), rewind: None }).unwrap();
+    driver
+        .request(Upstream::JoinGroup {
+            group: group(),
+            ack_id: Some(ack_id),
+            rewind: None,
+        })
+        .unwrap();
     loop {
         match driver.next().await {
-            Output::Outcome { outcome: Outcome::Done | Outcome::Duplicate, .. } => return driver,
+            Output::Outcome {
+                outcome: Outcome::Done | Outcome::Duplicate,
+                ..
+            } => return driver,
             Output::Connected { .. } | Output::Recovered => {}
             other => panic!("{other:?}"),
         }
@@ -41,12 +58,21 @@ async fn member(connector: Connector, proxy: &Proxy, user: &str, settings: Clien
 }
 
 async fn proxy(gateway: SocketAddr) -> Proxy {
-    Proxy::start("127.0.0.1:0".parse().unwrap(), gateway).await.unwrap()
+    Proxy::start("127.0.0.1:0".parse().unwrap(), gateway)
+        .await
+        .unwrap()
 }
 
 async fn exactly_once_without_tls(settings: ClientSettings, messages: u64, seed: u64) {
     let gateway = Gateway::start().await;
-    exactly_once(gateway.connector(), gateway.address(), settings, messages, seed).await;
+    exactly_once(
+        gateway.connector(),
+        gateway.address(),
+        settings,
+        messages,
+        seed,
+    )
+    .await;
 }
 
 /// Publishes `messages` while both connections are repeatedly cut. Each must arrive once and in order.
@@ -59,7 +85,11 @@ async fn exactly_once(
 ) {
     let (to_publisher, to_subscriber) = (proxy(gateway).await, proxy(gateway).await);
     // This tests delivery, not the length of the retry delays.
-    let settings = ClientSettings { connect_retry_ms: 20, recovery_window_ms: 600_000, ..settings };
+    let settings = ClientSettings {
+        connect_retry_ms: 20,
+        recovery_window_ms: 600_000,
+        ..settings
+    };
     let mut publisher = member(connector.clone(), &to_publisher, "p", settings.clone()).await;
     let mut subscriber = member(connector, &to_subscriber, "s", settings).await;
     let faults = |seed| RandomFaults {
@@ -83,11 +113,16 @@ async fn exactly_once(
             while publisher.client().pending_requests() < 20
                 && let Some(ack_id) = unsent.next()
             {
-                publisher.request(text(ack_id, &(ack_id - first).to_string())).unwrap();
+                publisher
+                    .request(text(ack_id, &(ack_id - first).to_string()))
+                    .unwrap();
             }
             match publisher.next().await {
                 Output::Outcome { ack_id, outcome } => {
-                    assert!(matches!(outcome, Outcome::Done | Outcome::Duplicate), "{ack_id}: {outcome:?}");
+                    assert!(
+                        matches!(outcome, Outcome::Done | Outcome::Duplicate),
+                        "{ack_id}: {outcome:?}"
+                    );
                     assert_eq!(outcomes.insert(ack_id, outcome), None);
                 }
                 Output::Recovered | Output::Deliver { .. } => {}
@@ -110,8 +145,16 @@ async fn exactly_once(
         }
     };
     tokio::join!(publishing, subscribing);
-    assert!(to_publisher.report().faults > 5, "{:?}", to_publisher.report().faults);
-    assert!(to_subscriber.report().faults > 5, "{:?}", to_subscriber.report().faults);
+    assert!(
+        to_publisher.report().faults > 5,
+        "{:?}",
+        to_publisher.report().faults
+    );
+    assert!(
+        to_subscriber.report().faults > 5,
+        "{:?}",
+        to_subscriber.report().faults
+    );
 }
 
 #[tokio::test]
@@ -136,7 +179,10 @@ async fn messages_under_cuts_are_all_delivered_once_over_tls() {
 async fn a_client_opens_a_new_session_and_rejoins_its_groups_after_a_gateway_restart() {
     let gateway = Gateway::start().await;
     let proxy = proxy(gateway.address()).await;
-    let settings = ClientSettings { connect_retry_ms: 50, ..ClientSettings::default() };
+    let settings = ClientSettings {
+        connect_retry_ms: 50,
+        ..ClientSettings::default()
+    };
     let mut client = member(gateway.connector(), &proxy, "c", settings).await;
     gateway.shut_down().await;
     let gateway = Gateway::start().await;
@@ -157,8 +203,17 @@ async fn a_client_opens_a_new_session_and_rejoins_its_groups_after_a_gateway_res
     let ack_id = client.fresh_ack_id();
     client.request(text(ack_id, "again")).unwrap();
     match client.next().await {
-        Output::Deliver { message, sequence_id: Some(1) } => assert_eq!(message.payload.bytes, "again"),
+        Output::Deliver {
+            message,
+            sequence_id: Some(1),
+        } => assert_eq!(message.payload.bytes, "again"),
         other => panic!("{other:?}"),
     }
-    assert_eq!(client.next().await, Output::Outcome { ack_id, outcome: Outcome::Done });
+    assert_eq!(
+        client.next().await,
+        Output::Outcome {
+            ack_id,
+            outcome: Outcome::Done
+        }
+    );
 }

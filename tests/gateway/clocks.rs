@@ -41,8 +41,16 @@ impl FakeClockGateway {
         set_clock(directory.path(), offset);
         let data_dir = path("data").display().to_string();
         let config = path("config").display().to_string();
-        let arguments = ["--data-dir".to_owned(), data_dir, "--config".to_owned(), config].to_vec();
-        let gateway = oncewire_soak::Gateway::start(GatewayCommand { binary, arguments }).await.unwrap();
+        let arguments = [
+            "--data-dir".to_owned(),
+            data_dir,
+            "--config".to_owned(),
+            config,
+        ]
+        .to_vec();
+        let gateway = oncewire_soak::Gateway::start(GatewayCommand { binary, arguments })
+            .await
+            .unwrap();
         Self { gateway, directory }
     }
 
@@ -60,8 +68,12 @@ impl FakeClockGateway {
     }
 
     async fn reliable(&self, token: Token) -> Socket {
-        let token = token.key(oncewire_soak::ACCESS_KEY).claim("exp", json!(now_unix_seconds() + 1_000_000));
-        let connector = Connector::new(self.gateway.address()).token(&token).offer(RELIABLE);
+        let token = token
+            .key(oncewire_soak::ACCESS_KEY)
+            .claim("exp", json!(now_unix_seconds() + 1_000_000));
+        let connector = Connector::new(self.gateway.address())
+            .token(&token)
+            .offer(RELIABLE);
         let mut socket = connector.open().await.unwrap();
         socket.read_connected().await;
         socket
@@ -92,21 +104,31 @@ async fn a_wall_clock_that_jumps_under_a_running_gateway_moves_neither_retention
     let mut publisher = jumping.reliable(Token::user("p")).await;
     let identity = subscriber.identity();
     subscriber.cut();
-    publisher.request_ok(publish_with_ttl(1, "for five minutes", 300)).await;
+    publisher
+        .request_ok(publish_with_ttl(1, "for five minutes", 300))
+        .await;
     jumping.set_clock("+3h");
     for ack_id in 2..5 {
-        publisher.request_ok(publish("g", ack_id, "after the jump")).await;
+        publisher
+            .request_ok(publish("g", ack_id, "after the jump"))
+            .await;
     }
     // Neither the session nor the message has expired.
     let mut subscriber = jumping.resume(&identity).await;
-    subscriber.expect(message(1, "g", "p", "for five minutes")).await;
+    subscriber
+        .expect(message(1, "g", "p", "for five minutes"))
+        .await;
     for sequence_id in 2..5 {
-        subscriber.expect(message(sequence_id, "g", "p", "after the jump")).await;
+        subscriber
+            .expect(message(sequence_id, "g", "p", "after the jump"))
+            .await;
     }
     subscriber.send(sequence_ack(4)).await;
     subscriber.drain().await;
     subscriber.cut();
-    publisher.request_ok(publish_with_ttl(5, "for a second", 1)).await;
+    publisher
+        .request_ok(publish_with_ttl(5, "for a second", 1))
+        .await;
     jumping.set_clock("-3h");
     tokio::time::sleep(PAST_TTL).await;
     publisher.request_ok(publish("g", 6, "for ever")).await;
@@ -122,11 +144,17 @@ async fn a_wall_clock_that_was_ahead_at_one_start_does_not_freeze_time_after_the
     let mut publisher = jumping.reliable(Token::user("p").group("g")).await;
     let identity = publisher.identity();
     publisher.send(publish("g", 1, "from the future")).await;
-    publisher.expect(message(1, "g", "p", "from the future")).await;
+    publisher
+        .expect(message(1, "g", "p", "from the future"))
+        .await;
     publisher.expect(success(1)).await;
     jumping.set_clock("+0");
     jumping.crash().await;
-    let warnings = |log: String| log.lines().filter(|line| line.contains("is behind")).count();
+    let warnings = |log: String| {
+        log.lines()
+            .filter(|line| line.contains("is behind"))
+            .count()
+    };
     assert_eq!(warnings(jumping.log()), 1, "{}", jumping.log());
     // If retention used the wall clock, the session would be kept for three hours.
     with_timeout(async {
@@ -147,7 +175,12 @@ async fn a_wall_clock_that_was_ahead_at_one_start_does_not_freeze_time_after_the
     drop(subscriber);
     publisher.request_ok(publish("g", 1, "now")).await;
     jumping.crash().await;
-    assert_eq!(warnings(jumping.log()), 2, "one for each start: {}", jumping.log());
+    assert_eq!(
+        warnings(jumping.log()),
+        2,
+        "one for each start: {}",
+        jumping.log()
+    );
 }
 
 #[tokio::test]
@@ -158,7 +191,9 @@ async fn a_message_does_not_outlive_its_ttl_because_the_clock_was_ahead_when_it_
     let mut publisher = jumping.reliable(Token::user("p")).await;
     let (to_subscriber, to_publisher) = (subscriber.identity(), publisher.identity());
     subscriber.cut();
-    publisher.request_ok(publish_with_ttl(1, "for a second", 1)).await;
+    publisher
+        .request_ok(publish_with_ttl(1, "for a second", 1))
+        .await;
     publisher.request_ok(publish("g", 2, "for ever")).await;
     jumping.set_clock("+0");
     jumping.crash().await;

@@ -6,7 +6,9 @@ use crate::support::*;
 
 /// A reliable member of `g` with one unacknowledged message.
 async fn member_with_unacked_message(gateway: &Gateway) -> Socket {
-    let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let mut subscriber = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     publisher.request_ok(publish("g", 1, "1")).await;
     subscriber.expect(message(1, "g", "p", "1")).await;
@@ -14,7 +16,11 @@ async fn member_with_unacked_message(gateway: &Gateway) -> Socket {
 }
 
 async fn expect_recoverable(gateway: &Gateway, identity: &Identity) {
-    gateway.recover(identity).await.expect(message(1, "g", "p", "1")).await;
+    gateway
+        .recover(identity)
+        .await
+        .expect(message(1, "g", "p", "1"))
+        .await;
 }
 
 #[tokio::test]
@@ -22,7 +28,10 @@ async fn a_client_that_closes_with_1000_can_not_recover() {
     let gateway = Gateway::start().await;
     let subscriber = member_with_unacked_message(&gateway).await;
     let identity = subscriber.identity();
-    assert_eq!(subscriber.close(1000).await, Event::Close(1000, String::new()));
+    assert_eq!(
+        subscriber.close(1000).await,
+        Event::Close(1000, String::new())
+    );
     gateway.expect_unrecoverable(&identity).await;
 }
 
@@ -31,7 +40,10 @@ async fn a_client_that_closes_without_a_code_can_recover() {
     let gateway = Gateway::start().await;
     let subscriber = member_with_unacked_message(&gateway).await;
     let identity = subscriber.identity();
-    assert_eq!(subscriber.close_without_code().await, Event::Close(1005, String::new()));
+    assert_eq!(
+        subscriber.close_without_code().await,
+        Event::Close(1005, String::new())
+    );
     expect_recoverable(&gateway, &identity).await;
 }
 
@@ -41,7 +53,10 @@ async fn every_other_disconnect_by_the_client_can_be_recovered() {
     for code in [1001, 1002, 1003, 1007, 1008, 1009, 1011, 3000, 4000, 4999] {
         let subscriber = member_with_unacked_message(&gateway).await;
         let identity = subscriber.identity();
-        assert_eq!(subscriber.close(code).await, Event::Close(code, String::new()));
+        assert_eq!(
+            subscriber.close(code).await,
+            Event::Close(code, String::new())
+        );
         expect_recoverable(&gateway, &identity).await;
     }
     let subscriber = member_with_unacked_message(&gateway).await;
@@ -83,7 +98,10 @@ async fn an_invalid_message_closes_with_1007_and_ends_the_session() {
         let identity = subscriber.identity();
         subscriber.send_text(text).await;
         let reason = subscriber.expect_close_reason(1007).await;
-        assert_eq!(reason, "The client message is not a valid JSON protocol message.", "{text}");
+        assert_eq!(
+            reason, "The client message is not a valid JSON protocol message.",
+            "{text}"
+        );
         gateway.expect_unrecoverable(&identity).await;
     }
 }
@@ -143,7 +161,11 @@ async fn requests_before_an_invalid_message_are_executed_and_later_ones_are_not(
     let mut socket = gateway.reliable("s").await;
     let identity = socket.identity();
     socket
-        .send_together([publish("g", 1, "before"), json!({"type": "nonsense"}), publish("g", 2, "after")])
+        .send_together([
+            publish("g", 1, "before"),
+            json!({"type": "nonsense"}),
+            publish("g", 2, "after"),
+        ])
         .await;
     loop {
         match socket.next().await {
@@ -166,12 +188,18 @@ async fn broken_framing_closes_with_1002_and_ends_the_session() {
         ("a reserved opcode", b"\x83\x80\0\0\0\0"),
         ("a fragmented ping", b"\x09\x80\0\0\0\0"),
         ("a continuation of nothing", b"\x80\x80\0\0\0\0"),
-        ("a message within a fragmented one", b"\x01\x80\0\0\0\0\x81\x80\0\0\0\0"),
+        (
+            "a message within a fragmented one",
+            b"\x01\x80\0\0\0\0\x81\x80\0\0\0\0",
+        ),
     ] {
         let mut subscriber = member_with_unacked_message(&gateway).await;
         let identity = subscriber.identity();
         subscriber.send_raw(bytes).await;
-        assert!(!subscriber.expect_close_reason(1002).await.is_empty(), "{what}");
+        assert!(
+            !subscriber.expect_close_reason(1002).await.is_empty(),
+            "{what}"
+        );
         gateway.expect_unrecoverable(&identity).await;
     }
 }
@@ -179,15 +207,21 @@ async fn broken_framing_closes_with_1002_and_ends_the_session() {
 #[tokio::test]
 async fn an_invalid_close_frame_is_answered_with_1002_and_ends_the_session() {
     let gateway = Gateway::start().await;
-    let codes: [u16; 12] = [0, 1, 999, 1004, 1005, 1006, 1015, 1016, 1100, 2999, 5000, 65535];
-    let mut frames: Vec<_> =
-        codes.map(|code| [&b"\x88\x82\0\0\0\0"[..], &code.to_be_bytes()].concat()).into();
+    let codes: [u16; 12] = [
+        0, 1, 999, 1004, 1005, 1006, 1015, 1016, 1100, 2999, 5000, 65535,
+    ];
+    let mut frames: Vec<_> = codes
+        .map(|code| [&b"\x88\x82\0\0\0\0"[..], &code.to_be_bytes()].concat())
+        .into();
     frames.push(b"\x88\x81\0\0\0\0x".to_vec());
     for frame in frames {
         let mut subscriber = member_with_unacked_message(&gateway).await;
         let identity = subscriber.identity();
         subscriber.send_raw(&frame).await;
-        assert!(!subscriber.expect_close_reason(1002).await.is_empty(), "{frame:?}");
+        assert!(
+            !subscriber.expect_close_reason(1002).await.is_empty(),
+            "{frame:?}"
+        );
         gateway.expect_unrecoverable(&identity).await;
     }
 }
@@ -227,7 +261,9 @@ async fn no_disconnected_message_is_sent_before_a_close_for_a_violation() {
 async fn a_session_that_ended_is_in_no_group() {
     let gateway = Gateway::start().await;
     for subprotocol in [JSON, RELIABLE] {
-        let socket = gateway.session(subprotocol, &Token::user("s").group("g")).await;
+        let socket = gateway
+            .session(subprotocol, &Token::user("s").group("g"))
+            .await;
         socket.close(1000).await;
     }
     let mut publisher = gateway.reliable("p").await;
@@ -240,7 +276,9 @@ async fn requests_just_before_a_close_are_executed() {
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     for n in 1..=20 {
         let mut publisher = gateway.json("p").await;
-        publisher.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "bye"})).await;
+        publisher
+            .send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "bye"}))
+            .await;
         publisher.close(1000).await;
         subscriber.expect(message(n, "g", "p", "bye")).await;
     }

@@ -46,11 +46,19 @@ impl Receivers {
 
     /// Asserts the next message of each receiver. `json` is the data type and the exact text of the data.
     /// `protobuf` is the payload's field number and content.
-    async fn expect(&mut self, json: (&str, &str), protobuf: (u8, &[u8]), raw: RawFrame, case: &str) {
+    async fn expect(
+        &mut self,
+        json: (&str, &str),
+        protobuf: (u8, &[u8]),
+        raw: RawFrame,
+        case: &str,
+    ) {
         self.received += 1;
         let (data_type, data) = json;
-        for (socket, sequence_id) in [(&mut self.json, None), (&mut self.json_reliable, Some(self.received))]
-        {
+        for (socket, sequence_id) in [
+            (&mut self.json, None),
+            (&mut self.json_reliable, Some(self.received)),
+        ] {
             let mut text = socket.read_text().await;
             let mut expected = json!({
                 "type": "message", "from": "group", "group": GROUP, "fromUserId": USER, "dataType": data_type,
@@ -67,14 +75,22 @@ impl Receivers {
             if let Some(id) = sequence_id {
                 expected["sequenceId"] = id.into();
             }
-            assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), expected, "{case}");
+            assert_eq!(
+                serde_json::from_str::<Value>(&text).unwrap(),
+                expected,
+                "{case}"
+            );
         }
         let (number, content) = protobuf;
         let payload = embedded(3, &[field(number, content)]);
         let fields = [field(1, b"group"), field(2, GROUP.as_bytes()), payload];
-        self.protobuf.expect_frame(RawFrame::Binary(embedded(2, &fields))).await;
+        self.protobuf
+            .expect_frame(RawFrame::Binary(embedded(2, &fields)))
+            .await;
         let sequenced = [&fields[..], &[integer(4, self.received)]].concat();
-        self.protobuf_reliable.expect_frame(RawFrame::Binary(embedded(2, &sequenced))).await;
+        self.protobuf_reliable
+            .expect_frame(RawFrame::Binary(embedded(2, &sequenced)))
+            .await;
         assert_eq!(self.raw.read_frame().await, raw, "{case}");
     }
 }
@@ -86,7 +102,13 @@ fn from_json(data_type: &str, data: &str) -> RawFrame {
 }
 
 fn from_protobuf(number: u8, content: &[u8]) -> RawFrame {
-    RawFrame::Binary(embedded(1, &[field(1, GROUP.as_bytes()), embedded(3, &[field(number, content)])]))
+    RawFrame::Binary(embedded(
+        1,
+        &[
+            field(1, GROUP.as_bytes()),
+            embedded(3, &[field(number, content)]),
+        ],
+    ))
 }
 
 /// Connects one publisher of each kind.
@@ -96,7 +118,10 @@ async fn publishers(gateway: &Gateway) -> [(&'static str, Socket); 5] {
         ("json", gateway.session(JSON, &token).await),
         ("json.reliable", gateway.session(RELIABLE, &token).await),
         ("protobuf", gateway.protobuf(PROTOBUF, &token).await),
-        ("protobuf.reliable", gateway.protobuf(PROTOBUF_RELIABLE, &token).await),
+        (
+            "protobuf.reliable",
+            gateway.protobuf(PROTOBUF_RELIABLE, &token).await,
+        ),
         ("raw", gateway.raw_publisher(GROUP, &token).await),
     ]
 }
@@ -111,9 +136,14 @@ async fn check(
     raw: RawFrame,
 ) {
     let mut tried = 0;
-    for (name, socket) in publishers.iter_mut().filter(|(name, _)| name.starts_with(encoding)) {
+    for (name, socket) in publishers
+        .iter_mut()
+        .filter(|(name, _)| name.starts_with(encoding))
+    {
         socket.send_frame(&sent).await;
-        receivers.expect(json, protobuf, raw.clone(), &format!("{name}: {sent:?}")).await;
+        receivers
+            .expect(json, protobuf, raw.clone(), &format!("{name}: {sent:?}"))
+            .await;
         tried += 1;
     }
     assert!(tried > 0, "{encoding}");
@@ -127,15 +157,29 @@ async fn check_text(
     text: &str,
 ) {
     let quoted = json!(text).to_string();
-    check(publishers, receivers, sent, ("text", &quoted), (TEXT, text.as_bytes()), RawFrame::text(text))
-        .await;
+    check(
+        publishers,
+        receivers,
+        sent,
+        ("text", &quoted),
+        (TEXT, text.as_bytes()),
+        RawFrame::text(text),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn text_arrives_as_text() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
-    for text in ["hi", "", "\"quoted\" \\ \n\r\t\u{0}\u{7f}\u{2028}\u{1F600}", r#"{"a":1}"#, "null"] {
+    let (mut publishers, mut receivers) =
+        (publishers(&gateway).await, Receivers::of(&gateway).await);
+    for text in [
+        "hi",
+        "",
+        "\"quoted\" \\ \n\r\t\u{0}\u{7f}\u{2028}\u{1F600}",
+        r#"{"a":1}"#,
+        "null",
+    ] {
         let quoted = json!(text).to_string();
         for sent in [
             ("json", from_json("text", &quoted)),
@@ -154,11 +198,21 @@ async fn text_arrives_as_text() {
 #[tokio::test]
 async fn json_arrives_byte_for_byte() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
-    for data in [ODD_JSON, r#""hi""#, "[ ]", "-0", "1E400", "false", r#"{"sequenceId":7,"data":"x"}"#] {
-        for sent in
-            [("json", from_json("json", data)), ("protobuf", from_protobuf(JSON_TEXT, data.as_bytes()))]
-        {
+    let (mut publishers, mut receivers) =
+        (publishers(&gateway).await, Receivers::of(&gateway).await);
+    for data in [
+        ODD_JSON,
+        r#""hi""#,
+        "[ ]",
+        "-0",
+        "1E400",
+        "false",
+        r#"{"sequenceId":7,"data":"x"}"#,
+    ] {
+        for sent in [
+            ("json", from_json("json", data)),
+            ("protobuf", from_protobuf(JSON_TEXT, data.as_bytes())),
+        ] {
             let expected = RawFrame::text(data);
             check(
                 &mut publishers,
@@ -176,7 +230,8 @@ async fn json_arrives_byte_for_byte() {
 #[tokio::test]
 async fn bytes_arrive_as_bytes() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
+    let (mut publishers, mut receivers) =
+        (publishers(&gateway).await, Receivers::of(&gateway).await);
     let every_byte: Vec<u8> = (0..=255).collect();
     for (bytes, base64) in [
         (&b""[..], "\"\""),
@@ -190,26 +245,59 @@ async fn bytes_arrive_as_bytes() {
             ("raw", RawFrame::binary(bytes)),
         ] {
             let expected = RawFrame::binary(bytes);
-            check(&mut publishers, &mut receivers, sent, ("binary", base64), (BYTES, bytes), expected).await;
+            check(
+                &mut publishers,
+                &mut receivers,
+                sent,
+                ("binary", base64),
+                (BYTES, bytes),
+                expected,
+            )
+            .await;
         }
     }
     let sent = ("raw", RawFrame::binary(&every_byte));
     let base64 = json!(base64_of(&every_byte)).to_string();
     let expected = RawFrame::binary(&every_byte);
-    check(&mut publishers, &mut receivers, sent, ("binary", &base64), (BYTES, &every_byte), expected).await;
+    check(
+        &mut publishers,
+        &mut receivers,
+        sent,
+        ("binary", &base64),
+        (BYTES, &every_byte),
+        expected,
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn an_any_arrives_whole_and_unchanged() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
+    let (mut publishers, mut receivers) =
+        (publishers(&gateway).await, Receivers::of(&gateway).await);
     // The second Any has its fields in reverse order, and an unknown field.
-    let odd = [field(2, b"\x08\x01"), integer(9, 300), field(1, b"example.com/x")].concat();
+    let odd = [
+        field(2, b"\x08\x01"),
+        integer(9, 300),
+        field(1, b"example.com/x"),
+    ]
+    .concat();
     for (bytes, base64) in [(ANY_BYTES, ANY_BASE64.to_owned()), (&odd, base64_of(&odd))] {
         let base64 = json!(base64).to_string();
-        for sent in [("json", from_json("protobuf", &base64)), ("protobuf", from_protobuf(ANY, bytes))] {
+        for sent in [
+            ("json", from_json("protobuf", &base64)),
+            ("protobuf", from_protobuf(ANY, bytes)),
+        ] {
             let expected = RawFrame::binary(bytes);
-            check(&mut publishers, &mut receivers, sent, ("protobuf", &base64), (ANY, bytes), expected).await;
+            check(
+                &mut publishers,
+                &mut receivers,
+                sent,
+                ("protobuf", &base64),
+                (ANY, bytes),
+                expected,
+            )
+            .await;
         }
     }
 }
@@ -219,7 +307,9 @@ async fn metadata_crosses_encodings_and_is_hidden_from_raw_clients() {
     let gateway = Gateway::start().await;
     let token = Token::user(USER);
     let mut json = gateway.session(RELIABLE, &token.clone().group(GROUP)).await;
-    let mut protobuf = gateway.protobuf(PROTOBUF_RELIABLE, &token.clone().group(GROUP)).await;
+    let mut protobuf = gateway
+        .protobuf(PROTOBUF_RELIABLE, &token.clone().group(GROUP))
+        .await;
     let mut raw = gateway.raw(&token.group(GROUP)).await;
     let entry = |number: u8| embedded(number, &[field(1, b"Trace"), field(2, b"a1")]);
     json.send(json!({
@@ -232,11 +322,17 @@ async fn metadata_crosses_encodings_and_is_hidden_from_raw_clients() {
         sequence_id += 1;
         if text == "2" {
             protobuf
-                .send_binary(&embedded(1, &[field(1, GROUP.as_bytes()), payload.clone(), entry(6)]))
+                .send_binary(&embedded(
+                    1,
+                    &[field(1, GROUP.as_bytes()), payload.clone(), entry(6)],
+                ))
                 .await;
         }
         let received = json.read().await;
-        assert_eq!((&received["data"], &received["metadata"]), (&json!(text), &json!({"Trace": "a1"})));
+        assert_eq!(
+            (&received["data"], &received["metadata"]),
+            (&json!(text), &json!({"Trace": "a1"}))
+        );
         let fields = [
             field(1, b"group"),
             field(2, GROUP.as_bytes()),
@@ -244,7 +340,9 @@ async fn metadata_crosses_encodings_and_is_hidden_from_raw_clients() {
             entry(5),
             integer(4, sequence_id),
         ];
-        protobuf.expect_frame(RawFrame::Binary(embedded(2, &fields))).await;
+        protobuf
+            .expect_frame(RawFrame::Binary(embedded(2, &fields)))
+            .await;
         raw.expect_frame(RawFrame::text(text)).await;
     }
 }

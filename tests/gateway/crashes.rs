@@ -30,7 +30,10 @@ impl CrashFixture {
             binary: PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
             arguments: on_disk(&directory, arguments),
         };
-        Self { gateway: oncewire_soak::Gateway::start(command).await.unwrap(), directory }
+        Self {
+            gateway: oncewire_soak::Gateway::start(command).await.unwrap(),
+            directory,
+        }
     }
 
     /// Kills the gateway and restarts it.
@@ -42,13 +45,16 @@ impl CrashFixture {
     /// Kills the gateway and restarts it with different arguments.
     async fn crash_and_restart_with(&mut self, arguments: &[&str]) {
         self.gateway.kill().await.unwrap();
-        self.gateway.set_arguments(on_disk(&self.directory, arguments));
+        self.gateway
+            .set_arguments(on_disk(&self.directory, arguments));
         self.gateway.restart().await.unwrap();
     }
 
     async fn reliable(&self, token: Token) -> Socket {
         let token = token.key(oncewire_soak::ACCESS_KEY);
-        let connector = Connector::new(self.gateway.address()).token(&token).offer(RELIABLE);
+        let connector = Connector::new(self.gateway.address())
+            .token(&token)
+            .offer(RELIABLE);
         let mut socket = connector.open().await.unwrap();
         socket.read_connected().await;
         socket
@@ -56,7 +62,10 @@ impl CrashFixture {
 
     /// Connects a member of `g` and a publisher.
     pub async fn pair(&self) -> (Socket, Socket) {
-        (self.reliable(Token::user("s").group("g")).await, self.reliable(Token::user("p")).await)
+        (
+            self.reliable(Token::user("s").group("g")).await,
+            self.reliable(Token::user("p")).await,
+        )
     }
 
     /// Resumes a session, retrying while its hub is starting.
@@ -73,16 +82,25 @@ impl CrashFixture {
 fn rest_request(fixture: &CrashFixture, method: &'static str, path: &str) -> HttpRequest {
     let target = format!("/api/hubs/{HUB}/{path}");
     let address = fixture.gateway.address();
-    let token = Token::bare().key(oncewire_soak::ACCESS_KEY).sign(&format!("http://{address}{target}"));
-    let ask = HttpRequest::new(address, method, &target).header("authorization", &format!("Bearer {token}"));
-    ask.header("content-length", "0").header("content-type", "text/plain")
+    let token = Token::bare()
+        .key(oncewire_soak::ACCESS_KEY)
+        .sign(&format!("http://{address}{target}"));
+    let ask = HttpRequest::new(address, method, &target)
+        .header("authorization", &format!("Bearer {token}"));
+    ask.header("content-length", "0")
+        .header("content-type", "text/plain")
 }
 
 /// Resumes a session, retrying on 503 as clients do while a hub is starting.
 pub async fn resume(address: SocketAddr, identity: &Identity) -> Socket {
     with_timeout(async {
         loop {
-            match Connector::new(address).recover(identity).offer(RELIABLE).open().await {
+            match Connector::new(address)
+                .recover(identity)
+                .offer(RELIABLE)
+                .open()
+                .await
+            {
                 Ok(socket) => return socket,
                 Err(Refused(503)) => tokio::time::sleep(Duration::from_millis(10)).await,
                 Err(refused) => panic!("{refused:?}"),
@@ -95,7 +113,10 @@ pub async fn resume(address: SocketAddr, identity: &Identity) -> Socket {
 fn on_disk(directory: &TempDir, more: &[&str]) -> Vec<String> {
     let data_dir = directory.path().join("data").display().to_string();
     let arguments = ["--data-dir".to_owned(), data_dir];
-    arguments.into_iter().chain(more.iter().map(|argument| (*argument).to_owned())).collect()
+    arguments
+        .into_iter()
+        .chain(more.iter().map(|argument| (*argument).to_owned()))
+        .collect()
 }
 
 #[tokio::test]
@@ -107,9 +128,13 @@ async fn producer_crash_before_send() {
     publisher.send_raw(&[0x81, 0xfe, 0x00]).await;
     fixture.crash().await;
     let mut publisher = fixture.resume(&to_publisher).await;
-    publisher.request_ok(publish("g", 1, "kept by the producer")).await;
+    publisher
+        .request_ok(publish("g", 1, "kept by the producer"))
+        .await;
     let mut subscriber = fixture.resume(&to_subscriber).await;
-    subscriber.expect(message(1, "g", "p", "kept by the producer")).await;
+    subscriber
+        .expect(message(1, "g", "p", "kept by the producer"))
+        .await;
     subscriber.expect_quiet().await;
 }
 
@@ -140,8 +165,12 @@ async fn network_drop_between_transmission_and_ack() {
     publisher.cut();
     fixture.crash().await;
     let mut publisher = fixture.resume(&to_publisher).await;
-    publisher.request_refused(publish("g", 7, "once"), "Duplicate").await;
-    publisher.request_refused(publish("g", 7, "something else"), "PayloadMismatch").await;
+    publisher
+        .request_refused(publish("g", 7, "once"), "Duplicate")
+        .await;
+    publisher
+        .request_refused(publish("g", 7, "something else"), "PayloadMismatch")
+        .await;
     publisher.request_ok(publish("g", 8, "next")).await;
     let mut subscriber = fixture.resume(&to_subscriber).await;
     subscriber.expect(message(1, "g", "p", "once")).await;
@@ -193,7 +222,9 @@ async fn after_a_crash_loses_a_sequence_ack_the_same_ids_are_redelivered() {
     let (mut subscriber, mut publisher) = fixture.pair().await;
     for n in 1..=5 {
         publisher.request_ok(publish("g", n, &n.to_string())).await;
-        subscriber.expect(message(n, "g", "p", &n.to_string())).await;
+        subscriber
+            .expect(message(n, "g", "p", &n.to_string()))
+            .await;
     }
     subscriber.send(sequence_ack(3)).await;
     subscriber.expect_quiet().await;
@@ -201,7 +232,9 @@ async fn after_a_crash_loses_a_sequence_ack_the_same_ids_are_redelivered() {
     fixture.crash().await;
     let mut subscriber = fixture.resume(&identity).await;
     let heard = subscriber.drain().await;
-    let all: Vec<_> = (1..=5).map(|n| message(n, "g", "p", &n.to_string())).collect();
+    let all: Vec<_> = (1..=5)
+        .map(|n| message(n, "g", "p", &n.to_string()))
+        .collect();
     assert!(all.ends_with(&heard) && heard.len() >= 2, "{heard:?}");
 }
 
@@ -216,7 +249,9 @@ async fn group_membership_survives_a_crash() {
         fixture.crash().await;
     }
     let mut publisher = fixture.resume(&publisher.identity()).await;
-    publisher.request_ok(publish("g", 1, "nobody is here")).await;
+    publisher
+        .request_ok(publish("g", 1, "nobody is here"))
+        .await;
     publisher.request_ok(publish("h", 2, "here it is")).await;
     let mut subscriber = fixture.resume(&identity).await;
     subscriber.expect(message(1, "h", "p", "here it is")).await;
@@ -245,7 +280,9 @@ async fn a_message_expires_also_while_the_gateway_is_down() {
 async fn sessions_that_are_not_reliable_end_with_the_process() {
     let mut fixture = CrashFixture::start().await;
     let token = Token::user("j").group("g").key(oncewire_soak::ACCESS_KEY);
-    let connector = Connector::new(fixture.gateway.address()).token(&token).offer(JSON);
+    let connector = Connector::new(fixture.gateway.address())
+        .token(&token)
+        .offer(JSON);
     let mut plain = connector.open().await.unwrap();
     plain.read_connected().await;
     let identity = plain.identity();
@@ -258,7 +295,10 @@ async fn rotating_the_access_keys_cuts_no_session_off() {
     let mut fixture = CrashFixture::start().await;
     let (subscriber, _publisher) = fixture.pair().await;
     fixture
-        .crash_and_restart_with(&["--access-key", "quite another key, which is long enough as well"])
+        .crash_and_restart_with(&[
+            "--access-key",
+            "quite another key, which is long enough as well",
+        ])
         .await;
     let mut subscriber = fixture.resume(&subscriber.identity()).await;
     subscriber.expect_quiet().await;
@@ -272,7 +312,9 @@ async fn over_a_wiped_directory_or_in_memory_old_tokens_are_refused_at_once() {
     fixture.expect_unrecoverable(&subscriber.identity()).await;
     fixture.gateway.kill().await.unwrap();
     std::fs::remove_dir_all(fixture.directory.path().join("data")).unwrap();
-    fixture.gateway.set_arguments(on_disk(&fixture.directory, &[]));
+    fixture
+        .gateway
+        .set_arguments(on_disk(&fixture.directory, &[]));
     fixture.gateway.restart().await.unwrap();
     fixture.expect_unrecoverable(&subscriber.identity()).await;
     // The session stays unrecoverable after the hub is recreated.
@@ -340,7 +382,13 @@ async fn repeatable_requests_keep_their_first_responses_after_kills() {
             );
         }
         if round == 0 {
-            assert_eq!(rest_request(&fixture, "DELETE", "users/s/groups/h").send().await.status, 204);
+            assert_eq!(
+                rest_request(&fixture, "DELETE", "users/s/groups/h")
+                    .send()
+                    .await
+                    .status,
+                204
+            );
             let _late = fixture.reliable(Token::user("late")).await;
         }
         let members = rest_request(&fixture, "HEAD", "groups/h").send().await;
@@ -350,5 +398,8 @@ async fn repeatable_requests_keep_their_first_responses_after_kills() {
     assert_eq!(subscriber.read().await["data"], "m");
     let mut subscriber = fixture.resume(&subscriber.identity()).await;
     let read = subscriber.drain().await;
-    assert!(read.iter().all(|message| message["sequenceId"] == 1), "{read:?}");
+    assert!(
+        read.iter().all(|message| message["sequenceId"] == 1),
+        "{read:?}"
+    );
 }

@@ -20,7 +20,9 @@ async fn sequence_ids_start_at_1_and_only_reliable_sessions_get_them() {
     reliable.expect(message(1, "g", "r", "a")).await;
     reliable.expect(success(2)).await;
     plain.expect(unsequenced("g", "r", "a")).await;
-    reliable.request_refused(publish("g", 2, "a"), "Duplicate").await;
+    reliable
+        .request_refused(publish("g", 2, "a"), "Duplicate")
+        .await;
     plain.send(publish("g", 2, "b")).await;
     plain.expect(unsequenced("g", "j", "b")).await;
     plain.expect(success(2)).await;
@@ -30,13 +32,17 @@ async fn sequence_ids_start_at_1_and_only_reliable_sessions_get_them() {
 #[tokio::test]
 async fn ids_count_over_all_groups_of_a_session() {
     let gateway = Gateway::start().await;
-    let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("a").group("b")).await;
+    let mut subscriber = gateway
+        .session(RELIABLE, &Token::bare().group("a").group("b"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     for (ack_id, group) in (1..).zip(["a", "b", "c", "a"]) {
         publisher.request_ok(publish(group, ack_id, "x")).await;
     }
     for (sequence_id, group) in (1..).zip(["a", "b", "a"]) {
-        subscriber.expect(message(sequence_id, group, "p", "x")).await;
+        subscriber
+            .expect(message(sequence_id, group, "p", "x"))
+            .await;
     }
     subscriber.expect_quiet().await;
 }
@@ -46,7 +52,9 @@ async fn ids_jump_by_301_after_128_deliveries_so_that_clients_acknowledge() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut publisher = gateway.reliable("p").await;
-    publisher.send_together((1..=400).map(|ack_id| publish("g", ack_id, "x"))).await;
+    publisher
+        .send_together((1..=400).map(|ack_id| publish("g", ack_id, "x")))
+        .await;
     let mut last = 0;
     let mut jumps = 0;
     for n in 1..=400 {
@@ -102,7 +110,9 @@ async fn a_sequence_ack_may_be_spelled_as_the_first_draft_had_it() {
         publisher.request_ok(publish("g", n, "x")).await;
         subscriber.expect(message(n, "g", "p", "x")).await;
     }
-    subscriber.send(json!({"type": "ack", "sequenceId": 1})).await;
+    subscriber
+        .send(json!({"type": "ack", "sequenceId": 1}))
+        .await;
     subscriber.expect_quiet().await;
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;

@@ -30,9 +30,16 @@ impl Dev {
         let mut supervisor = dev(directory).spawn().unwrap();
         let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
         let page = with_timeout(lines.next_line()).await.unwrap().unwrap();
-        let address = page.strip_prefix("demo page: http://").unwrap().trim_end_matches('/');
+        let address = page
+            .strip_prefix("demo page: http://")
+            .unwrap()
+            .trim_end_matches('/');
         let address = address.parse().unwrap();
-        let mut dev = Self { supervisor, lines, address };
+        let mut dev = Self {
+            supervisor,
+            lines,
+            address,
+        };
         dev.line_starting_with("kill -9 ").await;
         Self { address, ..dev }
     }
@@ -61,12 +68,20 @@ impl Dev {
     }
 
     async fn status(&self) -> Value {
-        HttpRequest::new(self.address, "GET", "/demo/status").send().await.json()
+        HttpRequest::new(self.address, "GET", "/demo/status")
+            .send()
+            .await
+            .json()
     }
 
     async fn reliable(&self, token: Token) -> Socket {
         let token = token.key(DEVELOPMENT_KEY);
-        let mut socket = Connector::new(self.address).token(&token).offer(RELIABLE).open().await.unwrap();
+        let mut socket = Connector::new(self.address)
+            .token(&token)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         socket
     }
@@ -76,8 +91,18 @@ impl Dev {
         let status = with_timeout(self.supervisor.wait()).await.unwrap();
         let (mut stdout, mut stderr) = (String::new(), String::new());
         // The pipes close when the last process that holds them exits.
-        with_timeout(self.lines.get_mut().read_to_string(&mut stdout)).await.unwrap();
-        with_timeout(self.supervisor.stderr.as_mut().unwrap().read_to_string(&mut stderr)).await.unwrap();
+        with_timeout(self.lines.get_mut().read_to_string(&mut stdout))
+            .await
+            .unwrap();
+        with_timeout(
+            self.supervisor
+                .stderr
+                .as_mut()
+                .unwrap()
+                .read_to_string(&mut stderr),
+        )
+        .await
+        .unwrap();
         (status, stdout, stderr)
     }
 }
@@ -85,15 +110,29 @@ impl Dev {
 fn dev(directory: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
     let address = oncewire_test_nats::free_address().unwrap().to_string();
-    command.args(["dev", "--listen", &address, "--data-dir"]).arg(directory);
-    command.env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .args(["dev", "--listen", &address, "--data-dir"])
+        .arg(directory);
+    command
+        .env_clear()
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     command
 }
 
 #[cfg(not(target_os = "linux"))]
 fn children_of(process: u32) -> Vec<u32> {
-    let output = std::process::Command::new("pgrep").args(["-P", &process.to_string()]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap().lines().map(|id| id.parse().unwrap()).collect()
+    let output = std::process::Command::new("pgrep")
+        .args(["-P", &process.to_string()])
+        .output()
+        .unwrap();
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(|id| id.parse().unwrap())
+        .collect()
 }
 
 #[cfg(target_os = "linux")]
@@ -131,8 +170,12 @@ async fn a_killed_gateway_restarts_on_the_same_port_and_sessions_continue() {
     let [to_subscriber, to_publisher] = [&subscriber, &publisher].map(Socket::identity);
     let mut seen = vec![dev.child_pid()];
     for kill in 1..=3 {
-        publisher.request_ok(publish("g", kill, "not acknowledged by its subscriber")).await;
-        publisher.request_ok(publish("h", 100 + kill, "another")).await;
+        publisher
+            .request_ok(publish("g", kill, "not acknowledged by its subscriber"))
+            .await;
+        publisher
+            .request_ok(publish("h", 100 + kill, "another"))
+            .await;
         signal("KILL", dev.child_pid());
         let process = dev.wait_for_restart().await;
         assert_eq!(process, dev.child_pid());
@@ -140,11 +183,21 @@ async fn a_killed_gateway_restarts_on_the_same_port_and_sessions_continue() {
         seen.push(process);
         subscriber = resume(dev.address, &to_subscriber).await;
         for sequence_id in 1..=kill {
-            subscriber.expect(message(sequence_id, "g", "p", "not acknowledged by its subscriber")).await;
+            subscriber
+                .expect(message(
+                    sequence_id,
+                    "g",
+                    "p",
+                    "not acknowledged by its subscriber",
+                ))
+                .await;
         }
         publisher = resume(dev.address, &to_publisher).await;
         publisher
-            .request_refused(publish("g", kill, "not acknowledged by its subscriber"), "Duplicate")
+            .request_refused(
+                publish("g", kill, "not acknowledged by its subscriber"),
+                "Duplicate",
+            )
             .await;
         subscriber.expect_quiet().await;
     }
@@ -171,8 +224,14 @@ async fn the_demo_page_kills_the_gateway_and_it_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;
     let before = dev.status().await;
-    assert_eq!((&before["canRestart"], &before["store"]), (&json!(true), &json!("disk")));
-    let (process, subscriber) = (dev.child_pid(), dev.reliable(Token::user("s").group("g")).await);
+    assert_eq!(
+        (&before["canRestart"], &before["store"]),
+        (&json!(true), &json!("disk"))
+    );
+    let (process, subscriber) = (
+        dev.child_pid(),
+        dev.reliable(Token::user("s").group("g")).await,
+    );
     let identity = subscriber.identity();
     let restart = HttpRequest::new(dev.address, "POST", "/demo/restart")
         .header("origin", &format!("http://{}", dev.address))
@@ -232,15 +291,26 @@ async fn no_process_outlives_a_supervisor_that_is_killed() {
 async fn a_killed_gateway_serves_https_again_on_the_same_port_with_the_same_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let mut supervisor = dev(directory.path());
-    let mut supervisor =
-        supervisor.args(["--tls-self-signed", "--tls-listen", "127.0.0.1:0"]).spawn().unwrap();
+    let mut supervisor = supervisor
+        .args(["--tls-self-signed", "--tls-listen", "127.0.0.1:0"])
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
     let page = with_timeout(lines.next_line()).await.unwrap().unwrap();
-    let address = page.strip_prefix("demo page: https://").unwrap().trim_end_matches('/');
-    let mut dev = Dev { supervisor, lines, address: address.parse().unwrap() };
+    let address = page
+        .strip_prefix("demo page: https://")
+        .unwrap()
+        .trim_end_matches('/');
+    let mut dev = Dev {
+        supervisor,
+        lines,
+        address: address.parse().unwrap(),
+    };
     dev.line_starting_with("kill -9 ").await;
-    let certificate = std::fs::read_to_string(directory.path().join("self-signed-certificate.pem")).unwrap();
-    let status = HttpRequest::new(dev.address, "GET", "/demo/status").with_tls(&TlsClient::new(&certificate));
+    let certificate =
+        std::fs::read_to_string(directory.path().join("self-signed-certificate.pem")).unwrap();
+    let status = HttpRequest::new(dev.address, "GET", "/demo/status")
+        .with_tls(&TlsClient::new(&certificate));
     let before = status.send().await.json();
     signal("KILL", dev.child_pid());
     dev.wait_for_restart().await;
@@ -250,8 +320,14 @@ async fn a_killed_gateway_serves_https_again_on_the_same_port_with_the_same_cert
 #[tokio::test]
 async fn a_supervised_process_does_not_start_without_a_supervisor() {
     let directory = tempfile::tempdir().unwrap();
-    let output = with_timeout(dev(directory.path()).arg("--supervised").output()).await.unwrap();
+    let output = with_timeout(dev(directory.path()).arg("--supervised").output())
+        .await
+        .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
-    assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{stderr}");
+    assert_eq!(
+        (output.status.code(), output.stdout.len()),
+        (Some(1), 0),
+        "{stderr}"
+    );
     assert!(stderr.contains("no supervisor"), "{stderr}");
 }

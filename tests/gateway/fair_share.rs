@@ -18,23 +18,42 @@ const FORGED_RESUME: &str = "GET /client/hubs/chat?awps_connection_id=x&awps_rec
 /// Sends a forged resume after `before`, expects 101 and 1008, and does not close.
 async fn refused_resume(address: SocketAddr, before: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(format!("{before}{FORGED_RESUME}").as_bytes()).await.unwrap();
+    stream
+        .write_all(format!("{before}{FORGED_RESUME}").as_bytes())
+        .await
+        .unwrap();
     let mut answer = Vec::new();
     with_timeout(stream.read_to_end(&mut answer)).await.unwrap();
-    let close = answer.iter().position(|byte| *byte == 0x88).expect("a close frame");
+    let close = answer
+        .iter()
+        .position(|byte| *byte == 0x88)
+        .expect("a close frame");
     assert!(String::from_utf8_lossy(&answer[..close]).contains("HTTP/1.1 101 "));
     assert_eq!(answer[close + 2..close + 4], 1008u16.to_be_bytes());
     stream
 }
 
 async fn on_disk(descriptors_max: u32, data: &TempDir) -> GatewayProcess {
-    let arguments = ["--data-dir", data.path().to_str().unwrap(), "--durability", "os", "--log", "warn"];
+    let arguments = [
+        "--data-dir",
+        data.path().to_str().unwrap(),
+        "--durability",
+        "os",
+        "--log",
+        "warn",
+    ];
     GatewayProcess::start_on(Some(descriptors_max), "disk", &arguments).await
 }
 
 /// Opens a session, or returns `None` if it is refused with 503.
 async fn connect(address: SocketAddr, hub: &str, user: &str) -> Option<Socket> {
-    match Connector::new(address).hub(hub).token(&Token::user(user)).offer(RELIABLE).open().await {
+    match Connector::new(address)
+        .hub(hub)
+        .token(&Token::user(user))
+        .offer(RELIABLE)
+        .open()
+        .await
+    {
         Ok(mut socket) => {
             socket.read_connected().await;
             Some(socket)
@@ -56,10 +75,17 @@ async fn take_all(address: SocketAddr, user: &str, hub: impl Fn(usize) -> String
 }
 
 async fn expect_served(address: SocketAddr, hub: &str, user: &str) -> Socket {
-    let mut socket =
-        connect(address, hub, user).await.unwrap_or_else(|| panic!("{user} is locked out of {hub}"));
+    let mut socket = connect(address, hub, user)
+        .await
+        .unwrap_or_else(|| panic!("{user} is locked out of {hub}"));
     socket.request_ok(publish("g", 1, "hello")).await;
-    assert_eq!(HttpRequest::new(address, "GET", "/livez").send().await.status, 200);
+    assert_eq!(
+        HttpRequest::new(address, "GET", "/livez")
+            .send()
+            .await
+            .status,
+        200
+    );
     socket
 }
 
@@ -68,11 +94,15 @@ fn send_path(hub: &str) -> String {
 }
 
 fn bearer(address: SocketAddr, hub: &str) -> String {
-    format!("Bearer {}", Token::bare().sign(&format!("http://{address}{}", send_path(hub))))
+    format!(
+        "Bearer {}",
+        Token::bare().sign(&format!("http://{address}{}", send_path(hub)))
+    )
 }
 
 fn send_to_all(address: SocketAddr, hub: &str) -> HttpRequest {
-    HttpRequest::new(address, "POST", &send_path(hub)).header("authorization", &bearer(address, hub))
+    HttpRequest::new(address, "POST", &send_path(hub))
+        .header("authorization", &bearer(address, hub))
 }
 
 #[tokio::test]
@@ -86,13 +116,23 @@ async fn refused_resumes_that_never_close_are_displaced() {
         for _ in 0..24 {
             flood.push(refused_resume(served.address, before).await);
         }
-        let recovery = Connector::new(served.address).recover(&identity).offer(RELIABLE);
-        recovery.open().await.unwrap().request_ok(join("g", 1)).await;
+        let recovery = Connector::new(served.address)
+            .recover(&identity)
+            .offer(RELIABLE);
+        recovery
+            .open()
+            .await
+            .unwrap()
+            .request_ok(join("g", 1))
+            .await;
         expect_served(served.address, HUB, "newcomer").await;
         drop(flood);
         let (_, log) = served.stop().await;
         // Without this line, the new clients were served only because the flood timed out.
-        assert!(log.contains("closing idle connections"), "no connection was evicted: {log}");
+        assert!(
+            log.contains("closing idle connections"),
+            "no connection was evicted: {log}"
+        );
     }
 }
 
@@ -106,7 +146,9 @@ async fn a_request_in_the_backlog_is_read_before_later_idle_connections_displace
     let _flood: Vec<_> = (0..100).map(|_| dial()).collect();
     honest.set_nonblocking(true).unwrap();
     let mut status = [0; 12];
-    with_timeout(TcpStream::from_std(honest).unwrap().read_exact(&mut status)).await.unwrap();
+    with_timeout(TcpStream::from_std(honest).unwrap().read_exact(&mut status))
+        .await
+        .unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
 }
 
@@ -117,7 +159,11 @@ async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
     let address = served.address;
     let mut early = expect_served(address, HUB, "early").await;
     let dropped = take_all(address, "greedy", |_| HUB.to_owned()).await;
-    assert!(dropped.len() > 130, "one user alone got only {}", dropped.len());
+    assert!(
+        dropped.len() > 130,
+        "one user alone got only {}",
+        dropped.len()
+    );
     let identities: Vec<_> = dropped.iter().map(Socket::identity).collect();
     dropped.into_iter().for_each(Socket::cut);
     let mut held = Vec::new();
@@ -128,11 +174,22 @@ async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
     })
     .await;
     for identity in &identities {
-        held.extend(Connector::new(address).recover(identity).offer(RELIABLE).open().await.ok());
+        held.extend(
+            Connector::new(address)
+                .recover(identity)
+                .offer(RELIABLE)
+                .open()
+                .await
+                .ok(),
+        );
     }
     let mut bystanders = Vec::new();
     for number in 0..40 {
-        let hub = if number % 10 == 0 { format!("new{number}") } else { HUB.to_owned() };
+        let hub = if number % 10 == 0 {
+            format!("new{number}")
+        } else {
+            HUB.to_owned()
+        };
         bystanders.push(expect_served(address, &hub, &format!("bystander{number}")).await);
     }
     for bystander in bystanders.iter_mut().chain([&mut early]) {
@@ -140,7 +197,10 @@ async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
     }
     drop((held, bystanders, early));
     let (_, log) = served.stop().await;
-    assert!(log.contains("evicting sockets") && !log.contains("ERROR"), "{log}");
+    assert!(
+        log.contains("evicting sockets") && !log.contains("ERROR"),
+        "{log}"
+    );
 }
 
 #[tokio::test]
@@ -152,7 +212,11 @@ async fn one_user_with_all_of_connections_max_loses_its_oldest_socket_and_keeps_
     let oldest = held.remove(0);
     let identity = oldest.identity();
     oldest.expect_cut().await;
-    gateway.recover(&identity).await.request_ok(join("g", 1)).await;
+    gateway
+        .recover(&identity)
+        .await
+        .request_ok(join("g", 1))
+        .await;
 }
 
 #[tokio::test]
@@ -164,12 +228,22 @@ async fn one_user_with_invented_hubs_locks_nobody_out_also_after_a_restart() {
     let hubs: Vec<_> = (0..70).map(|number| format!("invented{number}")).collect();
     let held = join_all(hubs.iter().map(|hub| connect(address, hub, "inventor"))).await;
     let count = held.iter().flatten().count();
-    assert!((16..=20).contains(&count), "one user alone got {count} hubs");
+    assert!(
+        (16..=20).contains(&count),
+        "one user alone got {count} hubs"
+    );
     expect_served(address, HUB, "existing").await;
     // More hubs than are free, so that some of the greedy user's hubs must be closed.
     let mut bystanders = Vec::new();
     for number in 0..8 {
-        bystanders.push(expect_served(address, &format!("new{number}"), &format!("bystander{number}")).await);
+        bystanders.push(
+            expect_served(
+                address,
+                &format!("new{number}"),
+                &format!("bystander{number}"),
+            )
+            .await,
+        );
     }
     for bystander in bystanders.iter_mut().chain([&mut early]) {
         bystander.request_ok(publish("g", 2, "still here")).await;
@@ -177,12 +251,22 @@ async fn one_user_with_invented_hubs_locks_nobody_out_also_after_a_restart() {
     let identity = early.identity();
     drop((held, bystanders, early));
     let (_, log) = served.stop().await;
-    assert!(log.contains("a hub is evicted") && !log.contains("ERROR"), "{log}");
+    assert!(
+        log.contains("a hub is evicted") && !log.contains("ERROR"),
+        "{log}"
+    );
 
     let served = on_disk(256, &data).await;
     let _newcomer = expect_served(served.address, "newest", "newcomer").await;
-    let recovery = Connector::new(served.address).recover(&identity).offer(RELIABLE);
-    recovery.open().await.unwrap().request_ok(join("g", 3)).await;
+    let recovery = Connector::new(served.address)
+        .recover(&identity)
+        .offer(RELIABLE);
+    recovery
+        .open()
+        .await
+        .unwrap()
+        .request_ok(join("g", 3))
+        .await;
 }
 
 #[tokio::test]
@@ -190,11 +274,21 @@ async fn a_start_with_more_stored_hubs_than_descriptors_is_healthy() {
     let data = TempDir::new().unwrap();
     let served = on_disk(1024, &data).await;
     for number in 0..40 {
-        connect(served.address, &format!("hub{number}"), "a").await.unwrap().close(1000).await;
+        connect(served.address, &format!("hub{number}"), "a")
+            .await
+            .unwrap()
+            .close(1000)
+            .await;
     }
     served.stop().await;
     let served = on_disk(100, &data).await;
-    assert_eq!(HttpRequest::new(served.address, "GET", "/api/health").send().await.status, 200);
+    assert_eq!(
+        HttpRequest::new(served.address, "GET", "/api/health")
+            .send()
+            .await
+            .status,
+        200
+    );
     expect_served(served.address, "hub0", "a").await;
     let (_, log) = served.stop().await;
     assert!(!log.contains("ERROR"), "{log}");
@@ -203,7 +297,10 @@ async fn a_start_with_more_stored_hubs_than_descriptors_is_healthy() {
 #[tokio::test]
 async fn one_user_leaves_some_of_hubs_max_to_others() {
     let gateway = Gateway::with(|config| config.hubs_max = Some(18)).await;
-    let held = take_all(gateway.address(), "inventor", |number| format!("invented{number}")).await;
+    let held = take_all(gateway.address(), "inventor", |number| {
+        format!("invented{number}")
+    })
+    .await;
     assert_eq!(held.len(), 16);
     expect_served(gateway.address(), "new", "bystander").await;
 }
@@ -229,7 +326,10 @@ async fn slow_request_bodies_lock_nobody_out() {
             with_timeout(stream.read_exact(&mut [0; 12])).await.unwrap();
             flood.push(stream);
         }
-        assert_eq!(send_to_all(address, HUB).body("hello").send().await.status, 202);
+        assert_eq!(
+            send_to_all(address, HUB).body("hello").send().await.status,
+            202
+        );
         expect_served(address, HUB, "bystander").await;
     }
 }
@@ -266,14 +366,30 @@ async fn repeatable_requests_to_invented_hubs_lock_nobody_out() {
     let first_sent = httpdate::fmt_http_date(SystemTime::now());
     let mut created = 0;
     for number in 0..60 {
-        let send = send_to_all(address, &format!("invented{number}")).header("repeatability-request-id", "1");
-        created +=
-            usize::from(send.header("repeatability-first-sent", &first_sent).send().await.status == 202);
+        let send = send_to_all(address, &format!("invented{number}"))
+            .header("repeatability-request-id", "1");
+        created += usize::from(
+            send.header("repeatability-first-sent", &first_sent)
+                .send()
+                .await
+                .status
+                == 202,
+        );
     }
-    assert!((16..=20).contains(&created), "one caller alone got {created} hubs");
+    assert!(
+        (16..=20).contains(&created),
+        "one caller alone got {created} hubs"
+    );
     let mut bystanders = Vec::new();
     for number in 0..8 {
-        bystanders.push(expect_served(address, &format!("new{number}"), &format!("bystander{number}")).await);
+        bystanders.push(
+            expect_served(
+                address,
+                &format!("new{number}"),
+                &format!("bystander{number}"),
+            )
+            .await,
+        );
     }
 }
 
@@ -282,18 +398,28 @@ async fn requests_reopen_closed_hubs_only_within_the_limit() {
     let data = TempDir::new().unwrap();
     let served = on_disk(100, &data).await;
     let address = served.address;
-    connect(address, "closed", "a").await.unwrap().close(1000).await;
+    connect(address, "closed", "a")
+        .await
+        .unwrap()
+        .close(1000)
+        .await;
     // Occupy all four hubs that may be open.
     let mut held = Vec::new();
     with_timeout(async {
         while held.len() < 4 {
             held.extend(
-                connect(address, &format!("hub{}", held.len()), &format!("user{}", held.len())).await,
+                connect(
+                    address,
+                    &format!("hub{}", held.len()),
+                    &format!("user{}", held.len()),
+                )
+                .await,
             );
         }
     })
     .await;
     assert_eq!(send_to_all(address, "closed").send().await.status, 503);
     held.remove(0).close(1000).await;
-    with_timeout(async { while send_to_all(address, "closed").send().await.status != 202 {} }).await;
+    with_timeout(async { while send_to_all(address, "closed").send().await.status != 202 {} })
+        .await;
 }

@@ -23,11 +23,19 @@ struct Party {
 
 impl Party {
     fn user(hub: &str, user: &str) -> Self {
-        Self { hub: hub.to_owned(), user: Some(user.to_owned()), address: "192.0.2.1".to_owned() }
+        Self {
+            hub: hub.to_owned(),
+            user: Some(user.to_owned()),
+            address: "192.0.2.1".to_owned(),
+        }
     }
 
     fn anonymous(address: &str) -> Self {
-        Self { hub: HUB.to_owned(), user: None, address: address.to_owned() }
+        Self {
+            hub: HUB.to_owned(),
+            user: None,
+            address: address.to_owned(),
+        }
     }
 
     fn connector(&self, gateway: &GatewayProcess) -> Connector {
@@ -38,7 +46,11 @@ impl Party {
     }
 
     async fn open(&self, gateway: &GatewayProcess, group: &str) -> Option<Socket> {
-        let token = self.user.as_deref().map_or_else(Token::bare, Token::user).group(group);
+        let token = self
+            .user
+            .as_deref()
+            .map_or_else(Token::bare, Token::user)
+            .group(group);
         let mut socket = self.connector(gateway).token(&token).open().await.ok()?;
         socket.read_connected().await;
         Some(socket)
@@ -47,15 +59,22 @@ impl Party {
 
 /// Publishes `messages` messages of 50 KB each.
 async fn fill(gateway: &GatewayProcess, hub: &str, group: &str, messages: u64) {
-    let mut publisher = Party::user(hub, "publisher").open(gateway, "none").await.unwrap();
+    let mut publisher = Party::user(hub, "publisher")
+        .open(gateway, "none")
+        .await
+        .unwrap();
     for ack_id in 1..=messages {
-        publisher.request_ok(publish(group, ack_id, &"x".repeat(50_000))).await;
+        publisher
+            .request_ok(publish(group, ack_id, &"x".repeat(50_000)))
+            .await;
     }
 }
 
 async fn expect_served(gateway: &GatewayProcess, hub: &str) {
-    let mut socket =
-        Party::user(hub, "newcomer").open(gateway, "none").await.expect("a bystander is refused");
+    let mut socket = Party::user(hub, "newcomer")
+        .open(gateway, "none")
+        .await
+        .expect("a bystander is refused");
     socket.request_ok(join(&"n".repeat(1_000), 1)).await;
     socket.request_ok(publish("nobody", 2, "hello")).await;
 }
@@ -100,17 +119,26 @@ async fn dropped_sessions_of_one_user_do_not_evict_subscribers_that_keep_up() {
 
 #[tokio::test]
 async fn dropped_sessions_under_many_names_do_not_hurt_another_hub() {
-    expect_attacker_pays(Party::user(HUB, "reader"), |n| Party::user("flooded", &format!("m{n}"))).await;
+    expect_attacker_pays(Party::user(HUB, "reader"), |n| {
+        Party::user("flooded", &format!("m{n}"))
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn dropped_sessions_of_one_user_in_many_hubs_do_not_evict_subscribers() {
-    expect_attacker_pays(Party::user(HUB, "reader"), |n| Party::user(&format!("h{n}"), "mallory")).await;
+    expect_attacker_pays(Party::user(HUB, "reader"), |n| {
+        Party::user(&format!("h{n}"), "mallory")
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn dropped_sessions_from_one_ipv6_network_in_many_hubs_do_not_evict_subscribers() {
-    let attacker = |n| Party { hub: format!("h{n}"), ..Party::anonymous(&format!("2001:db8:0:1::{n}")) };
+    let attacker = |n| Party {
+        hub: format!("h{n}"),
+        ..Party::anonymous(&format!("2001:db8:0:1::{n}"))
+    };
     expect_attacker_pays(Party::anonymous("2001:db8:0:2::1"), attacker).await;
 }
 
@@ -120,8 +148,12 @@ async fn one_token_in_many_groups_does_not_make_connects_and_joins_fail_for_othe
     let mut sockets = Vec::new();
     let (attacker, mut is_refused) = (Party::user(HUB, "mallory"), false);
     while !is_refused {
-        let Some(mut socket) = attacker.open(&gateway, "own").await else { break };
-        socket.send_together((1..=500).map(|n| join(&format!("{n:0>1000}"), n))).await;
+        let Some(mut socket) = attacker.open(&gateway, "own").await else {
+            break;
+        };
+        socket
+            .send_together((1..=500).map(|n| join(&format!("{n:0>1000}"), n)))
+            .await;
         for _ in 0..500 {
             is_refused |= socket.read().await["success"] == false;
         }
@@ -136,7 +168,8 @@ async fn one_token_in_many_groups_does_not_make_connects_and_joins_fail_for_othe
 
 #[tokio::test]
 async fn dropped_sessions_that_hold_nothing_count_against_the_budget() {
-    let (gateway, _file) = GatewayProcess::with_settings("message_memory_bytes_max = 1048576").await;
+    let (gateway, _file) =
+        GatewayProcess::with_settings("message_memory_bytes_max = 1048576").await;
     let mut sessions = 0;
     while let Some(socket) = gateway.reliable("mallory").await {
         socket.cut();
@@ -144,7 +177,12 @@ async fn dropped_sessions_that_hold_nothing_count_against_the_budget() {
         assert!(sessions < 1_000, "the attacker is never refused");
     }
     assert!(sessions > 400, "one tenant may use the whole budget");
-    gateway.reliable("bystander").await.unwrap().request_ok(join("g", 1)).await;
+    gateway
+        .reliable("bystander")
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
 }
 
 #[tokio::test]
@@ -160,10 +198,25 @@ async fn many_small_partial_messages_do_not_block_large_messages_of_others() {
         sockets.push(socket);
     }
     let text = "x".repeat(900_000);
-    gateway.reliable("bystander").await.unwrap().request_ok(publish("nobody", 1, &text)).await;
+    gateway
+        .reliable("bystander")
+        .await
+        .unwrap()
+        .request_ok(publish("nobody", 1, &text))
+        .await;
     let path = format!("/api/hubs/{HUB}/groups/nobody/:send");
-    let bearer = format!("Bearer {}", Token::bare().sign(&format!("http://{}{path}", gateway.address)));
-    let send = HttpRequest::new(gateway.address, "POST", &format!("{path}?api-version=2024-12-01"));
-    let send = send.header("authorization", &bearer).header("content-type", "text/plain").body(text);
+    let bearer = format!(
+        "Bearer {}",
+        Token::bare().sign(&format!("http://{}{path}", gateway.address))
+    );
+    let send = HttpRequest::new(
+        gateway.address,
+        "POST",
+        &format!("{path}?api-version=2024-12-01"),
+    );
+    let send = send
+        .header("authorization", &bearer)
+        .header("content-type", "text/plain")
+        .body(text);
     assert_eq!(send.send().await.status, 202);
 }

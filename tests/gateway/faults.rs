@@ -29,21 +29,42 @@ async fn fault(address: SocketAddr, path: &str, body: Value) -> u16 {
 }
 
 async fn cut(address: SocketAddr, socket: &Socket) -> u16 {
-    fault(address, "cut", json!({"connectionId": socket.identity().connection_id})).await
+    fault(
+        address,
+        "cut",
+        json!({"connectionId": socket.identity().connection_id}),
+    )
+    .await
 }
 
 async fn stall(address: SocketAddr, socket: &Socket, milliseconds: u64) -> u16 {
     let connection_id = socket.identity().connection_id;
-    fault(address, "stall", json!({"connectionId": connection_id, "milliseconds": milliseconds})).await
+    fault(
+        address,
+        "stall",
+        json!({"connectionId": connection_id, "milliseconds": milliseconds}),
+    )
+    .await
 }
 
 async fn lose_next_ack(address: SocketAddr, socket: &Socket) -> u16 {
-    fault(address, "lose-next-ack", json!({"connectionId": socket.identity().connection_id})).await
+    fault(
+        address,
+        "lose-next-ack",
+        json!({"connectionId": socket.identity().connection_id}),
+    )
+    .await
 }
 
 /// Opens a session in the demo hub and reads its `connected` message.
 async fn open(connector: Connector, subprotocol: &str, token: Token) -> Socket {
-    let mut socket = connector.hub(DEMO_HUB).token(&token).offer(subprotocol).open().await.unwrap();
+    let mut socket = connector
+        .hub(DEMO_HUB)
+        .token(&token)
+        .offer(subprotocol)
+        .open()
+        .await
+        .unwrap();
     socket.read_connected().await;
     socket
 }
@@ -53,12 +74,21 @@ async fn reliable(address: SocketAddr, token: Token) -> Socket {
 }
 
 async fn recover(address: SocketAddr, identity: &Identity) -> Socket {
-    Connector::new(address).hub(DEMO_HUB).recover(identity).offer(RELIABLE).open().await.unwrap()
+    Connector::new(address)
+        .hub(DEMO_HUB)
+        .recover(identity)
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap()
 }
 
 /// Connects a member of `g` and a publisher.
 async fn pair(address: SocketAddr) -> (Socket, Socket) {
-    (reliable(address, Token::user("s").group("g")).await, reliable(address, Token::user("p")).await)
+    (
+        reliable(address, Token::user("s").group("g")).await,
+        reliable(address, Token::user("p")).await,
+    )
 }
 
 #[tokio::test]
@@ -86,15 +116,25 @@ async fn cuts_and_lost_acks_also_work_over_tls() {
     let mut subscriber = open(connector(), RELIABLE, Token::user("s").group("g")).await;
     let mut publisher = open(connector(), RELIABLE, Token::user("p")).await;
     let identities = [&subscriber, &publisher].map(Socket::identity);
-    let again =
-        async |identity| connector().hub(DEMO_HUB).recover(identity).offer(RELIABLE).open().await.unwrap();
+    let again = async |identity| {
+        connector()
+            .hub(DEMO_HUB)
+            .recover(identity)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap()
+    };
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     publisher.send(publish("g", 1, "one")).await;
     publisher.expect_cut().await;
     subscriber.expect(message(1, "g", "p", "one")).await;
     assert_eq!(cut(address, &subscriber).await, 204);
     subscriber.expect_cut().await;
-    again(&identities[1]).await.request_refused(publish("g", 1, "one"), "Duplicate").await;
+    again(&identities[1])
+        .await
+        .request_refused(publish("g", 1, "one"), "Duplicate")
+        .await;
     let mut subscriber = again(&identities[0]).await;
     subscriber.expect(message(1, "g", "p", "one")).await;
     subscriber.expect_quiet().await;
@@ -121,7 +161,10 @@ async fn faults_find_the_newest_socket_of_a_session_and_no_other() {
         }
     })
     .await;
-    assert_eq!(fault(address, "cut", json!({"connectionId": "unknown"})).await, 404);
+    assert_eq!(
+        fault(address, "cut", json!({"connectionId": "unknown"})).await,
+        404
+    );
     let mut chat = gateway.reliable("in another hub").await;
     for socket in [&chat] {
         assert_eq!(cut(address, socket).await, 404);
@@ -153,7 +196,9 @@ async fn a_stalled_socket_is_neither_read_nor_written_and_then_continues() {
     assert_eq!(stall(address, &stalled, 60_000).await, 204);
     publisher.request_ok(join("h", 1)).await;
     publisher.request_ok(publish("g", 2, "one")).await;
-    stalled.send_together([publish("h", 1, "two"), join("i", 2)]).await;
+    stalled
+        .send_together([publish("h", 1, "two"), join("i", 2)])
+        .await;
     let nothing = tokio::time::timeout(Duration::from_millis(300), stalled.next()).await;
     assert!(nothing.is_err(), "{nothing:?}");
     publisher.expect_quiet().await;
@@ -217,7 +262,11 @@ async fn a_stall_takes_from_one_millisecond_to_a_minute() {
         (json!("1"), 400),
     ] {
         let body = json!({"connectionId": "none", "milliseconds": milliseconds});
-        assert_eq!(fault(gateway.address(), "stall", body.clone()).await, status, "{body}");
+        assert_eq!(
+            fault(gateway.address(), "stall", body.clone()).await,
+            status,
+            "{body}"
+        );
     }
     for (path, body) in [
         ("stall", json!({"connectionId": "none"})),
@@ -225,7 +274,11 @@ async fn a_stall_takes_from_one_millisecond_to_a_minute() {
         ("cut", json!({"connectionId": 1})),
         ("lose-next-ack", json!({"connection_id": "none"})),
     ] {
-        assert_eq!(fault(gateway.address(), path, body.clone()).await, 400, "{path} {body}");
+        assert_eq!(
+            fault(gateway.address(), path, body.clone()).await,
+            400,
+            "{path} {body}"
+        );
     }
 }
 
@@ -234,25 +287,42 @@ async fn a_stall_takes_from_one_millisecond_to_a_minute() {
 async fn check_lost_ack(gateway: Gateway) {
     let address = gateway.address();
     let mut subscriber = reliable(address, Token::user("s").group("g")).await;
-    let token = Token::bare().named("p").role("webpubsub.joinLeaveGroup").role("webpubsub.sendToGroup.g");
+    let token = Token::bare()
+        .named("p")
+        .role("webpubsub.joinLeaveGroup")
+        .role("webpubsub.sendToGroup.g");
     let mut publisher = reliable(address, token).await;
     publisher.request_ok(publish("g", 1, "before")).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
-    assert_eq!(lose_next_ack(address, &publisher).await, 204, "arming the fault twice has no further effect");
+    assert_eq!(
+        lose_next_ack(address, &publisher).await,
+        204,
+        "arming the fault twice has no further effect"
+    );
     // The fault ignores requests without an ack id, and refused requests.
-    publisher.request_refused(publish("forbidden", 3, "x"), "Forbidden").await;
-    publisher.request_refused(publish("g", 1, "before"), "Duplicate").await;
-    publisher.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "no ack"})).await;
+    publisher
+        .request_refused(publish("forbidden", 3, "x"), "Forbidden")
+        .await;
+    publisher
+        .request_refused(publish("g", 1, "before"), "Duplicate")
+        .await;
+    publisher
+        .send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "no ack"}))
+        .await;
     publisher.send(json!({"type": "ping"})).await;
     publisher.expect(json!({"type": "pong"})).await;
     let identity = publisher.identity();
     publisher.send(publish("g", 4, "lost ack")).await;
     publisher.expect_cut().await;
     let mut publisher = recover(address, &identity).await;
-    publisher.request_refused(publish("g", 4, "lost ack"), "Duplicate").await;
+    publisher
+        .request_refused(publish("g", 4, "lost ack"), "Duplicate")
+        .await;
     publisher.request_ok(publish("g", 5, "after")).await;
     for (sequence_id, text) in [(1, "before"), (2, "no ack"), (3, "lost ack"), (4, "after")] {
-        subscriber.expect(message(sequence_id, "g", "p", text)).await;
+        subscriber
+            .expect(message(sequence_id, "g", "p", text))
+            .await;
     }
     subscriber.expect_quiet().await;
 }
@@ -299,12 +369,17 @@ async fn publishes_after_the_one_whose_ack_is_lost_arrive_once_too() {
         if heard["type"] == "ack" {
             acks.push(heard["ackId"].as_u64().unwrap());
             let is_known = heard["success"] == true || heard["error"]["name"] == "Duplicate";
-            assert!(is_known && (acks.len() > 1 || heard["success"] == false), "{heard}");
+            assert!(
+                is_known && (acks.len() > 1 || heard["success"] == false),
+                "{heard}"
+            );
         }
     }
     assert_eq!(acks, (1..=20).collect::<Vec<_>>());
     for n in 1..=20 {
-        subscriber.expect(message(n, "g", "p", &n.to_string())).await;
+        subscriber
+            .expect(message(n, "g", "p", &n.to_string()))
+            .await;
     }
     subscriber.expect_quiet().await;
 }
@@ -327,7 +402,9 @@ async fn a_delayed_ack_is_still_lost_and_the_ack_of_an_earlier_request_is_not() 
     publisher.expect(success(1)).await;
     publisher.expect_cut().await;
     let mut publisher = recover(address, &identity).await;
-    publisher.request_refused(publish("g", 2, "lost ack"), "Duplicate").await;
+    publisher
+        .request_refused(publish("g", 2, "lost ack"), "Duplicate")
+        .await;
     subscriber.expect(message(1, "g", "p", "under way")).await;
     subscriber.expect(message(2, "g", "p", "lost ack")).await;
     subscriber.expect_quiet().await;
@@ -356,20 +433,36 @@ async fn an_ack_in_protobuf_is_lost_too() {
     let gateway = gateway().await;
     let address = gateway.address();
     let mut subscriber = reliable(address, Token::user("s").group("g")).await;
-    let connector = gateway.connector().hub(DEMO_HUB).token(&Token::user("p")).offer(PROTOBUF_RELIABLE);
+    let connector = gateway
+        .connector()
+        .hub(DEMO_HUB)
+        .token(&Token::user("p"))
+        .offer(PROTOBUF_RELIABLE);
     let mut publisher = connector.open().await.unwrap();
-    let RawFrame::Binary(connected) = publisher.read_frame().await else { panic!("not binary") };
+    let RawFrame::Binary(connected) = publisher.read_frame().await else {
+        panic!("not binary")
+    };
     // SystemMessage 3, its connected_message 1, in which the first field is the connection id.
-    assert_eq!((connected[0], connected[2], connected[4]), (3 << 3 | 2, 1 << 3 | 2, 1 << 3 | 2));
+    assert_eq!(
+        (connected[0], connected[2], connected[4]),
+        (3 << 3 | 2, 1 << 3 | 2, 1 << 3 | 2)
+    );
     let id = &connected[6..6 + usize::from(connected[5])];
     let body = json!({"connectionId": std::str::from_utf8(id).unwrap()});
     // JoinGroupMessage 6, SendToGroupMessage 1 with MessageData of a text.
     let join = embedded(6, &[field(1, b"h"), integer(2, 1)]);
     publisher.send_binary(&join).await;
-    publisher.expect_frame(RawFrame::binary(&embedded(1, &[integer(1, 1), integer(2, 1)]))).await;
+    publisher
+        .expect_frame(RawFrame::binary(&embedded(
+            1,
+            &[integer(1, 1), integer(2, 1)],
+        )))
+        .await;
     assert_eq!(fault(address, "lose-next-ack", body).await, 204);
     let text = embedded(3, &[field(1, b"once")]);
-    publisher.send_binary(&embedded(1, &[field(1, b"g"), integer(2, 2), text])).await;
+    publisher
+        .send_binary(&embedded(1, &[field(1, b"g"), integer(2, 2), text]))
+        .await;
     publisher.expect_cut().await;
     subscriber.expect(message(1, "g", "p", "once")).await;
     subscriber.expect_quiet().await;
@@ -377,11 +470,14 @@ async fn an_ack_in_protobuf_is_lost_too() {
 
 #[tokio::test]
 async fn each_fault_is_one_event_that_says_what_it_did() {
-    let served = GatewayProcess::start(None, &["--demo", "--log-format", "json", "--log", "info"]).await;
+    let served =
+        GatewayProcess::start(None, &["--demo", "--log-format", "json", "--log", "info"]).await;
     let address = served.address;
     let (mut subscriber, mut publisher) = pair(address).await;
     publisher.request_ok(publish("g", 1, "Xsecret-textX")).await;
-    subscriber.expect(message(1, "g", "p", "Xsecret-textX")).await;
+    subscriber
+        .expect(message(1, "g", "p", "Xsecret-textX"))
+        .await;
     let ids = [&subscriber, &publisher].map(|socket| socket.identity().connection_id);
     assert_eq!(cut(address, &subscriber).await, 204);
     subscriber.expect_cut().await;
@@ -398,11 +494,15 @@ async fn each_fault_is_one_event_that_says_what_it_did() {
     idle.expect_cut().await;
     let (_, log) = served.stop().await;
     assert!(!log.contains("Xsecret"), "{log}");
-    let events: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let events: Vec<Value> = log
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     let made = |name: &str, id: &str| {
         let fields = events.iter().map(|event| &event["fields"]);
-        let made: Vec<_> =
-            fields.filter(|made| made["fault"] == name && made["connection_id"] == id).collect();
+        let made: Vec<_> = fields
+            .filter(|made| made["fault"] == name && made["connection_id"] == id)
+            .collect();
         assert_eq!(made.len(), 1, "{name}: {log}");
         made[0]
     };
@@ -412,13 +512,27 @@ async fn each_fault_is_one_event_that_says_what_it_did() {
         (&json!("dropped without a close frame"), &json!(1))
     );
     let stall = made("stall", &ids[1]);
-    assert_eq!((&stall["effect"], &stall["milliseconds"]), (&json!("neither read nor written"), &json!(1)));
+    assert_eq!(
+        (&stall["effect"], &stall["milliseconds"]),
+        (&json!("neither read nor written"), &json!(1))
+    );
     let lost = made("lose-next-ack", &ids[1]);
     assert_eq!(
         (&lost["effect"], &lost["ack_id"]),
         (&json!("executed, dropped in place of its ack"), &json!(3))
     );
-    assert_eq!(made("cut", &idle_id)["effect"], "dropped without a close frame");
-    assert_eq!(made("lose-next-ack", &idle_id)["effect"], "none: the socket ended first");
-    assert!(made("stall", &idle_id)["effect"].as_str().unwrap().ends_with("until the socket ended"));
+    assert_eq!(
+        made("cut", &idle_id)["effect"],
+        "dropped without a close frame"
+    );
+    assert_eq!(
+        made("lose-next-ack", &idle_id)["effect"],
+        "none: the socket ended first"
+    );
+    assert!(
+        made("stall", &idle_id)["effect"]
+            .as_str()
+            .unwrap()
+            .ends_with("until the socket ended")
+    );
 }

@@ -25,7 +25,9 @@ async fn start_gateway(settings: &str) -> (GatewayProcess, NamedTempFile) {
 
 /// Opens a session and reads its `connected` message.
 async fn session(gateway: &GatewayProcess, subprotocol: &str, token: &Token) -> Socket {
-    let connector = Connector::new(gateway.address).token(token).offer(subprotocol);
+    let connector = Connector::new(gateway.address)
+        .token(token)
+        .offer(subprotocol);
     let mut socket = connector.open().await.unwrap();
     socket.read_connected().await;
     socket
@@ -48,8 +50,12 @@ impl Bystander {
     async fn expect_served(&mut self) {
         self.published += 1;
         let text = format!("text {}", self.published);
-        self.socket.send(publish("quiet", self.published, &text)).await;
-        self.socket.expect(message(self.published, "quiet", "bystander", &text)).await;
+        self.socket
+            .send(publish("quiet", self.published, &text))
+            .await;
+        self.socket
+            .expect(message(self.published, "quiet", "bystander", &text))
+            .await;
         self.socket.expect(success(self.published)).await;
     }
 }
@@ -100,15 +106,33 @@ async fn bad_frames_end_their_own_session_with_their_code_and_leave_nothing_behi
         (1003, frame(0x82, ping)),
         (1007, frame(0x81, b"\xff")),
         (1007, frame(0x81, b"{\"type\":\"ping\"")),
-        (1009, [&[0x81, 0xFF], &u64::MAX.to_be_bytes()[..], &[0; 4]].concat()),
-        (1009, [&[0x81, 0xFF], &(1024 * 1024 + 1_u64).to_be_bytes()[..], &[0; 4]].concat()),
+        (
+            1009,
+            [&[0x81, 0xFF], &u64::MAX.to_be_bytes()[..], &[0; 4]].concat(),
+        ),
+        (
+            1009,
+            [
+                &[0x81, 0xFF],
+                &(1024 * 1024 + 1_u64).to_be_bytes()[..],
+                &[0; 4],
+            ]
+            .concat(),
+        ),
     ];
     let mut flood = iter(bad.iter().cycle().take(60 * bad.len()))
         .map(async |(code, bytes)| {
-            let mut socket = session(&gateway, RELIABLE, &Token::user("bad").group("quiet-no-more")).await;
+            let mut socket = session(
+                &gateway,
+                RELIABLE,
+                &Token::user("bad").group("quiet-no-more"),
+            )
+            .await;
             socket.send_raw(bytes).await;
             match socket.next().await {
-                Event::Close(heard, _) => assert_eq!(heard, *code, "{:02x?}", &bytes[..bytes.len().min(16)]),
+                Event::Close(heard, _) => {
+                    assert_eq!(heard, *code, "{:02x?}", &bytes[..bytes.len().min(16)])
+                }
                 other => panic!("{:02x?}: {other:?}", &bytes[..bytes.len().min(16)]),
             }
         })
@@ -136,8 +160,9 @@ async fn a_mebibyte_in_the_smallest_fragments_is_one_message_and_costs_little_mo
     let fragments = |bytes: usize| {
         let parts: Vec<&[u8]> = message.as_bytes().chunks(bytes).collect();
         let last = parts.len() - 1;
-        let one =
-            |(n, part): (usize, &&[u8])| frame(u8::from(n == 0) | if n == last { 0x80 } else { 0 }, part);
+        let one = |(n, part): (usize, &&[u8])| {
+            frame(u8::from(n == 0) | if n == last { 0x80 } else { 0 }, part)
+        };
         parts.iter().enumerate().flat_map(one).collect::<Vec<u8>>()
     };
     let senders = (0..24).map(|n| {
@@ -159,7 +184,10 @@ async fn a_mebibyte_in_the_smallest_fragments_is_one_message_and_costs_little_mo
     join_all(senders).await;
     bystander.expect_served().await;
     let held = gateway.resident_mib();
-    assert!(held < 100, "{held} MiB for 24 messages of 1 MiB in fragments");
+    assert!(
+        held < 100,
+        "{held} MiB for 24 messages of 1 MiB in fragments"
+    );
 }
 
 #[tokio::test]
@@ -193,7 +221,10 @@ async fn slow_request_heads_are_cut_and_keep_nobody_out() {
     });
     let newcomers = async {
         for _ in 0..10 {
-            session(&gateway, RELIABLE, &Token::user("newcomer")).await.request_ok(join("g", 1)).await;
+            session(&gateway, RELIABLE, &Token::user("newcomer"))
+                .await
+                .request_ok(join("g", 1))
+                .await;
             bystander.expect_served().await;
         }
     };
@@ -213,14 +244,24 @@ async fn thousands_of_groups_come_and_go() {
             let gateway = &gateway;
             async move {
                 let mut socket = session(gateway, RELIABLE, &Token::user("m")).await;
-                let name =
-                    |group: u64| format!("round {round}, session {n}, group {group} {}", "x".repeat(200));
-                socket.send_together((0..GROUPS).map(|group| join(&name(group), group))).await;
+                let name = |group: u64| {
+                    format!(
+                        "round {round}, session {n}, group {group} {}",
+                        "x".repeat(200)
+                    )
+                };
+                socket
+                    .send_together((0..GROUPS).map(|group| join(&name(group), group)))
+                    .await;
                 for group in 0..GROUPS {
                     socket.expect(success(group)).await;
                 }
-                socket.send(publish(&name(GROUPS / 2), GROUPS, "to myself")).await;
-                socket.expect(self::message(1, &name(GROUPS / 2), "m", "to myself")).await;
+                socket
+                    .send(publish(&name(GROUPS / 2), GROUPS, "to myself"))
+                    .await;
+                socket
+                    .expect(self::message(1, &name(GROUPS / 2), "m", "to myself"))
+                    .await;
                 socket.expect(success(GROUPS)).await;
                 socket
             }
@@ -233,7 +274,11 @@ async fn thousands_of_groups_come_and_go() {
     // Memory is freed and records are trimmed in batches. A leak would exceed the limit many times over.
     for n in 0..16 {
         let held = round(n).await;
-        assert!(held < 70, "{held} MiB in round {n}, of {} groups each", SESSIONS as u64 * GROUPS);
+        assert!(
+            held < 70,
+            "{held} MiB in round {n}, of {} groups each",
+            SESSIONS as u64 * GROUPS
+        );
         bystander.expect_served().await;
     }
 }
@@ -246,7 +291,9 @@ async fn five_thousand_ended_sessions_take_no_memory() {
     let come_and_go = async |sessions: usize| {
         let mut opened = iter(0..sessions)
             .map(async |n| {
-                let token = Token::user(&format!("user {n}")).group("room").group(&format!("group {n}"));
+                let token = Token::user(&format!("user {n}"))
+                    .group("room")
+                    .group(&format!("group {n}"));
                 let mut socket = session(&gateway, [RELIABLE, JSON][n % 2], &token).await;
                 socket.request_ok(join("g", 1)).await;
                 if n % 4 < 2 {
@@ -276,10 +323,19 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
     const OTHERS: usize = 999;
     const MESSAGES: u64 = 300;
     let (gateway, _file) = start_gateway("outbox_messages_max = 200\n").await;
-    let never = Connector::new(gateway.address).token(&Token::user("never").group("g")).offer(RELIABLE);
+    let never = Connector::new(gateway.address)
+        .token(&Token::user("never").group("g"))
+        .offer(RELIABLE);
     let mut never = never.receive_buffer_bytes(4096).open().await.unwrap();
     let others: Vec<Socket> = iter(0..OTHERS)
-        .map(async |n| session(&gateway, JSON, &Token::user(&format!("user {n}")).group("g")).await)
+        .map(async |n| {
+            session(
+                &gateway,
+                JSON,
+                &Token::user(&format!("user {n}")).group("g"),
+            )
+            .await
+        })
         .buffer_unordered(CONCURRENCY)
         .collect()
         .await;
@@ -302,9 +358,11 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
         let mut hears = hears;
         for n in 1..=MESSAGES {
             publisher.request_ok(publish("g", n, &text(n))).await;
-            with_timeout(hears.wait_for(|heard| *heard >= (n as usize - n.min(50) as usize) * OTHERS))
-                .await
-                .unwrap();
+            with_timeout(
+                hears.wait_for(|heard| *heard >= (n as usize - n.min(50) as usize) * OTHERS),
+            )
+            .await
+            .unwrap();
             // Soon after the overflow, because the gateway waits only 5 s for its close frame to be read.
             if n == 210 {
                 never.read_connected().await;
@@ -315,8 +373,14 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
     };
     let (readers, ()) = tokio::join!(join_all(reading), publishing);
     let held = gateway.resident_mib();
-    assert!(held < 50, "{held} MiB for {} sockets, one of which never reads", readers.len());
+    assert!(
+        held < 50,
+        "{held} MiB for {} sockets, one of which never reads",
+        readers.len()
+    );
 
-    let recovery = Connector::new(gateway.address).recover(&never.identity()).offer(RELIABLE);
+    let recovery = Connector::new(gateway.address)
+        .recover(&never.identity())
+        .offer(RELIABLE);
     recovery.open().await.unwrap().expect_close(1008).await;
 }

@@ -37,16 +37,25 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(self.0.path())
+            .status();
     }
 }
 
 fn large_publish(ack_id: u64) -> Value {
-    publish("g", ack_id, &format!("{ack_id} {}", "x".repeat(PAYLOAD_BYTES)))
+    publish(
+        "g",
+        ack_id,
+        &format!("{ack_id} {}", "x".repeat(PAYLOAD_BYTES)),
+    )
 }
 
 fn is_from(message: &Value, ack_id: u64) -> bool {
-    message["data"].as_str().is_some_and(|data| data.starts_with(&format!("{ack_id} ")))
+    message["data"]
+        .as_str()
+        .is_some_and(|data| data.starts_with(&format!("{ack_id} ")))
 }
 
 #[tokio::test]
@@ -54,11 +63,20 @@ fn is_from(message: &Value, ack_id: u64) -> bool {
 async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     let disk = SmallDisk::mount();
     let data_dir = disk.0.path().join("data");
-    let command = GatewayCommand::on_disk(&PathBuf::from(env!("CARGO_BIN_EXE_oncewire")), &data_dir, "sync");
+    let command = GatewayCommand::on_disk(
+        &PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
+        &data_dir,
+        "sync",
+    );
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
     let open = async |address, token: Token| {
         let token = token.key(oncewire_soak::ACCESS_KEY);
-        let mut socket = Connector::new(address).token(&token).offer(RELIABLE).open().await.unwrap();
+        let mut socket = Connector::new(address)
+            .token(&token)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         socket
     };
@@ -77,7 +95,10 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
             break;
         }
         let message = subscriber.read().await;
-        assert!(is_from(&message, ack_id), "message {ack_id} arrives in order");
+        assert!(
+            is_from(&message, ack_id),
+            "message {ack_id} arrives in order"
+        );
         sequence_id = message["sequenceId"].as_u64().unwrap();
         subscriber.send(sequence_ack(sequence_id)).await;
         if ack_id == 1 {
@@ -90,7 +111,9 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
 
     // Retries are refused too, and refused messages are not delivered.
     for _ in 0..3 {
-        publisher.request_refused(large_publish(full_at), "InternalServerError").await;
+        publisher
+            .request_refused(large_publish(full_at), "InternalServerError")
+            .await;
     }
     subscriber.expect_quiet_on_a_full_disk().await;
     subscriber.cut();
@@ -100,7 +123,9 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     // With space available, the same request is executed exactly once.
     std::fs::remove_file(disk.ballast()).unwrap();
     publisher.request_ok(large_publish(full_at)).await;
-    publisher.request_refused(large_publish(full_at), "Duplicate").await;
+    publisher
+        .request_refused(large_publish(full_at), "Duplicate")
+        .await;
     let message = subscriber.read().await;
     assert!(is_from(&message, full_at) && message["sequenceId"].as_u64() > Some(sequence_id));
 
@@ -108,11 +133,20 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     gateway.kill().await.unwrap();
     gateway.restart().await.unwrap();
     let mut publisher = resume(address, &identities[1]).await;
-    publisher.request_refused(large_publish(full_at), "Duplicate").await;
+    publisher
+        .request_refused(large_publish(full_at), "Duplicate")
+        .await;
     let mut subscriber = resume(address, &identities[0]).await;
     let heard = subscriber.drain().await;
-    assert!(heard.last().is_some_and(|last| is_from(last, full_at)), "{} messages", heard.len());
-    let ids: Vec<_> = heard.iter().map(|message| message["sequenceId"].as_u64()).collect();
+    assert!(
+        heard.last().is_some_and(|last| is_from(last, full_at)),
+        "{} messages",
+        heard.len()
+    );
+    let ids: Vec<_> = heard
+        .iter()
+        .map(|message| message["sequenceId"].as_u64())
+        .collect();
     assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
 }
 
@@ -136,12 +170,21 @@ async fn publish_until(publisher: &mut Socket, mut ack_id: u64, is_accepted: boo
 async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     let disk = SmallDisk::mount();
     let data_dir = disk.0.path().join("data");
-    let command = GatewayCommand::on_disk(&PathBuf::from(env!("CARGO_BIN_EXE_oncewire")), &data_dir, "sync");
+    let command = GatewayCommand::on_disk(
+        &PathBuf::from(env!("CARGO_BIN_EXE_oncewire")),
+        &data_dir,
+        "sync",
+    );
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
     let address = gateway.address();
     let open = async |token: Token| {
         let token = token.key(oncewire_soak::ACCESS_KEY);
-        let mut socket = Connector::new(address).token(&token).offer(RELIABLE).open().await.unwrap();
+        let mut socket = Connector::new(address)
+            .token(&token)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         socket
     };
@@ -170,7 +213,9 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     }
     publisher = resume(address, &publisher.identity()).await;
     let healed = publish_until(&mut publisher, refused, true);
-    tokio::time::timeout(std::time::Duration::from_secs(120), healed).await.expect("the log is trimmed");
+    tokio::time::timeout(std::time::Duration::from_secs(120), healed)
+        .await
+        .expect("the log is trimmed");
 }
 
 #[tokio::test]
@@ -178,9 +223,13 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
 async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
     let disk = SmallDisk::mount();
     let file = disk.0.path().join("oncewire.toml");
-    let settings = format!("data_dir = {:?}\nlog_retention_seconds = 3600", disk.0.path().join("data"));
+    let settings = format!(
+        "data_dir = {:?}\nlog_retention_seconds = 3600",
+        disk.0.path().join("data")
+    );
     std::fs::write(&file, settings).unwrap();
-    let gateway = GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
+    let gateway =
+        GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
     let mut publisher = gateway.reliable("p").await.unwrap();
     // Twice the size of the disk.
     for ack_id in 1..=160 {
@@ -193,9 +242,18 @@ async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
     }
     std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
     let target = format!("/api/hubs/{HUB}/groups/g/messages?last=8");
-    let page = crate::rest::signed_at(gateway.address, "GET", &target).send().await.json();
+    let page = crate::rest::signed_at(gateway.address, "GET", &target)
+        .send()
+        .await
+        .json();
     let messages = page["value"].as_array().unwrap();
-    assert!(messages.len() == 8 && messages.iter().zip(153..).all(|(message, id)| is_from(message, id)));
+    assert!(
+        messages.len() == 8
+            && messages
+                .iter()
+                .zip(153..)
+                .all(|(message, id)| is_from(message, id))
+    );
 }
 
 #[tokio::test]
@@ -205,7 +263,8 @@ async fn a_worker_drains_a_backlog_on_a_full_disk() {
     // Leave so little space that the disk is full before the backlog reaches its own limit.
     std::fs::write(disk.ballast(), vec![1; 12 << 20]).unwrap();
     let data_dir = disk.0.path().join("data");
-    let gateway = GatewayProcess::start_on(None, "disk", &["--data-dir", data_dir.to_str().unwrap()]).await;
+    let gateway =
+        GatewayProcess::start_on(None, "disk", &["--data-dir", data_dir.to_str().unwrap()]).await;
     let api = Api::new([gateway.address]);
     api.create("jobs", json!({"groups": ["jobs"]})).await;
     api.publish("jobs", &["a", "b", "c"]).await;
@@ -218,7 +277,9 @@ async fn a_worker_drains_a_backlog_on_a_full_disk() {
     // Each size has its own session, because a session refuses further publishes until one is retried.
     for (mut publisher, bytes) in publishers {
         for ack_id in 1.. {
-            let ack = publisher.request_ack(publish("g", ack_id, &"x".repeat(bytes))).await;
+            let ack = publisher
+                .request_ack(publish("g", ack_id, &"x".repeat(bytes)))
+                .await;
             if ack["success"] == false {
                 assert!(!ack.to_string().contains("subscription"), "{ack}");
                 break;

@@ -22,7 +22,9 @@ async fn on_disk(directory: &TempDir, hubs_max: Option<usize>) -> Gateway {
 
 fn hubs(directory: &TempDir) -> Vec<String> {
     let entries = std::fs::read_dir(directory.path().join("hubs")).unwrap();
-    let mut hubs: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    let mut hubs: Vec<_> = entries
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect();
     hubs.sort();
     hubs
 }
@@ -56,21 +58,51 @@ async fn the_rest_api_creates_no_hub() {
         ("DELETE", "users/u/groups/g", 204),
         ("DELETE", "users/u/groups", 204),
         ("DELETE", "connections/c/groups", 204),
-        ("PUT", "permissions/sendToGroup/connections/c?targetName=g", 404),
-        ("DELETE", "permissions/sendToGroup/connections/c?targetName=g", 204),
-        ("HEAD", "permissions/sendToGroup/connections/c?targetName=g", 404),
+        (
+            "PUT",
+            "permissions/sendToGroup/connections/c?targetName=g",
+            404,
+        ),
+        (
+            "DELETE",
+            "permissions/sendToGroup/connections/c?targetName=g",
+            204,
+        ),
+        (
+            "HEAD",
+            "permissions/sendToGroup/connections/c?targetName=g",
+            404,
+        ),
         ("GET", "groups/g/connections", 200),
         ("POST", ":generateToken", 200),
     ] {
         let sign = if path.contains('?') { '&' } else { '?' };
-        let ask = signed(&gateway, method, &format!("/api/hubs/new/{path}{sign}{VERSION}"));
-        let ask = ask.header("x-ms-client-request-id", path).header("content-type", "text/plain");
-        let answer = ask.body(if path.ends_with(":send") { "hi" } else { "" }).send().await;
-        assert_eq!(answer.status, status, "{method} {path}: {}", String::from_utf8_lossy(&answer.body));
+        let ask = signed(
+            &gateway,
+            method,
+            &format!("/api/hubs/new/{path}{sign}{VERSION}"),
+        );
+        let ask = ask
+            .header("x-ms-client-request-id", path)
+            .header("content-type", "text/plain");
+        let answer = ask
+            .body(if path.ends_with(":send") { "hi" } else { "" })
+            .send()
+            .await;
+        assert_eq!(
+            answer.status,
+            status,
+            "{method} {path}: {}",
+            String::from_utf8_lossy(&answer.body)
+        );
     }
     for path in [":addToGroups", ":removeFromGroups"] {
         let ask = signed(&gateway, "POST", &format!("/api/hubs/new/{path}?{VERSION}"));
-        let answer = ask.header("content-type", "application/json").body("{\"groups\":[\"g\"]}").send().await;
+        let answer = ask
+            .header("content-type", "application/json")
+            .body("{\"groups\":[\"g\"]}")
+            .send()
+            .await;
         assert_eq!(answer.status, 200, "{path}");
     }
     assert_eq!(hubs(&directory), [""; 0]);
@@ -84,12 +116,34 @@ async fn a_client_that_is_refused_leaves_no_hub() {
     let gateway = on_disk(&directory, None).await;
     let connector = || gateway.connector().hub("new").offer(RELIABLE);
     assert_eq!(connector().status().await, 401);
-    assert_eq!(connector().token(&Token::bare().key("another key of thirty-two bytes!")).status().await, 401);
-    assert_eq!(connector().token(&Token::bare().group("one").group("two")).status().await, 400);
+    assert_eq!(
+        connector()
+            .token(&Token::bare().key("another key of thirty-two bytes!"))
+            .status()
+            .await,
+        401
+    );
+    assert_eq!(
+        connector()
+            .token(&Token::bare().group("one").group("two"))
+            .status()
+            .await,
+        400
+    );
     let identity = gateway.reliable("a").await.identity();
-    connector().recover(&identity).open().await.unwrap().expect_close(1008).await;
+    connector()
+        .recover(&identity)
+        .open()
+        .await
+        .unwrap()
+        .expect_close(1008)
+        .await;
     assert_eq!(hubs(&directory), [HUB]);
-    connector().token(&Token::bare().group("one")).open().await.unwrap();
+    connector()
+        .token(&Token::bare().group("one"))
+        .open()
+        .await
+        .unwrap();
     assert_eq!(hubs(&directory).len(), 2);
     gateway.shut_down().await;
 }
@@ -100,10 +154,17 @@ async fn a_hub_over_the_limit_is_503_with_retry_after() {
     let gateway = on_disk(&directory, Some(1)).await;
     let mut client = gateway.reliable("a").await;
     let token = Token::bare().sign(&format!("http://{}/client/hubs/new", gateway.address()));
-    let ask = HttpRequest::new(gateway.address(), "GET", &format!("/client/hubs/new?access_token={token}"));
-    let ask = ask.header("connection", "Upgrade").header("upgrade", "websocket");
-    let ask =
-        ask.header("sec-websocket-version", "13").header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
+    let ask = HttpRequest::new(
+        gateway.address(),
+        "GET",
+        &format!("/client/hubs/new?access_token={token}"),
+    );
+    let ask = ask
+        .header("connection", "Upgrade")
+        .header("upgrade", "websocket");
+    let ask = ask
+        .header("sec-websocket-version", "13")
+        .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
     let answer = ask.send().await;
     assert_eq!((answer.status, answer.header("retry-after")), (503, "60"));
     // A recovery doesn't create the hub, and is definitely refused.
@@ -120,8 +181,19 @@ async fn a_hub_over_the_limit_is_503_with_retry_after() {
         .await;
     assert_eq!(hubs(&directory), [HUB]);
     gateway.reliable("b").await;
-    let send = signed(&gateway, "POST", &format!("/api/hubs/{HUB}/:send?{VERSION}"));
-    assert_eq!(send.header("content-type", "text/plain").body("hi").send().await.status, 202);
+    let send = signed(
+        &gateway,
+        "POST",
+        &format!("/api/hubs/{HUB}/:send?{VERSION}"),
+    );
+    assert_eq!(
+        send.header("content-type", "text/plain")
+            .body("hi")
+            .send()
+            .await
+            .status,
+        202
+    );
     assert_eq!(client.drain().await.len(), 1);
     gateway.shut_down().await;
 }
@@ -133,8 +205,14 @@ async fn existing_hubs_are_served_even_over_the_limit() {
     let gateway = on_disk(&directory, None).await;
     let mut identities = Vec::new();
     for hub in ["one", "two"] {
-        let mut socket =
-            gateway.connector().hub(hub).token(&Token::user("a")).offer(RELIABLE).open().await.unwrap();
+        let mut socket = gateway
+            .connector()
+            .hub(hub)
+            .token(&Token::user("a"))
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         identities.push((hub, socket.identity()));
     }
@@ -151,12 +229,28 @@ async fn existing_hubs_are_served_even_over_the_limit() {
     let gateway = Gateway::with_store(Arc::new(store), |config| config.hubs_max = Some(1)).await;
     for hub in ["one", "two"] {
         with_timeout(async {
-            while gateway.connector().hub(hub).token(&Token::user("b")).offer(RELIABLE).status().await != 101
+            while gateway
+                .connector()
+                .hub(hub)
+                .token(&Token::user("b"))
+                .offer(RELIABLE)
+                .status()
+                .await
+                != 101
             {
                 wait_quiet_period().await;
             }
         })
         .await;
     }
-    assert_eq!(gateway.connector().hub("three").token(&Token::user("b")).offer(RELIABLE).status().await, 503);
+    assert_eq!(
+        gateway
+            .connector()
+            .hub("three")
+            .token(&Token::user("b"))
+            .offer(RELIABLE)
+            .status()
+            .await,
+        503
+    );
 }

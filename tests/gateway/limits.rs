@@ -26,7 +26,10 @@ async fn a_message_of_1_mib_is_accepted_and_one_byte_more_closes_with_1009() {
     socket.expect(success(1)).await;
     assert_eq!(subscriber.read().await["sequenceId"], 1);
     socket.send_text(&publish_of(1024 * 1024 + 1)).await;
-    assert_eq!(socket.expect_close_reason(1009).await, "The client message is too large.");
+    assert_eq!(
+        socket.expect_close_reason(1009).await,
+        "The client message is too large."
+    );
     gateway.expect_unrecoverable(&identity).await;
     subscriber.expect_quiet().await;
 }
@@ -43,10 +46,14 @@ async fn the_size_of_a_message_is_the_sum_of_its_fragments() {
     };
     let mut socket = gateway.json("p").await;
     socket.send_raw(&fragment(0x01, 1024 * 1024 - 15)).await;
-    socket.send_raw(b"\x80\x8f\0\0\0\0{\"type\":\"ping\"}").await;
+    socket
+        .send_raw(b"\x80\x8f\0\0\0\0{\"type\":\"ping\"}")
+        .await;
     socket.expect(json!({"type": "pong"})).await;
     socket.send_raw(&fragment(0x01, 1024 * 1024 - 14)).await;
-    socket.send_raw(b"\x80\x8f\0\0\0\0{\"type\":\"ping\"}").await;
+    socket
+        .send_raw(b"\x80\x8f\0\0\0\0{\"type\":\"ping\"}")
+        .await;
     socket.expect_close(1009).await;
 }
 
@@ -54,25 +61,37 @@ async fn the_size_of_a_message_is_the_sum_of_its_fragments() {
 async fn a_huge_frame_is_refused_by_its_header_alone() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.json("p").await;
-    socket.send_raw(b"\x81\xff\x00\x00\x00\x01\x00\x00\x00\x00\0\0\0\0").await;
+    socket
+        .send_raw(b"\x81\xff\x00\x00\x00\x01\x00\x00\x00\x00\0\0\0\0")
+        .await;
     socket.expect_close(1009).await;
 }
 
 #[tokio::test]
 async fn one_message_more_than_the_outbox_holds_ends_the_session() {
     let gateway = Gateway::with(|config| config.outbox_messages_max = 1000).await;
-    let mut attached = gateway.session(RELIABLE, &Token::user("a").group("g")).await;
-    let mut acknowledging = gateway.session(RELIABLE, &Token::user("b").group("g")).await;
-    let detached = gateway.session(RELIABLE, &Token::user("d").group("g")).await;
+    let mut attached = gateway
+        .session(RELIABLE, &Token::user("a").group("g"))
+        .await;
+    let mut acknowledging = gateway
+        .session(RELIABLE, &Token::user("b").group("g"))
+        .await;
+    let detached = gateway
+        .session(RELIABLE, &Token::user("d").group("g"))
+        .await;
     let (attached_identity, detached_identity) = (attached.identity(), detached.identity());
     detached.cut();
     let mut publisher = gateway.reliable("p").await;
-    publisher.send_together((1..=1000).map(|n| publish("g", n, "x"))).await;
+    publisher
+        .send_together((1..=1000).map(|n| publish("g", n, "x")))
+        .await;
     for n in 1..=1000 {
         publisher.expect(success(n)).await;
     }
     assert_eq!(attached.drain().await.len(), 1000);
-    let last = acknowledging.drain().await.pop().unwrap()["sequenceId"].as_u64().unwrap();
+    let last = acknowledging.drain().await.pop().unwrap()["sequenceId"]
+        .as_u64()
+        .unwrap();
     acknowledging.send(sequence_ack(last)).await;
     acknowledging.expect_quiet().await;
     let mut recovered = gateway.recover(&detached_identity).await;
@@ -90,24 +109,32 @@ async fn one_message_more_than_the_outbox_holds_ends_the_session() {
 #[tokio::test]
 async fn more_bytes_than_the_outbox_holds_end_the_session() {
     let gateway = Gateway::with(|config| config.outbox_bytes_max = 100_000).await;
-    let detached = gateway.session(RELIABLE, &Token::user("d").group("g")).await;
+    let detached = gateway
+        .session(RELIABLE, &Token::user("d").group("g"))
+        .await;
     let identity = detached.identity();
     detached.cut();
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=9 {
-        publisher.request_ok(publish("g", n, &"x".repeat(10_000))).await;
+        publisher
+            .request_ok(publish("g", n, &"x".repeat(10_000)))
+            .await;
     }
     let mut recovered = gateway.recover(&identity).await;
     assert_eq!(recovered.drain().await.len(), 9);
     recovered.cut();
-    publisher.request_ok(publish("g", 10, &"x".repeat(10_001))).await;
+    publisher
+        .request_ok(publish("g", 10, &"x".repeat(10_001)))
+        .await;
     gateway.expect_unrecoverable(&identity).await;
 }
 
 #[tokio::test]
 async fn the_memory_of_all_sessions_together_is_bounded() {
     let gateway = Gateway::with(|config| config.message_memory_bytes_max = 1 << 20).await;
-    let detached = gateway.session(RELIABLE, &Token::user("d").group("g")).await;
+    let detached = gateway
+        .session(RELIABLE, &Token::user("d").group("g"))
+        .await;
     let identity = detached.identity();
     detached.cut();
     let mut publisher = gateway.reliable("p").await;
@@ -124,17 +151,26 @@ async fn the_memory_of_all_sessions_together_is_bounded() {
 #[tokio::test]
 async fn large_messages_reach_a_slow_reader_whole() {
     let gateway = Gateway::start().await;
-    let connector = gateway.connector().token(&Token::bare().group("g")).offer(RELIABLE);
+    let connector = gateway
+        .connector()
+        .token(&Token::bare().group("g"))
+        .offer(RELIABLE);
     let mut subscriber = connector.receive_buffer_bytes(4096).open().await.unwrap();
     subscriber.read_connected().await;
     let mut publisher = gateway.reliable("p").await;
-    let texts: Vec<_> = (0..12).map(|n| format!("{n:05} ").repeat(170_000)).collect();
+    let texts: Vec<_> = (0..12)
+        .map(|n| format!("{n:05} ").repeat(170_000))
+        .collect();
     for (n, text) in (1..).zip(&texts) {
         publisher.request_ok(publish("g", n, text)).await;
     }
     for text in &texts {
         let heard = subscriber.read().await;
-        assert!(heard["data"] == text.as_str(), "message {} was changed", heard["sequenceId"]);
+        assert!(
+            heard["data"] == text.as_str(),
+            "message {} was changed",
+            heard["sequenceId"]
+        );
     }
 }
 
@@ -146,8 +182,17 @@ async fn a_slow_reader_without_recovery_is_dropped_and_the_others_are_not() {
     })
     .await;
     let token = Token::user("slow").group("g");
-    let slow = gateway.connector().token(&token).offer(JSON).receive_buffer_bytes(4096).open().await.unwrap();
-    let mut reader = gateway.session(JSON, &Token::user("reader").group("g")).await;
+    let slow = gateway
+        .connector()
+        .token(&token)
+        .offer(JSON)
+        .receive_buffer_bytes(4096)
+        .open()
+        .await
+        .unwrap();
+    let mut reader = gateway
+        .session(JSON, &Token::user("reader").group("g"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     let text = "x".repeat(100_000);
     for n in 1..=400 {
@@ -170,19 +215,27 @@ async fn a_slow_reader_without_recovery_is_dropped_and_the_others_are_not() {
 #[tokio::test]
 async fn reading_pauses_at_the_limit_of_pending_requests() {
     let store = PausableStore::default();
-    let gateway =
-        Gateway::with_store(Arc::new(store.clone()), |config| config.pending_requests_max = 100).await;
+    let gateway = Gateway::with_store(Arc::new(store.clone()), |config| {
+        config.pending_requests_max = 100
+    })
+    .await;
     let mut socket = gateway.reliable("p").await;
     store.pause();
     socket.send(publish("g", 0, "x")).await;
     store.wait_for_paused_appends(1).await;
     // A ping is answered as soon as it is read, so it shows whether the requests before it are pending.
-    socket.send_together((1..100).map(|n| publish("g", n, "x"))).await;
+    socket
+        .send_together((1..100).map(|n| publish("g", n, "x")))
+        .await;
     for n in 100..2000 {
         socket.send(publish("g", n, "x")).await;
     }
     socket.send(json!({"type": "ping"})).await;
-    assert!(tokio::time::timeout(Duration::from_secs(1), socket.next()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), socket.next())
+            .await
+            .is_err()
+    );
     store.resume();
     for n in 0..2000 {
         socket.expect_ignoring_pongs(success(n)).await;
@@ -192,14 +245,18 @@ async fn reading_pauses_at_the_limit_of_pending_requests() {
 #[tokio::test]
 async fn reading_pauses_at_the_limit_of_pending_bytes() {
     let store = PausableStore::default();
-    let change = |config: &mut oncewire::config::Config| config.pending_request_bytes_max = 1_000_000;
+    let change =
+        |config: &mut oncewire::config::Config| config.pending_request_bytes_max = 1_000_000;
     let gateway = Gateway::with_store(Arc::new(store.clone()), change).await;
     let mut socket = gateway.reliable("p").await;
     store.pause();
     let mut sent = 0;
     // Once the gateway stops reading, only the kernel's buffers accept data: a few megabytes at most.
     while socket
-        .try_send(publish("g", sent, &"x".repeat(100_000)).to_string().into(), Duration::from_secs(2))
+        .try_send(
+            publish("g", sent, &"x".repeat(100_000)).to_string().into(),
+            Duration::from_secs(2),
+        )
         .await
     {
         sent += 1;
@@ -216,14 +273,24 @@ async fn reading_pauses_at_the_limit_of_pending_bytes() {
 async fn reading_pauses_at_the_limit_of_pending_replies() {
     let gateway = Gateway::start().await;
     let token = Token::user("flood");
-    let connector = gateway.connector().token(&token).offer(RELIABLE).receive_buffer_bytes(4096);
+    let connector = gateway
+        .connector()
+        .token(&token)
+        .offer(RELIABLE)
+        .receive_buffer_bytes(4096);
     let mut socket = connector.open().await.unwrap();
     socket.read_connected().await;
     let ping = json!({"type": "ping"}).to_string();
     let mut sent = 0_u64;
-    while socket.try_send(ping.clone().into(), Duration::from_secs(2)).await {
+    while socket
+        .try_send(ping.clone().into(), Duration::from_secs(2))
+        .await
+    {
         sent += 1;
-        assert!(sent < 3_000_000, "the gateway kept reading from a client that reads nothing");
+        assert!(
+            sent < 3_000_000,
+            "the gateway kept reading from a client that reads nothing"
+        );
     }
     for _ in 0..=sent {
         socket.expect(json!({"type": "pong"})).await;
@@ -234,8 +301,11 @@ async fn reading_pauses_at_the_limit_of_pending_replies() {
 #[tokio::test]
 async fn a_flood_of_websocket_pings_is_bounded_too() {
     let gateway = Gateway::start().await;
-    let connector =
-        gateway.connector().token(&Token::user("flood")).offer(RELIABLE).receive_buffer_bytes(4096);
+    let connector = gateway
+        .connector()
+        .token(&Token::user("flood"))
+        .offer(RELIABLE)
+        .receive_buffer_bytes(4096);
     let mut socket = connector.open().await.unwrap();
     socket.read_connected().await;
     const FLOOD: usize = 200_000;
@@ -247,7 +317,11 @@ async fn a_flood_of_websocket_pings_is_bounded_too() {
     // Either the gateway stopped reading, or it coalesced pongs. Otherwise it buffered all 25 MB of pongs,
     // which is more than the kernel's buffers hold.
     socket.drain().await;
-    assert!(sent < FLOOD || socket.pongs() < FLOOD / 2, "{sent} pings, {} pongs", socket.pongs());
+    assert!(
+        sent < FLOOD || socket.pongs() < FLOOD / 2,
+        "{sent} pings, {} pongs",
+        socket.pongs()
+    );
 }
 
 #[tokio::test]
@@ -255,7 +329,9 @@ async fn a_request_head_that_comes_too_slowly_is_cut() {
     let gateway = Gateway::with(|config| config.header_read_timeout_seconds = 1).await;
     let mut silent = TcpStream::connect(gateway.address()).await.unwrap();
     let mut slow = TcpStream::connect(gateway.address()).await.unwrap();
-    slow.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\n").await.unwrap();
+    slow.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\n")
+        .await
+        .unwrap();
     for stream in [&mut silent, &mut slow] {
         let mut rest = Vec::new();
         let _ = with_timeout(stream.read_to_end(&mut rest)).await;
@@ -270,10 +346,22 @@ async fn an_upgrade_that_takes_too_long_is_503_and_the_hub_keeps_working() {
     let gateway = Gateway::with_store(Arc::new(store.clone()), change).await;
     let mut early = gateway.reliable("early").await;
     store.pause();
-    assert_eq!(gateway.connector().token(&Token::user("late")).offer(RELIABLE).status().await, 503);
+    assert_eq!(
+        gateway
+            .connector()
+            .token(&Token::user("late"))
+            .offer(RELIABLE)
+            .status()
+            .await,
+        503
+    );
     store.resume();
     early.request_ok(join("g", 1)).await;
-    gateway.reliable("late").await.request_ok(join("g", 1)).await;
+    gateway
+        .reliable("late")
+        .await
+        .request_ok(join("g", 1))
+        .await;
 }
 
 #[tokio::test]
@@ -294,7 +382,9 @@ async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
     // A new connection evicts one of them.
     let _late = gateway.reliable("late").await;
     wait_quiet_period().await;
-    let ended = pending.each_mut().map(|stream| stream.try_read(&mut [0; 16]));
+    let ended = pending
+        .each_mut()
+        .map(|stream| stream.try_read(&mut [0; 16]));
     let is_ended = |read: &std::io::Result<usize>| match read {
         Ok(_) => true,
         Err(error) => error.kind() != std::io::ErrorKind::WouldBlock,
@@ -308,14 +398,24 @@ async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
 #[tokio::test]
 async fn groups_of_a_session_are_bounded() {
     let gateway = Gateway::with(|config| config.groups_per_session_max = 3).await;
-    let mut socket = gateway.session(RELIABLE, &Token::user("a").group("1").group("2")).await;
+    let mut socket = gateway
+        .session(RELIABLE, &Token::user("a").group("1").group("2"))
+        .await;
     socket.request_ok(join("3", 1)).await;
     socket.request_refused(join("4", 2), "BadRequest").await;
     socket.request_ok(join("3", 3)).await;
     socket.request_ok(leave("1", 4)).await;
     socket.request_ok(join("4", 5)).await;
     let many = Token::user("a").group("1").group("2").group("3").group("4");
-    assert_eq!(gateway.connector().token(&many).offer(RELIABLE).status().await, 400);
+    assert_eq!(
+        gateway
+            .connector()
+            .token(&many)
+            .offer(RELIABLE)
+            .status()
+            .await,
+        400
+    );
 }
 
 #[tokio::test]

@@ -26,7 +26,11 @@ impl KilledGatewayData {
         let (bystander, _publisher) = publish_two(address, OTHER).await;
         let (subscriber, _publisher) = publish_two(address, HUB).await;
         child.kill().await.unwrap();
-        Self { directory, subscriber, bystander }
+        Self {
+            directory,
+            subscriber,
+            bystander,
+        }
     }
 
     fn path(&self) -> &Path {
@@ -34,18 +38,31 @@ impl KilledGatewayData {
     }
 
     fn segment(&self) -> PathBuf {
-        self.path().join("hubs").join(HUB).join("00000000000000000000.redb")
+        self.path()
+            .join("hubs")
+            .join(HUB)
+            .join("00000000000000000000.redb")
     }
 
     fn log_command(&self, arguments: &[&str]) -> bool {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-        command.arg("log").args(arguments).arg("--data-dir").arg(self.path());
+        command
+            .arg("log")
+            .args(arguments)
+            .arg("--data-dir")
+            .arg(self.path());
         command.output().unwrap().status.success()
     }
 }
 
 async fn connect(address: SocketAddr, hub: &str, token: Token) -> Socket {
-    let mut socket = Connector::new(address).hub(hub).token(&token).offer(RELIABLE).open().await.unwrap();
+    let mut socket = Connector::new(address)
+        .hub(hub)
+        .token(&token)
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap();
     socket.read_connected().await;
     socket
 }
@@ -59,12 +76,21 @@ async fn publish_two(address: SocketAddr, hub: &str) -> (Identity, [Socket; 2]) 
 }
 
 async fn resume(address: SocketAddr, hub: &str, identity: &Identity) -> Socket {
-    Connector::new(address).hub(hub).recover(identity).offer(RELIABLE).open().await.unwrap()
+    Connector::new(address)
+        .hub(hub)
+        .recover(identity)
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap()
 }
 
 async fn expect_both_messages(address: SocketAddr, hub: &str, identity: &Identity) {
     let heard = resume(address, hub, identity).await.drain().await;
-    let data: Vec<_> = heard.iter().filter_map(|message| message["data"].as_str()).collect();
+    let data: Vec<_> = heard
+        .iter()
+        .filter_map(|message| message["data"].as_str())
+        .collect();
     assert_eq!(data, ["one", LAST_MESSAGE]);
 }
 
@@ -81,23 +107,39 @@ async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epo
     for _ in 0..2 {
         assert!(!killed.log_command(&["verify"]));
         let (child, address) = serve(killed.path(), &[]).await;
-        resume(address, HUB, &killed.subscriber).await.drain_until_close(1008).await;
+        resume(address, HUB, &killed.subscriber)
+            .await
+            .drain_until_close(1008)
+            .await;
         expect_both_messages(address, OTHER, &killed.bystander).await;
         let health = HttpRequest::new(address, "GET", "/api/health").send().await;
-        assert_eq!((health.status, &health.json()["damagedHubs"]), (503, &json!([HUB])));
+        assert_eq!(
+            (health.status, &health.json()["damagedHubs"]),
+            (503, &json!([HUB]))
+        );
         let log = log_output(child).await;
-        assert!(log.contains("history is lost") && log.contains("oncewire log new-epoch"), "{log}");
+        assert!(
+            log.contains("history is lost") && log.contains("oncewire log new-epoch"),
+            "{log}"
+        );
     }
     assert!(killed.log_command(&["new-epoch", "--hub", HUB]) && killed.log_command(&["verify"]));
     let (_child, address) = serve(killed.path(), &[]).await;
-    resume(address, HUB, &killed.subscriber).await.drain_until_close(1008).await;
+    resume(address, HUB, &killed.subscriber)
+        .await
+        .drain_until_close(1008)
+        .await;
     publish_two(address, HUB).await;
 }
 
 #[tokio::test]
 async fn garbage_after_the_newest_segment_is_ignored() {
     let killed = KilledGatewayData::new().await;
-    let bytes = [std::fs::read(killed.segment()).unwrap(), b"garbage".to_vec()].concat();
+    let bytes = [
+        std::fs::read(killed.segment()).unwrap(),
+        b"garbage".to_vec(),
+    ]
+    .concat();
     std::fs::write(killed.segment(), bytes).unwrap();
     assert!(killed.log_command(&["verify"]));
     let (_child, address) = serve(killed.path(), &[]).await;
@@ -115,20 +157,35 @@ async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
     );
     assert!(killed.log_command(&["new-epoch", "--hub", OTHER]));
     let store =
-        oncewire::store::EmbeddedStore::open(killed.path(), |_| oncewire::config::Durability::Sync).unwrap();
-    oncewire::store::Store::open(&store, &oncewire_protocol::wire::HubName::new(OTHER).unwrap())
-        .await
-        .unwrap();
+        oncewire::store::EmbeddedStore::open(killed.path(), |_| oncewire::config::Durability::Sync)
+            .unwrap();
+    oncewire::store::Store::open(
+        &store,
+        &oncewire_protocol::wire::HubName::new(OTHER).unwrap(),
+    )
+    .await
+    .unwrap();
     drop(store);
-    let empty = killed.path().join("hubs").join(OTHER).join("00000000000000000000.redb");
-    std::fs::copy(empty, killed.segment().with_file_name(format!("{end:020}.redb"))).unwrap();
+    let empty = killed
+        .path()
+        .join("hubs")
+        .join(OTHER)
+        .join("00000000000000000000.redb");
+    std::fs::copy(
+        empty,
+        killed.segment().with_file_name(format!("{end:020}.redb")),
+    )
+    .unwrap();
     assert!(killed.log_command(&["verify"]));
 
     std::fs::remove_file(killed.segment()).unwrap();
     assert!(!killed.log_command(&["verify"]));
     let (_child, address) = serve(killed.path(), &[]).await;
     let health = HttpRequest::new(address, "GET", "/api/health").send().await;
-    assert_eq!((health.status, &health.json()["damagedHubs"]), (503, &json!([HUB])));
+    assert_eq!(
+        (health.status, &health.json()["damagedHubs"]),
+        (503, &json!([HUB]))
+    );
 }
 
 #[tokio::test]
@@ -136,10 +193,21 @@ async fn a_deleted_or_changed_secret_is_reported() {
     for is_deleted in [true, false] {
         let killed = KilledGatewayData::new().await;
         let path = killed.path().join("reconnection-secret");
-        if is_deleted { std::fs::remove_file(path) } else { std::fs::write(path, [1; 32]) }.unwrap();
+        if is_deleted {
+            std::fs::remove_file(path)
+        } else {
+            std::fs::write(path, [1; 32])
+        }
+        .unwrap();
         let (child, address) = serve(killed.path(), &[]).await;
-        resume(address, HUB, &killed.subscriber).await.drain_until_close(1008).await;
+        resume(address, HUB, &killed.subscriber)
+            .await
+            .drain_until_close(1008)
+            .await;
         let log = log_output(child).await;
-        assert!(log.contains("the reconnection secret does not match"), "{log}");
+        assert!(
+            log.contains("the reconnection secret does not match"),
+            "{log}"
+        );
     }
 }

@@ -21,9 +21,15 @@ async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
 }
 
 /// Publishes to members that never acknowledge. A member that is evicted is replaced by a new one.
-async fn flood(gateway: &GatewayProcess, messages: u64, message: impl Fn(u64) -> serde_json::Value) {
+async fn flood(
+    gateway: &GatewayProcess,
+    messages: u64,
+    message: impl Fn(u64) -> serde_json::Value,
+) {
     let member = || async {
-        let connector = Connector::new(gateway.address).token(&Token::user("m").group("g")).offer(RELIABLE);
+        let connector = Connector::new(gateway.address)
+            .token(&Token::user("m").group("g"))
+            .offer(RELIABLE);
         connector.open().await.unwrap()
     };
     let mut members = Vec::new();
@@ -70,13 +76,19 @@ async fn long_names_count_against_the_memory_budget() {
     let token = Token::user(&user).group(&group);
     let mut members = Vec::new();
     for _ in 0..3 {
-        let connector = Connector::new(gateway.address).token(&token).offer(RELIABLE);
+        let connector = Connector::new(gateway.address)
+            .token(&token)
+            .offer(RELIABLE);
         members.push(connector.open().await.unwrap());
     }
-    let connector = Connector::new(gateway.address).token(&token).offer(RELIABLE);
+    let connector = Connector::new(gateway.address)
+        .token(&token)
+        .offer(RELIABLE);
     let mut publisher = connector.open().await.unwrap();
     publisher.read_connected().await;
-    publisher.request_ok(json!({"type": "leaveGroup", "group": group, "ackId": 1_000_000})).await;
+    publisher
+        .request_ok(json!({"type": "leaveGroup", "group": group, "ackId": 1_000_000}))
+        .await;
     for first in (1..=40_000).step_by(100) {
         for ack_id in first..first + 100 {
             publisher.send(publish(&group, ack_id, "")).await;
@@ -100,7 +112,9 @@ fn partial_message() -> Vec<u8> {
 #[tokio::test]
 async fn partial_messages_of_many_sockets_do_not_fill_the_memory() {
     let (gateway, _file) = start_gateway().await;
-    let member = Connector::new(gateway.address).token(&Token::user("m").group("g")).offer(RELIABLE);
+    let member = Connector::new(gateway.address)
+        .token(&Token::user("m").group("g"))
+        .offer(RELIABLE);
     let mut member = member.open().await.unwrap();
     let mut publisher = gateway.reliable("p").await.unwrap();
     let half = partial_message();
@@ -124,20 +138,37 @@ async fn partial_messages_of_many_sockets_do_not_fill_the_memory() {
     // A client whose socket was closed keeps its session.
     let (mut closed, identity) = half_sent.swap_remove(0);
     let reason = closed.expect_close_reason(1013).await;
-    assert_eq!(reason, "The gateway has no room for the message now. Send it again.");
-    let recovering = Connector::new(gateway.address).hub(HUB).recover(&identity).offer(RELIABLE);
+    assert_eq!(
+        reason,
+        "The gateway has no room for the message now. Send it again."
+    );
+    let recovering = Connector::new(gateway.address)
+        .hub(HUB)
+        .recover(&identity)
+        .offer(RELIABLE);
     let mut recovered = recovering.open().await.unwrap();
-    recovered.request_ok(json!({"type": "joinGroup", "group": "h", "ackId": 1})).await;
+    recovered
+        .request_ok(json!({"type": "joinGroup", "group": "h", "ackId": 1}))
+        .await;
 }
 
 #[tokio::test]
 async fn partial_request_bodies_are_bounded_and_complete_ones_are_answered() {
     let (gateway, _file) = start_gateway().await;
     let path = format!("/api/hubs/{HUB}/groups/nobody/:send");
-    let bearer = format!("Bearer {}", Token::bare().sign(&format!("http://{}{path}", gateway.address)));
+    let bearer = format!(
+        "Bearer {}",
+        Token::bare().sign(&format!("http://{}{path}", gateway.address))
+    );
     let send = |body_bytes: usize| {
-        let send = HttpRequest::new(gateway.address, "POST", &format!("{path}?api-version=2024-12-01"));
-        let send = send.header("authorization", &bearer).header("content-type", "text/plain");
+        let send = HttpRequest::new(
+            gateway.address,
+            "POST",
+            &format!("{path}?api-version=2024-12-01"),
+        );
+        let send = send
+            .header("authorization", &bearer)
+            .header("content-type", "text/plain");
         send.body("x".repeat(body_bytes))
     };
     let mut publisher = gateway.reliable("p").await.unwrap();

@@ -16,28 +16,41 @@ async fn expect(address: SocketAddr, lines: &str) {
 
 #[tokio::test]
 async fn traffic_is_counted_once_with_any_number_of_shards() {
-    let told =
-        LoggedGateway::start("hub_shards = 3\noutbox_messages_max = 100\nsession_retention_seconds = 600")
-            .await;
+    let told = LoggedGateway::start(
+        "hub_shards = 3\noutbox_messages_max = 100\nsession_retention_seconds = 600",
+    )
+    .await;
     let address = told.address();
     let mut ann = told.session(JSON, &Token::user("ann")).await;
     let mut bob = told.session(RELIABLE, &Token::bare().group("g")).await;
     bob.request_refused(publish("g", 1, "x"), "Forbidden").await;
     ann.request_ok(publish("g", 1, "12345")).await;
-    ann.request_refused(publish("g", 1, "12345"), "Duplicate").await;
-    ann.request_refused(publish("g", 1, "other"), "PayloadMismatch").await;
+    ann.request_refused(publish("g", 1, "12345"), "Duplicate")
+        .await;
+    ann.request_refused(publish("g", 1, "other"), "PayloadMismatch")
+        .await;
     // Wait for the report of the duplicate, so that no two appends are in flight at once.
     expect(address, "append_duration_seconds_count 7").await;
     bob.read().await;
     let identity = bob.identity();
     bob.cut();
-    expect(address, r#"clients{state="disconnected",subprotocol="json_reliable"} 1"#).await;
+    expect(
+        address,
+        r#"clients{state="disconnected",subprotocol="json_reliable"} 1"#,
+    )
+    .await;
 
-    let send = signed_at(address, "POST", "/api/hubs/chat/:send?api-version=2024-12-01");
+    let send = signed_at(
+        address,
+        "POST",
+        "/api/hubs/chat/:send?api-version=2024-12-01",
+    );
     let send = send.header("content-type", "text/plain").body("123");
     send.send().await;
     send.without("authorization").send().await;
-    HttpRequest::new(address, "GET", "/api/made/up").send().await;
+    HttpRequest::new(address, "GET", "/api/made/up")
+        .send()
+        .await;
     // The appends are three levels, two sessions, two messages, and that report.
     let while_away = r#"outbox_messages 2
         outbox_bytes 8
@@ -58,7 +71,13 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
         rest_request_duration_seconds_count{operation="send"} 2"#;
     expect(address, while_away).await;
 
-    let recover = |hub| Connector::new(address).hub(hub).recover(&identity).offer(RELIABLE).open();
+    let recover = |hub| {
+        Connector::new(address)
+            .hub(hub)
+            .recover(&identity)
+            .offer(RELIABLE)
+            .open()
+    };
     recover("other").await.unwrap().expect_close(1008).await;
     let mut bob = recover(HUB).await.unwrap();
     bob.send(sequence_ack(2)).await;
@@ -70,15 +89,27 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
         recoveries_total{result="recovered"} 1
         recoveries_total{result="refused"} 1"#;
     expect(address, afterwards).await;
-    expect(address, concat!("build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1")).await;
+    expect(
+        address,
+        concat!("build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1"),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_restart_does_not_count_the_log_again() {
     let directory = tempfile::tempdir().unwrap();
-    let (data, file) = (directory.path().join("data"), directory.path().join("oncewire.toml"));
+    let (data, file) = (
+        directory.path().join("data"),
+        directory.path().join("oncewire.toml"),
+    );
     std::fs::write(&file, "metrics = true").unwrap();
-    let arguments = ["--config", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
+    let arguments = [
+        "--config",
+        file.to_str().unwrap(),
+        "--data-dir",
+        data.to_str().unwrap(),
+    ];
     for _ in 0..2 {
         let served = GatewayProcess::start_on(None, "disk", &arguments).await;
         let mut ann = served.reliable("ann").await.unwrap();

@@ -7,13 +7,18 @@ use crate::support::*;
 
 /// Returns the text data of `messages`.
 fn texts(messages: &[Value]) -> Vec<&str> {
-    messages.iter().filter_map(|message| message["data"].as_str()).collect()
+    messages
+        .iter()
+        .filter_map(|message| message["data"].as_str())
+        .collect()
 }
 
 #[tokio::test]
 async fn acks_follow_the_order_of_requests_whatever_their_outcome() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut socket = gateway.session(RELIABLE, &Token::bare().role("webpubsub.joinLeaveGroup.g")).await;
+        let mut socket = gateway
+            .session(RELIABLE, &Token::bare().role("webpubsub.joinLeaveGroup.g"))
+            .await;
         let mut requests = Vec::new();
         for ack_id in 0..100 {
             requests.push(match ack_id % 4 {
@@ -47,7 +52,10 @@ async fn requests_of_a_session_are_executed_one_after_the_other() {
         socket.send_together(requests).await;
         let heard = socket.drain().await;
         assert_eq!(texts(&heard), ["a member"; 50]);
-        let acks: Vec<_> = heard.iter().filter_map(|message| message["ackId"].as_u64()).collect();
+        let acks: Vec<_> = heard
+            .iter()
+            .filter_map(|message| message["ackId"].as_u64())
+            .collect();
         assert_eq!(acks, (0..200).collect::<Vec<_>>());
     }
 }
@@ -58,14 +66,20 @@ async fn one_publishers_messages_reach_each_subscriber_in_its_order() {
         let mut subscribers = Vec::new();
         for n in 0..6 {
             let subprotocol = if n % 2 == 0 { RELIABLE } else { JSON };
-            subscribers.push(gateway.session(subprotocol, &Token::bare().group("g")).await);
+            subscribers.push(
+                gateway
+                    .session(subprotocol, &Token::bare().group("g"))
+                    .await,
+            );
         }
         let mut publishers = Vec::new();
         for user in ["x", "y", "z"] {
             publishers.push(gateway.reliable(user).await);
         }
         join_all(publishers.iter_mut().map(async |publisher| {
-            publisher.send_together((1..=300).map(|n| publish("g", n, &n.to_string()))).await;
+            publisher
+                .send_together((1..=300).map(|n| publish("g", n, &n.to_string())))
+                .await;
             for n in 1..=300 {
                 publisher.expect(success(n)).await;
             }
@@ -76,10 +90,19 @@ async fn one_publishers_messages_reach_each_subscriber_in_its_order() {
             assert_eq!(heard.len(), 900);
             for user in ["x", "y", "z"] {
                 let numbers = heard.iter().filter(|message| message["fromUserId"] == user);
-                let numbers: Vec<_> = numbers.map(|message| message["data"].as_str().unwrap()).collect();
-                assert_eq!(numbers, (1..=300).map(|n| n.to_string()).collect::<Vec<_>>(), "{user}");
+                let numbers: Vec<_> = numbers
+                    .map(|message| message["data"].as_str().unwrap())
+                    .collect();
+                assert_eq!(
+                    numbers,
+                    (1..=300).map(|n| n.to_string()).collect::<Vec<_>>(),
+                    "{user}"
+                );
             }
-            let ids: Vec<_> = heard.iter().filter_map(|message| message["sequenceId"].as_u64()).collect();
+            let ids: Vec<_> = heard
+                .iter()
+                .filter_map(|message| message["sequenceId"].as_u64())
+                .collect();
             assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
         }
     }
@@ -95,7 +118,9 @@ async fn a_join_takes_effect_before_its_ack_and_so_does_a_leave() {
             publisher.request_ok(publish("g", 2 * n, "inside")).await;
             subscriber.expect(message(n, "g", "p", "inside")).await;
             subscriber.request_ok(leave("g", 2 * n + 1)).await;
-            publisher.request_ok(publish("g", 2 * n + 1, "outside")).await;
+            publisher
+                .request_ok(publish("g", 2 * n + 1, "outside"))
+                .await;
         }
         subscriber.expect_quiet().await;
     }

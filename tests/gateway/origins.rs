@@ -12,7 +12,10 @@ const FOREIGN: &str = "https://page.example";
 const LISTED: &str = "https://app.example";
 
 fn with_open_hub(config: &mut Config) {
-    let open = HubOverrides { anonymous: true, ..HubOverrides::default() };
+    let open = HubOverrides {
+        anonymous: true,
+        ..HubOverrides::default()
+    };
     config.hubs = BTreeMap::from([("open".to_owned(), open)]);
 }
 
@@ -35,18 +38,29 @@ async fn by_default_a_page_needs_a_token_or_the_gateways_own_origin() {
     let own = format!("http://{}", gateway.address());
     let token = Token::user("a");
     for origin in [None, Some(own.as_str()), Some(FOREIGN), Some("null")] {
-        assert_eq!(status(&gateway, origin, Some(&token)).await, 101, "{origin:?}");
+        assert_eq!(
+            status(&gateway, origin, Some(&token)).await,
+            101,
+            "{origin:?}"
+        );
     }
-    for (origin, expected) in
-        [(None, 101), (Some(own.as_str()), 101), (Some(FOREIGN), 403), (Some("null"), 403)]
-    {
+    for (origin, expected) in [
+        (None, 101),
+        (Some(own.as_str()), 101),
+        (Some(FOREIGN), 403),
+        (Some("null"), 403),
+    ] {
         assert_eq!(status(&gateway, origin, None).await, expected, "{origin:?}");
     }
     // A hub that requires a token responds with 401 to any origin.
     let closed = gateway.connector().header("Origin", FOREIGN).status().await;
     assert_eq!(closed, 401);
     // An invalid token gets the same 401 as in any other hub.
-    let bad = gateway.connector().hub("open").query("access_token", "x").header("Origin", FOREIGN);
+    let bad = gateway
+        .connector()
+        .hub("open")
+        .query("access_token", "x")
+        .header("Origin", FOREIGN);
     assert_eq!(bad.status().await, 401);
 }
 
@@ -60,10 +74,17 @@ async fn an_origin_list_applies_to_all_pages_and_not_to_other_clients() {
     let own = format!("http://{}", gateway.address());
     let token = Token::user("a");
     for token in [Some(&token), None] {
-        for (origin, expected) in
-            [(None, 101), (Some(LISTED), 101), (Some(FOREIGN), 403), (Some(own.as_str()), 403)]
-        {
-            assert_eq!(status(&gateway, origin, token).await, expected, "{origin:?}");
+        for (origin, expected) in [
+            (None, 101),
+            (Some(LISTED), 101),
+            (Some(FOREIGN), 403),
+            (Some(own.as_str()), 403),
+        ] {
+            assert_eq!(
+                status(&gateway, origin, token).await,
+                expected,
+                "{origin:?}"
+            );
         }
     }
     let subscriber = gateway.reliable("s").await;
@@ -71,14 +92,23 @@ async fn an_origin_list_applies_to_all_pages_and_not_to_other_clients() {
     subscriber.cut();
     let recover = || gateway.connector().recover(&identity).offer(RELIABLE);
     assert_eq!(recover().header("Origin", FOREIGN).status().await, 403);
-    recover().header("Origin", LISTED).open().await.unwrap().expect_quiet().await;
+    recover()
+        .header("Origin", LISTED)
+        .open()
+        .await
+        .unwrap()
+        .expect_quiet()
+        .await;
 }
 
 #[tokio::test]
 async fn an_origin_list_accepts_webviews_files_and_whole_domains() {
     let gateway = Gateway::with(|config| {
         let listed = ["capacitor://localhost", "null", "https://*.example.com"];
-        config.allowed_origins = listed.iter().map(|origin| origin.parse().unwrap()).collect();
+        config.allowed_origins = listed
+            .iter()
+            .map(|origin| origin.parse().unwrap())
+            .collect();
     })
     .await;
     let token = Token::user("a");
@@ -90,17 +120,24 @@ async fn an_origin_list_accepts_webviews_files_and_whole_domains() {
         ("ionic://localhost", 403),
         ("https://app.example.com.evil.example", 403),
     ] {
-        assert_eq!(status(&gateway, Some(origin), Some(&token)).await, expected, "{origin}");
+        assert_eq!(
+            status(&gateway, Some(origin), Some(&token)).await,
+            expected,
+            "{origin}"
+        );
     }
 }
 
 /// Returns the response head in lower case.
 async fn head(gateway: &Gateway, method: &str, lines: &str) -> String {
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
-    let head = format!("{method} /api/health HTTP/1.1\r\nHost: h\r\nConnection: close\r\n{lines}\r\n");
+    let head =
+        format!("{method} /api/health HTTP/1.1\r\nHost: h\r\nConnection: close\r\n{lines}\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    with_timeout(stream.read_to_string(&mut answer)).await.unwrap();
+    with_timeout(stream.read_to_string(&mut answer))
+        .await
+        .unwrap();
     answer.to_lowercase()
 }
 
@@ -114,13 +151,25 @@ async fn answers_may_be_read_by_pages_of_listed_origins_alone() {
     };
     let gateway = Gateway::start().await;
     for lines in [format!("Origin: {FOREIGN}\r\n"), preflight(FOREIGN)] {
-        assert!(!head(&gateway, "GET", &lines).await.contains("access-control-"));
-        assert!(!head(&gateway, "OPTIONS", &lines).await.contains("access-control-"));
+        assert!(
+            !head(&gateway, "GET", &lines)
+                .await
+                .contains("access-control-")
+        );
+        assert!(
+            !head(&gateway, "OPTIONS", &lines)
+                .await
+                .contains("access-control-")
+        );
     }
-    let gateway = Gateway::with(|config| config.allowed_origins = vec![LISTED.parse().unwrap()]).await;
+    let gateway =
+        Gateway::with(|config| config.allowed_origins = vec![LISTED.parse().unwrap()]).await;
     let answer = head(&gateway, "GET", &format!("Origin: {LISTED}\r\n")).await;
     assert!(answer.starts_with("http/1.1 200 "), "{answer}");
-    assert!(answer.contains(&format!("access-control-allow-origin: {LISTED}\r\n")), "{answer}");
+    assert!(
+        answer.contains(&format!("access-control-allow-origin: {LISTED}\r\n")),
+        "{answer}"
+    );
     let asked = head(&gateway, "OPTIONS", &preflight(LISTED)).await;
     assert!(asked.starts_with("http/1.1 200 "), "{asked}");
     for line in [
@@ -129,8 +178,15 @@ async fn answers_may_be_read_by_pages_of_listed_origins_alone() {
     ] {
         assert!(asked.contains(&line), "{asked}");
     }
-    for (method, lines) in [("GET", format!("Origin: {FOREIGN}\r\n")), ("OPTIONS", preflight(FOREIGN))] {
-        assert!(!head(&gateway, method, &lines).await.contains("access-control-allow-origin"));
+    for (method, lines) in [
+        ("GET", format!("Origin: {FOREIGN}\r\n")),
+        ("OPTIONS", preflight(FOREIGN)),
+    ] {
+        assert!(
+            !head(&gateway, method, &lines)
+                .await
+                .contains("access-control-allow-origin")
+        );
     }
     let without = head(&gateway, "GET", "").await;
     assert!(without.starts_with("http/1.1 200 "), "{without}");

@@ -27,7 +27,10 @@ impl ForwardProxy {
     async fn start(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://ann:s3cret@{}", listener.local_addr().unwrap());
-        let proxy = Self { url, heads: Arc::default() };
+        let proxy = Self {
+            url,
+            heads: Arc::default(),
+        };
         let heads = Arc::clone(&proxy.heads);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -58,7 +61,13 @@ impl ForwardProxy {
 
     /// Waits for a request that starts with `prefix`, and checks that it has the proxy's login.
     async fn wait_for(&self, prefix: &str) {
-        let find = || self.heads.lock().iter().find(|head| head.starts_with(prefix)).cloned();
+        let find = || {
+            self.heads
+                .lock()
+                .iter()
+                .find(|head| head.starts_with(prefix))
+                .cloned()
+        };
         with_timeout(async {
             while find().is_none() {
                 wait_quiet_period().await;
@@ -104,13 +113,22 @@ fn event() -> Value {
 async fn events_and_traces_go_through_http_proxy() {
     let server = Collector::start().await;
     let proxy = ForwardProxy::start(server.address).await;
-    let traces = server.settings(1).replace(&server.address.to_string(), "collector.invalid");
+    let traces = server
+        .settings(1)
+        .replace(&server.address.to_string(), "collector.invalid");
     let config = traces + &handler_config("http://app.invalid");
     let gateway =
-        LoggedGateway::start_with_env(&[("HTTP_PROXY", &proxy.url), ("NO_PROXY", "none")], &config).await;
-    gateway.session(RELIABLE, &Token::user("ann")).await.request_ok(event()).await;
+        LoggedGateway::start_with_env(&[("HTTP_PROXY", &proxy.url), ("NO_PROXY", "none")], &config)
+            .await;
+    gateway
+        .session(RELIABLE, &Token::user("ann"))
+        .await
+        .request_ok(event())
+        .await;
     proxy.wait_for("POST http://app.invalid/events ").await;
-    proxy.wait_for("POST http://collector.invalid/v1/traces ").await;
+    proxy
+        .wait_for("POST http://collector.invalid/v1/traces ")
+        .await;
     server.wait_for(1, "handler user").await;
 }
 
@@ -121,10 +139,21 @@ async fn https_is_tunneled_through_https_proxy() {
     let proxy = ForwardProxy::start(front).await;
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca_file, certificate).unwrap();
-    let config = format!("{}tls_ca = {:?}", handler_config("https://app.invalid"), ca_file.path());
-    let gateway =
-        LoggedGateway::start_with_env(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")], &config).await;
-    gateway.session(RELIABLE, &Token::user("ann")).await.request_ok(event()).await;
+    let config = format!(
+        "{}tls_ca = {:?}",
+        handler_config("https://app.invalid"),
+        ca_file.path()
+    );
+    let gateway = LoggedGateway::start_with_env(
+        &[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")],
+        &config,
+    )
+    .await;
+    gateway
+        .session(RELIABLE, &Token::user("ann"))
+        .await
+        .request_ok(event())
+        .await;
     proxy.wait_for("CONNECT app.invalid:443 ").await;
     assert!(!server.events.lock()[0].contains_key("proxy-authorization"));
 }
@@ -136,9 +165,15 @@ async fn the_keys_of_an_identity_provider_are_fetched_through_https_proxy() {
     let proxy = ForwardProxy::start(front).await;
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca_file, certificate).unwrap();
-    let config = format!("[[oidc]]\nissuer = 'https://app.invalid'\ntls_ca = {:?}", ca_file.path());
-    let _gateway =
-        LoggedGateway::start_with_env(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")], &config).await;
+    let config = format!(
+        "[[oidc]]\nissuer = 'https://app.invalid'\ntls_ca = {:?}",
+        ca_file.path()
+    );
+    let _gateway = LoggedGateway::start_with_env(
+        &[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")],
+        &config,
+    )
+    .await;
     proxy.wait_for("CONNECT app.invalid:443 ").await;
 }
 
@@ -157,10 +192,14 @@ async fn loopback_hosts_and_those_in_no_proxy_are_reached_directly() {
         ("[2001:db8::1]", "other,*", false),
         ("[2001:db8::1]", "[2001:db8::1]:80", false),
     ] {
-        let config =
-            handler_config(&format!("http://{host}:{}", server.address.port())) + "timeout_seconds = 2";
+        let config = handler_config(&format!("http://{host}:{}", server.address.port()))
+            + "timeout_seconds = 2";
         // An empty variable does not hide the one in lower case.
-        let variables = [("HTTP_PROXY", &*proxy.url), ("NO_PROXY", ""), ("no_proxy", no_proxy)];
+        let variables = [
+            ("HTTP_PROXY", &*proxy.url),
+            ("NO_PROXY", ""),
+            ("no_proxy", no_proxy),
+        ];
         let gateway = LoggedGateway::start_with_env(&variables, &config).await;
         let mut ann = gateway.session(RELIABLE, &Token::user("ann")).await;
         if is_reachable {
@@ -175,15 +214,27 @@ async fn loopback_hosts_and_those_in_no_proxy_are_reached_directly() {
 #[test]
 fn an_invalid_proxy_url_is_refused_by_name_and_is_not_quoted() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, format!("access_key = '{ACCESS_KEY}'\ntraces_url = 'http://collector'")).unwrap();
-    for url in ["http://ann:s3cret@proxy:port", "socks5://ann:s3cret@proxy:1080", "http://ann:1#s3cret@proxy"]
-    {
+    std::fs::write(
+        &file,
+        format!("access_key = '{ACCESS_KEY}'\ntraces_url = 'http://collector'"),
+    )
+    .unwrap();
+    for url in [
+        "http://ann:s3cret@proxy:port",
+        "socks5://ann:s3cret@proxy:1080",
+        "http://ann:1#s3cret@proxy",
+    ] {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-        command.env("HTTPS_PROXY", url).args(["config", "check"]).arg(file.path());
+        command
+            .env("HTTPS_PROXY", url)
+            .args(["config", "check"])
+            .arg(file.path());
         let output = command.output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(
-            !output.status.success() && stderr.contains("HTTPS_PROXY") && !stderr.contains("s3cret"),
+            !output.status.success()
+                && stderr.contains("HTTPS_PROXY")
+                && !stderr.contains("s3cret"),
             "{stderr}"
         );
     }

@@ -32,7 +32,8 @@ async fn payloads_reach_json_clients_as_they_were_published() {
         ("Binary", json!(""), "binary"),
         ("protobuf", json!(any), "protobuf"),
     ] {
-        let request = json!({"type": "sendToGroup", "group": "g", "dataType": data_type, "data": data});
+        let request =
+            json!({"type": "sendToGroup", "group": "g", "dataType": data_type, "data": data});
         let [reliable, plain] = published(&gateway, &request.to_string()).await;
         let mut expected = json!({
             "type": "message", "from": "group", "group": "g", "fromUserId": "p",
@@ -47,9 +48,13 @@ async fn payloads_reach_json_clients_as_they_were_published() {
 #[tokio::test]
 async fn json_is_the_data_type_when_there_is_none() {
     let gateway = Gateway::start().await;
-    let [reliable, _] = published(&gateway, r#"{"type":"sendToGroup","group":"g","data":[1]}"#).await;
+    let [reliable, _] =
+        published(&gateway, r#"{"type":"sendToGroup","group":"g","data":[1]}"#).await;
     let heard = parsed(&reliable);
-    assert_eq!((&heard["dataType"], &heard["data"]), (&json!("json"), &json!([1])));
+    assert_eq!(
+        (&heard["dataType"], &heard["data"]),
+        (&json!("json"), &json!([1]))
+    );
 }
 
 #[tokio::test]
@@ -63,7 +68,8 @@ async fn json_text_is_preserved_byte_for_byte() {
         "1E400",
         r#"{"deep":{"type":"ack","sequenceId":7}}"#,
     ] {
-        let request = format!(r#"{{"type":"sendToGroup","group":"g","dataType":"json","data":{data}}}"#);
+        let request =
+            format!(r#"{{"type":"sendToGroup","group":"g","dataType":"json","data":{data}}}"#);
         for heard in published(&gateway, &request).await {
             assert!(heard.contains(&format!("\"data\":{data}")), "{heard}");
         }
@@ -90,7 +96,16 @@ async fn data_and_data_type_are_always_there_also_beside_metadata_alone() {
 async fn a_sender_without_a_user_is_null_or_absent() {
     let gateway = Gateway::start().await;
     let mut reader = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-    let mut writer = gateway.session(JSON, &Token::bare().role("webpubsub.sendToGroup")).await;
+    let mut writer = gateway
+        .session(JSON, &Token::bare().role("webpubsub.sendToGroup"))
+        .await;
     writer.request_ok(publish("g", 1, "hi")).await;
-    assert_eq!(reader.read().await.get("fromUserId").unwrap_or(&Value::Null), &Value::Null);
+    assert_eq!(
+        reader
+            .read()
+            .await
+            .get("fromUserId")
+            .unwrap_or(&Value::Null),
+        &Value::Null
+    );
 }

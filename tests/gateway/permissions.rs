@@ -9,7 +9,10 @@ const SEND: &str = "webpubsub.sendToGroup";
 async fn may_send(gateway: &Gateway, role: &str, group: &str) -> bool {
     let mut socket = gateway.session(JSON, &Token::bare().role(role)).await;
     let ack = socket.request_ack(publish(group, 1, "x")).await;
-    assert!(ack["success"] == true || ack["error"]["name"] == "Forbidden", "{ack}");
+    assert!(
+        ack["success"] == true || ack["error"]["name"] == "Forbidden",
+        "{ack}"
+    );
     ack["success"] == true
 }
 
@@ -38,7 +41,11 @@ async fn singular_roles_are_literal_and_plural_roles_are_patterns() {
         ("webpubsub.joinLeaveGroup", "a", false),
     ] {
         if !group.is_empty() {
-            assert_eq!(may_send(&gateway, role, group).await, expected, "{role}, {group}");
+            assert_eq!(
+                may_send(&gateway, role, group).await,
+                expected,
+                "{role}, {group}"
+            );
         }
     }
 }
@@ -60,13 +67,19 @@ async fn one_asterisk_does_not_cross_a_dot() {
 #[tokio::test]
 async fn joining_and_leaving_need_the_same_role_and_publishing_another() {
     let gateway = Gateway::start().await;
-    let mut joiner = gateway.session(RELIABLE, &Token::bare().role(&format!("{JOIN}.g"))).await;
+    let mut joiner = gateway
+        .session(RELIABLE, &Token::bare().role(&format!("{JOIN}.g")))
+        .await;
     joiner.request_ok(join("g", 1)).await;
     joiner.request_ok(leave("g", 2)).await;
     joiner.request_refused(join("h", 3), "Forbidden").await;
     joiner.request_refused(leave("h", 4), "Forbidden").await;
-    joiner.request_refused(publish("g", 5, "x"), "Forbidden").await;
-    let mut sender = gateway.session(RELIABLE, &Token::bare().role(&format!("{SEND}.g"))).await;
+    joiner
+        .request_refused(publish("g", 5, "x"), "Forbidden")
+        .await;
+    let mut sender = gateway
+        .session(RELIABLE, &Token::bare().role(&format!("{SEND}.g")))
+        .await;
     sender.request_ok(publish("g", 1, "x")).await;
     sender.request_refused(join("g", 2), "Forbidden").await;
     sender.request_refused(leave("g", 3), "Forbidden").await;
@@ -85,7 +98,9 @@ async fn a_refused_leave_leaves_the_membership_as_it_was() {
 #[tokio::test]
 async fn roles_survive_a_recovery() {
     let gateway = Gateway::start().await;
-    let token = Token::bare().role(&format!("{JOIN}.g")).role("webpubsub.sendToGroups.a.*");
+    let token = Token::bare()
+        .role(&format!("{JOIN}.g"))
+        .role("webpubsub.sendToGroups.a.*");
     let socket = gateway.session(RELIABLE, &token).await;
     let identity = socket.identity();
     socket.cut();
@@ -93,5 +108,7 @@ async fn roles_survive_a_recovery() {
     socket.request_ok(join("g", 1)).await;
     socket.request_ok(publish("a.b", 2, "x")).await;
     socket.request_refused(join("h", 3), "Forbidden").await;
-    socket.request_refused(publish("b", 4, "x"), "Forbidden").await;
+    socket
+        .request_refused(publish("b", 4, "x"), "Forbidden")
+        .await;
 }

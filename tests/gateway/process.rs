@@ -47,31 +47,51 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
             None
         }
     };
-    let mut subscriber = connect(RELIABLE, Token::user("s").group("g"), false).await.unwrap();
+    let mut subscriber = connect(RELIABLE, Token::user("s").group("g"), false)
+        .await
+        .unwrap();
     let mut publisher = connect(RELIABLE, Token::user("p"), true).await.unwrap();
-    let mut plain = connect(JSON, Token::user("j").group("g"), false).await.unwrap();
+    let mut plain = connect(JSON, Token::user("j").group("g"), false)
+        .await
+        .unwrap();
     let mut forbidden = connect(RELIABLE, Token::bare(), false).await.unwrap();
     assert!(
-        connect(RELIABLE, Token::user("x").key("some other key that is long enough to be one"), false)
+        connect(
+            RELIABLE,
+            Token::user("x").key("some other key that is long enough to be one"),
+            false
+        )
+        .await
+        .is_none()
+    );
+    assert!(
+        connect(RELIABLE, Token::user("x").claim("exp", json!(1)), true)
             .await
             .is_none()
     );
-    assert!(connect(RELIABLE, Token::user("x").claim("exp", json!(1)), true).await.is_none());
-    let raw = Connector::new(served.address).query("access_token", "Xgarbage-tokenX").open().await;
+    let raw = Connector::new(served.address)
+        .query("access_token", "Xgarbage-tokenX")
+        .open()
+        .await;
     assert!(raw.is_err());
 
     publisher.request_ok(publish("g", 1, "Xsecret-textX")).await;
-    publisher.request_refused(publish("g", 1, "Xsecret-otherX"), "PayloadMismatch").await;
+    publisher
+        .request_refused(publish("g", 1, "Xsecret-otherX"), "PayloadMismatch")
+        .await;
     let binary = json!({"type": "sendToGroup", "group": "g", "ackId": 2, "dataType": "binary", "data": "WHNlY3JldC1iaW5hcnlY"});
     publisher.request_ok(binary).await;
     let with_metadata = json!({
         "type": "sendToGroup", "group": "g", "ackId": 3, "data": {"Xsecret-jsonX": 1}, "metadata": {"k": "Xsecret-metadataX"},
     });
     publisher.request_ok(with_metadata).await;
-    let event =
-        json!({"type": "event", "event": "e", "ackId": 4, "dataType": "text", "data": "Xsecret-eventX"});
-    publisher.request_refused(event, "InternalServerError").await;
-    forbidden.request_refused(publish("g", 1, "Xsecret-forbiddenX"), "Forbidden").await;
+    let event = json!({"type": "event", "event": "e", "ackId": 4, "dataType": "text", "data": "Xsecret-eventX"});
+    publisher
+        .request_refused(event, "InternalServerError")
+        .await;
+    forbidden
+        .request_refused(publish("g", 1, "Xsecret-forbiddenX"), "Forbidden")
+        .await;
     assert_eq!(subscriber.drain().await.len(), 3);
     assert_eq!(plain.drain().await.len(), 3);
 
@@ -89,7 +109,9 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
     assert_eq!(subscriber.drain().await.len(), 3);
     let forged = format!("{}X", identity.reconnection_token);
     recover(&forged).await.unwrap().expect_close(1008).await;
-    plain.send_text(r#"{"type":"Xsecret-typeX","Xsecret-fieldX":"Xsecret-valueX"}"#).await;
+    plain
+        .send_text(r#"{"type":"Xsecret-typeX","Xsecret-fieldX":"Xsecret-valueX"}"#)
+        .await;
     plain.expect_close(1007).await;
     forbidden.send_binary(b"Xsecret-frameX").await;
     forbidden.expect_close(1003).await;
@@ -97,10 +119,20 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
     publisher.expect_close(1002).await;
 
     let (stdout, stderr) = served.stop().await;
-    assert!(stderr.contains("TRACE") && stderr.contains("DEBUG"), "{stderr}");
+    assert!(
+        stderr.contains("TRACE") && stderr.contains("DEBUG"),
+        "{stderr}"
+    );
     assert!(!stderr.contains("ERROR"), "{stderr}");
     secrets.extend(
-        ["Xsecret", "WHNlY3JldC1iaW5hcnlY", "Xgarbage-tokenX", "access_token=", "eyJ"].map(str::to_owned),
+        [
+            "Xsecret",
+            "WHNlY3JldC1iaW5hcnlY",
+            "Xgarbage-tokenX",
+            "access_token=",
+            "eyJ",
+        ]
+        .map(str::to_owned),
     );
     for said in [&stdout, &stderr] {
         for secret in &secrets {
@@ -127,7 +159,9 @@ async fn sigterm_closes_sockets_with_1001_and_exits_cleanly() {
 async fn a_partial_request_head_does_not_delay_shutdown() {
     let served = GatewayProcess::start(None, &[]).await;
     let mut half = TcpStream::connect(served.address).await.unwrap();
-    half.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: ").await.unwrap();
+    half.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: ")
+        .await
+        .unwrap();
     // Serving a later connection proves that the earlier one was accepted.
     let socket = served.reliable("a").await.unwrap();
     let (_, said) = tokio::join!(socket.expect_close(1001), served.stop());
@@ -144,7 +178,12 @@ async fn a_second_interrupt_ends_it_at_once() {
     silent.expect_close_frame_unanswered(1001).await;
     served.signal("INT");
     let output = with_timeout(served.child.wait_with_output()).await.unwrap();
-    assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(1),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     drop(silent);
 }
 
@@ -161,12 +200,25 @@ async fn the_accept_loop_survives_running_out_of_descriptors() {
         early.request_ok(join("g", n)).await;
     }
     // Silent connections are evicted, so new clients are served during the flood.
-    served.reliable("late").await.unwrap().request_ok(join("g", 1)).await;
+    served
+        .reliable("late")
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
     drop(crowd);
-    served.reliable("later").await.unwrap().request_ok(join("g", 1)).await;
+    served
+        .reliable("later")
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
     early.request_ok(join("g", 11)).await;
     let (_, stderr) = served.stop().await;
-    let complaints = stderr.lines().filter(|line| line.contains("accept")).count();
+    let complaints = stderr
+        .lines()
+        .filter(|line| line.contains("accept"))
+        .count();
     assert!(complaints <= 10, "{complaints} complaints:\n{stderr}");
 }
 
@@ -177,10 +229,22 @@ async fn a_gateway_that_is_killed_is_gone_and_the_next_one_starts() {
     served.child.kill().await.unwrap();
     socket.expect_cut().await;
     let mut rest = String::new();
-    served.child.stderr.take().unwrap().read_to_string(&mut rest).await.unwrap();
+    served
+        .child
+        .stderr
+        .take()
+        .unwrap()
+        .read_to_string(&mut rest)
+        .await
+        .unwrap();
     assert!(!rest.contains("ERROR"), "{rest}");
     let again = GatewayProcess::start(None, &[]).await;
-    again.reliable("a").await.unwrap().request_ok(join("g", 1)).await;
+    again
+        .reliable("a")
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
 }
 
 #[cfg(target_os = "linux")]
@@ -191,11 +255,19 @@ async fn slow_sockets_do_not_each_hold_a_copy_of_the_frame_that_they_are_stuck_i
     for number in 0..200 {
         let token = Token::user(&format!("s{number}")).group("g");
         let connector = Connector::new(served.address).token(&token).offer(RELIABLE);
-        stuck.push(connector.receive_buffer_bytes(4096).open().await.unwrap_or_else(|_| panic!("refused")));
+        stuck.push(
+            connector
+                .receive_buffer_bytes(4096)
+                .open()
+                .await
+                .unwrap_or_else(|_| panic!("refused")),
+        );
     }
     let mut publisher = served.reliable("publisher").await.unwrap();
     for ack_id in 1..=4 {
-        publisher.request_ok(publish("g", ack_id, &"x".repeat(1_000_000))).await;
+        publisher
+            .request_ok(publish("g", ack_id, &"x".repeat(1_000_000)))
+            .await;
     }
     // This round trip gives the gateway time to write to the other sockets.
     publisher.drain().await;

@@ -18,18 +18,29 @@ async fn each_frame_is_published_to_the_group_of_the_handshake() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut listener = gateway.raw(&Token::bare().group("g")).await;
-    let mut raw = gateway.raw_publisher("g", &Token::bare().named("ada").role(SEND)).await;
+    let mut raw = gateway
+        .raw_publisher("g", &Token::bare().named("ada").role(SEND))
+        .await;
     for text in ["hi \"there\"\n\u{1F600}", "", r#"{"type":"ping"}"#, "null"] {
         raw.send_text(text).await;
         let heard = subscriber.read().await;
-        assert_eq!((&heard["dataType"], &heard["data"]), (&json!("text"), &json!(text)));
-        assert_eq!((&heard["group"], &heard["fromUserId"]), (&json!("g"), &json!("ada")));
+        assert_eq!(
+            (&heard["dataType"], &heard["data"]),
+            (&json!("text"), &json!(text))
+        );
+        assert_eq!(
+            (&heard["group"], &heard["fromUserId"]),
+            (&json!("g"), &json!("ada"))
+        );
         assert!(heard.get("metadata").is_none());
         listener.expect_frame(RawFrame::text(text)).await;
     }
     raw.send_binary(b"\x00\xff{}").await;
     let heard = subscriber.read().await;
-    assert_eq!((&heard["dataType"], &heard["data"]), (&json!("binary"), &json!("AP97fQ==")));
+    assert_eq!(
+        (&heard["dataType"], &heard["data"]),
+        (&json!("binary"), &json!("AP97fQ=="))
+    );
     listener.expect_frame(RawFrame::binary(b"\x00\xff{}")).await;
     raw.send_binary(b"").await;
     listener.expect_frame(RawFrame::binary(b"")).await;
@@ -41,12 +52,23 @@ async fn a_member_receives_its_own_messages_unless_it_set_no_echo() {
     for (no_echo, hears_itself) in [("", true), ("FALSE", true), ("True", false)] {
         let group = Token::bare().group("g");
         let mut other = gateway.raw(&group).await;
-        let connector = gateway.connector().query("webpubsub_mode", "SENDTOGROUP").query("group", "g");
+        let connector = gateway
+            .connector()
+            .query("webpubsub_mode", "SENDTOGROUP")
+            .query("group", "g");
         let connector = connector.query("noEcho", no_echo);
-        let mut raw = connector.token(&group.clone().named("ada").role(SEND)).open().await.unwrap();
+        let mut raw = connector
+            .token(&group.clone().named("ada").role(SEND))
+            .open()
+            .await
+            .unwrap();
         let mut same_user = gateway.raw(&group.named("ada")).await;
         raw.send_text("1").await;
-        gateway.reliable("p").await.request_ok(publish("g", 1, "2")).await;
+        gateway
+            .reliable("p")
+            .await
+            .request_ok(publish("g", 1, "2"))
+            .await;
         for all in [&mut other, &mut same_user] {
             all.expect_frame(RawFrame::text("1")).await;
             all.expect_frame(RawFrame::text("2")).await;
@@ -68,12 +90,17 @@ async fn a_raw_client_gets_payloads_and_nothing_around_them() {
     publisher.request_ok(with_metadata).await;
     raw.expect_frame(RawFrame::text("other group")).await;
     publisher
-        .request_ok(json!({"type": "sendToGroup", "group": "g", "ackId": 2, "metadata": {"only": "this"}}))
+        .request_ok(
+            json!({"type": "sendToGroup", "group": "g", "ackId": 2, "metadata": {"only": "this"}}),
+        )
         .await;
     raw.expect_frame(RawFrame::text("")).await;
     raw.ping(b"x").await;
     assert_eq!(raw.read_pong().await, b"x");
-    for text in [r#"{"type":"ping"}"#, r#"{"type":"joinGroup","group":"x","ackId":1}"#] {
+    for text in [
+        r#"{"type":"ping"}"#,
+        r#"{"type":"joinGroup","group":"x","ackId":1}"#,
+    ] {
         raw.send_text(text).await;
         raw.expect_frame(RawFrame::text(text)).await;
     }
@@ -84,17 +111,28 @@ async fn a_raw_client_without_the_role_is_closed_with_1008_at_its_first_frame() 
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut publisher = gateway.reliable("p").await;
-    for (number, role) in ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup.other"].iter().enumerate() {
-        let mut raw = gateway.raw_publisher("g", &Token::bare().group("g").role(role)).await;
+    for (number, role) in ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup.other"]
+        .iter()
+        .enumerate()
+    {
+        let mut raw = gateway
+            .raw_publisher("g", &Token::bare().group("g").role(role))
+            .await;
         // Until it sends, the client receives messages normally.
         publisher.request_ok(publish("g", number as u64, "x")).await;
         raw.expect_frame(RawFrame::text("x")).await;
         raw.send_text("forbidden").await;
         let reason = raw.expect_close_reason(1008).await;
-        assert_eq!(reason, "The connection is not authorized for raw sendToGroup mode.");
+        assert_eq!(
+            reason,
+            "The connection is not authorized for raw sendToGroup mode."
+        );
         assert_eq!(raw.next().await, Event::Dropped);
     }
-    assert_eq!(subscriber.drain().await, [message(1, "g", "p", "x"), message(2, "g", "p", "x")]);
+    assert_eq!(
+        subscriber.drain().await,
+        [message(1, "g", "p", "x"), message(2, "g", "p", "x")]
+    );
 }
 
 #[tokio::test]
@@ -106,7 +144,9 @@ async fn patterns_and_literal_roles_count_for_raw_clients_too() {
         ("webpubsub.sendToGroups.a.*", "a.b.c", false),
         ("webpubsub.sendToGroup.*", "a", false),
     ] {
-        let mut raw = gateway.raw_publisher(group, &Token::bare().group(group).role(role)).await;
+        let mut raw = gateway
+            .raw_publisher(group, &Token::bare().group(group).role(role))
+            .await;
         raw.send_text("x").await;
         if may_send {
             raw.expect_frame(RawFrame::text("x")).await;
@@ -122,7 +162,8 @@ async fn what_was_published_before_a_forbidden_or_broken_frame_arrives() {
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut raw = gateway.raw_publisher("g", &member("r")).await;
     // Two texts and one that is not UTF-8, in one write.
-    raw.send_raw(b"\x81\x81\0\0\0\0a\x81\x81\0\0\0\0b\x81\x81\0\0\0\0\xff\x81\x81\0\0\0\0c").await;
+    raw.send_raw(b"\x81\x81\0\0\0\0a\x81\x81\0\0\0\0b\x81\x81\0\0\0\0\xff\x81\x81\0\0\0\0c")
+        .await;
     loop {
         match raw.next_frame_or_close().await {
             Ok(RawFrame::Text(own)) => assert!(own == "a" || own == "b"),
@@ -131,22 +172,34 @@ async fn what_was_published_before_a_forbidden_or_broken_frame_arrives() {
             Err(other) => panic!("{other:?}"),
         }
     }
-    assert_eq!(subscriber.drain().await, [message(1, "g", "r", "a"), message(2, "g", "r", "b")]);
+    assert_eq!(
+        subscriber.drain().await,
+        [message(1, "g", "r", "a"), message(2, "g", "r", "b")]
+    );
 }
 
 #[tokio::test]
 async fn a_frame_of_a_client_that_sends_events_closes_with_1011_while_there_is_no_handler() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-    for parameters in [&[][..], &[("webpubsub_mode", "sendEvent"), ("group", "g")], &[("group", "g")]] {
+    for parameters in [
+        &[][..],
+        &[("webpubsub_mode", "sendEvent"), ("group", "g")],
+        &[("group", "g")],
+    ] {
         for frame in [RawFrame::text("x"), RawFrame::binary(b"x")] {
             let connector = parameters
                 .iter()
-                .fold(gateway.connector(), |connector, (name, value)| connector.query(name, value));
+                .fold(gateway.connector(), |connector, (name, value)| {
+                    connector.query(name, value)
+                });
             let mut raw = connector.token(&member("r")).open().await.unwrap();
             raw.send_frame(&frame).await;
             let reason = raw.expect_close_reason(1011).await;
-            assert_eq!(reason, "No event handler of the hub takes this event.", "{parameters:?}");
+            assert_eq!(
+                reason, "No event handler of the hub takes this event.",
+                "{parameters:?}"
+            );
         }
     }
     subscriber.expect_quiet().await;
@@ -158,7 +211,9 @@ async fn a_client_that_only_listens_needs_no_role_and_no_handler() {
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
     let mut publisher = gateway.reliable("p").await;
     for number in 1..=3 {
-        publisher.request_ok(publish("g", number, &number.to_string())).await;
+        publisher
+            .request_ok(publish("g", number, &number.to_string()))
+            .await;
         raw.expect_frame(RawFrame::text(&number.to_string())).await;
     }
 }
@@ -166,8 +221,16 @@ async fn a_client_that_only_listens_needs_no_role_and_no_handler() {
 #[tokio::test]
 async fn raw_parameters_mean_nothing_to_a_client_with_a_subprotocol() {
     let gateway = Gateway::start().await;
-    let connector = gateway.connector().query("webpubsub_mode", "sendToGroup").query("group", "g");
-    let mut json = connector.token(&member("j")).offer(JSON).open().await.unwrap();
+    let connector = gateway
+        .connector()
+        .query("webpubsub_mode", "sendToGroup")
+        .query("group", "g");
+    let mut json = connector
+        .token(&member("j"))
+        .offer(JSON)
+        .open()
+        .await
+        .unwrap();
     json.read_connected().await;
     json.request_ok(
         json!({"type": "sendToGroup", "group": "h", "ackId": 1, "dataType": "text", "data": "x"}),
@@ -203,7 +266,9 @@ async fn a_raw_message_of_1_mib_is_published_and_one_byte_more_closes_with_1009(
 async fn messages_of_a_raw_client_keep_their_order_among_those_of_others() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-    let mut raw = gateway.raw_publisher("g", &Token::bare().named("r").role(SEND)).await;
+    let mut raw = gateway
+        .raw_publisher("g", &Token::bare().named("r").role(SEND))
+        .await;
     let mut json = gateway.json("j").await;
     for number in 0..200_u64 {
         raw.send_text(&number.to_string()).await;
@@ -224,10 +289,15 @@ async fn a_raw_publish_that_is_certainly_not_stored_closes_with_1011() {
     let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-    let mut raw = gateway.raw_publisher("g", &Token::bare().named("r").role(SEND)).await;
+    let mut raw = gateway
+        .raw_publisher("g", &Token::bare().named("r").role(SEND))
+        .await;
     store.fail_next(Failure::Definite);
     raw.send_text("lost").await;
-    assert_eq!(raw.expect_close_reason(1011).await, "The message could not be stored.");
+    assert_eq!(
+        raw.expect_close_reason(1011).await,
+        "The message could not be stored."
+    );
     subscriber.expect_quiet().await;
 
     for failure in [Failure::IndefiniteLost, Failure::IndefiniteStored] {
@@ -239,7 +309,12 @@ async fn a_raw_publish_that_is_certainly_not_stored_closes_with_1011() {
         raw.expect_frame(RawFrame::text("after")).await;
         raw.close(1000).await;
     }
-    let texts: Vec<_> = subscriber.drain().await.iter().map(|message| message["data"].clone()).collect();
+    let texts: Vec<_> = subscriber
+        .drain()
+        .await
+        .iter()
+        .map(|message| message["data"].clone())
+        .collect();
     assert_eq!(texts, ["in doubt", "after", "in doubt", "after"]);
 }
 
@@ -248,7 +323,9 @@ async fn a_raw_client_that_disconnects_leaves_its_groups_and_its_last_message_ar
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     for number in 1..=20 {
-        let mut raw = gateway.raw_publisher("g", &Token::bare().named("r").role(SEND)).await;
+        let mut raw = gateway
+            .raw_publisher("g", &Token::bare().named("r").role(SEND))
+            .await;
         raw.send_text("bye").await;
         assert_eq!(raw.close(1000).await, Event::Close(1000, String::new()));
         subscriber.expect(message(number, "g", "r", "bye")).await;

@@ -9,12 +9,20 @@ use crate::support::*;
 
 /// Returns a reliable member of `g` that has received `messages` messages and acknowledged `acknowledged` of
 /// them, and a publisher.
-async fn member_and_publisher(gateway: &Gateway, messages: u64, acknowledged: u64) -> (Socket, Socket) {
-    let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+async fn member_and_publisher(
+    gateway: &Gateway,
+    messages: u64,
+    acknowledged: u64,
+) -> (Socket, Socket) {
+    let mut subscriber = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=messages {
         publisher.request_ok(publish("g", n, &n.to_string())).await;
-        subscriber.expect(message(n, "g", "p", &n.to_string())).await;
+        subscriber
+            .expect(message(n, "g", "p", &n.to_string()))
+            .await;
     }
     subscriber.send(sequence_ack(acknowledged)).await;
     subscriber.expect_quiet().await;
@@ -32,7 +40,9 @@ async fn redelivery_after_drop() {
     }
     let mut subscriber = gateway.recover(&identity).await;
     for n in 5..=13 {
-        subscriber.expect(message(n, "g", "p", &n.to_string())).await;
+        subscriber
+            .expect(message(n, "g", "p", &n.to_string()))
+            .await;
     }
     publisher.request_ok(publish("g", 14, "14")).await;
     subscriber.expect(message(14, "g", "p", "14")).await;
@@ -65,13 +75,18 @@ async fn redelivered_messages_are_the_same_byte_for_byte() {
             r#"{"type":"sendToGroup","group":"g","dataType":"json","data":{ "n":1.0 },"metadata":{"K":"v"}}"#,
         )
         .await;
-    publisher.send(json!({"type": "sendToGroup", "group": "g", "dataType": "binary", "data": "AP8="})).await;
+    publisher
+        .send(json!({"type": "sendToGroup", "group": "g", "dataType": "binary", "data": "AP8="}))
+        .await;
     let mut subscriber = subscriber;
     let first = [subscriber.read_text().await, subscriber.read_text().await];
     for _ in 0..3 {
         subscriber.cut();
         subscriber = gateway.recover(&identity).await;
-        assert_eq!([subscriber.read_text().await, subscriber.read_text().await], first);
+        assert_eq!(
+            [subscriber.read_text().await, subscriber.read_text().await],
+            first
+        );
     }
 }
 
@@ -85,10 +100,19 @@ async fn a_recovery_sends_no_connected_and_replays_before_anything_new() {
     subscriber.send(publish("g", 1, "mine")).await;
     publisher.request_ok(publish("g", 4, "4")).await;
     for n in 1..=3 {
-        subscriber.expect(message(n, "g", "p", &n.to_string())).await;
+        subscriber
+            .expect(message(n, "g", "p", &n.to_string()))
+            .await;
     }
     let heard = subscriber.drain().await;
-    assert_eq!(heard.iter().filter(|message| message["type"] == "message").count(), 2, "{heard:?}");
+    assert_eq!(
+        heard
+            .iter()
+            .filter(|message| message["type"] == "message")
+            .count(),
+        2,
+        "{heard:?}"
+    );
     assert!(heard.contains(&success(1)), "{heard:?}");
 }
 
@@ -140,7 +164,14 @@ async fn the_hub_is_found_whatever_its_case_and_by_the_older_url() {
     let identity = subscriber.identity();
     for path in ["/client/hubs/CHAT", "/client?hub=Chat", "/client/?hub=chat"] {
         subscriber.cut();
-        subscriber = gateway.connector().path(path).recover(&identity).offer(RELIABLE).open().await.unwrap();
+        subscriber = gateway
+            .connector()
+            .path(path)
+            .recover(&identity)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         subscriber.expect_quiet().await;
     }
 }
@@ -161,20 +192,42 @@ async fn a_refused_recovery_is_101_and_then_1008() {
         changed(&|identity| identity.connection_id = "unknown".into()),
         changed(&|identity| identity.reconnection_token = "unknown".into()),
         changed(&|identity| identity.reconnection_token.clear()),
-        changed(&|identity| identity.reconnection_token = String::from_utf8(flipped.clone()).unwrap()),
+        changed(&|identity| {
+            identity.reconnection_token = String::from_utf8(flipped.clone()).unwrap()
+        }),
         changed(&|identity| identity.reconnection_token.push('A')),
     ] {
         let mut socket = gateway.recover(&wrong).await;
-        assert_eq!(socket.expect_close_reason(1008).await, "The connection could not be recovered.");
+        assert_eq!(
+            socket.expect_close_reason(1008).await,
+            "The connection could not be recovered."
+        );
     }
-    let without_token = gateway.connector().query("awps_connection_id", &identity.connection_id);
-    without_token.offer(RELIABLE).open().await.unwrap().expect_close(1008).await;
+    let without_token = gateway
+        .connector()
+        .query("awps_connection_id", &identity.connection_id);
+    without_token
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap()
+        .expect_close(1008)
+        .await;
     for hub in ["other", "never-used"] {
-        let elsewhere = gateway.connector().hub(hub).recover(&identity).offer(RELIABLE);
+        let elsewhere = gateway
+            .connector()
+            .hub(hub)
+            .recover(&identity)
+            .offer(RELIABLE);
         elsewhere.open().await.unwrap().expect_close(1008).await;
     }
     let other_subprotocol = gateway.connector().recover(&identity).offer(JSON);
-    other_subprotocol.open().await.unwrap().expect_close(1008).await;
+    other_subprotocol
+        .open()
+        .await
+        .unwrap()
+        .expect_close(1008)
+        .await;
 
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;
@@ -190,12 +243,19 @@ async fn an_access_token_in_a_recovery_url_is_ignored() {
     for connector in [
         gateway.connector().token(&expired),
         gateway.connector().token(&Token::user("somebody else")),
-        gateway.connector().token(&expired.clone().algorithm(Algorithm::HS512)),
+        gateway
+            .connector()
+            .token(&expired.clone().algorithm(Algorithm::HS512)),
         gateway.connector().query("access_token", "bad"),
         gateway.connector().header("Authorization", "Bearer bad"),
     ] {
         subscriber.cut();
-        subscriber = connector.recover(&identity).offer(RELIABLE).open().await.unwrap();
+        subscriber = connector
+            .recover(&identity)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         subscriber.expect(message(1, "g", "p", "1")).await;
     }
 }

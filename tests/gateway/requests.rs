@@ -18,7 +18,11 @@ async fn ping_is_answered_by_pong_and_websocket_pings_are_sent() {
         socket.request_ok(join("g", 1)).await;
         let publishing = async {
             tokio::time::sleep(Duration::from_millis(2_500)).await;
-            gateway.json("p").await.request_ok(publish("g", 1, "hi")).await;
+            gateway
+                .json("p")
+                .await
+                .request_ok(publish("g", 1, "hi"))
+                .await;
         };
         tokio::join!(publishing, socket.read());
         assert!(socket.pings() > 0);
@@ -53,7 +57,11 @@ async fn an_idle_client_that_answers_pings_stays_connected() {
     quiet.request_ok(join("g", 1)).await;
     let publishing = async {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        gateway.json("b").await.request_ok(publish("g", 1, "hi")).await;
+        gateway
+            .json("b")
+            .await
+            .request_ok(publish("g", 1, "hi"))
+            .await;
     };
     let ((), heard) = tokio::join!(publishing, quiet.read());
     assert_eq!(heard, message(1, "g", "b", "hi"));
@@ -92,10 +100,18 @@ async fn groups_of_the_token_are_joined_from_the_start_and_need_no_role() {
 async fn requests_without_an_ack_id_are_executed_and_not_answered() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.reliable("a").await;
-    socket.send(json!({"type": "joinGroup", "group": "g"})).await;
-    socket.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "hi"})).await;
-    socket.send(json!({"type": "leaveGroup", "group": "g", "ackId": null})).await;
-    socket.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "gone"})).await;
+    socket
+        .send(json!({"type": "joinGroup", "group": "g"}))
+        .await;
+    socket
+        .send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "hi"}))
+        .await;
+    socket
+        .send(json!({"type": "leaveGroup", "group": "g", "ackId": null}))
+        .await;
+    socket
+        .send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "gone"}))
+        .await;
     assert_eq!(socket.drain().await, [message(1, "g", "a", "hi")]);
 }
 
@@ -103,9 +119,15 @@ async fn requests_without_an_ack_id_are_executed_and_not_answered() {
 async fn refused_requests_without_an_ack_id_are_silently_ignored() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-    socket.send(json!({"type": "joinGroup", "group": "x"})).await;
-    socket.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "hi"})).await;
-    socket.send(json!({"type": "event", "event": "e", "dataType": "text", "data": "hi"})).await;
+    socket
+        .send(json!({"type": "joinGroup", "group": "x"}))
+        .await;
+    socket
+        .send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "hi"}))
+        .await;
+    socket
+        .send(json!({"type": "event", "event": "e", "dataType": "text", "data": "hi"}))
+        .await;
     socket.expect_quiet().await;
 }
 
@@ -116,13 +138,20 @@ async fn an_unsupported_request_is_answered_and_does_not_end_the_session() {
         let event = json!({"type": "event", "event": "e", "ackId": 1, "dataType": "json", "data": {"a": 1}});
         socket.request_refused(event, "InternalServerError").await;
 
-        socket.send(json!({"type": "invoke", "invocationId": "7", "target": "event", "event": "e"})).await;
+        socket
+            .send(json!({"type": "invoke", "invocationId": "7", "target": "event", "event": "e"}))
+            .await;
         let answer = socket.read().await;
         assert_eq!(answer["type"], "invokeResponse", "{answer}");
         assert_eq!(answer["invocationId"], "7", "{answer}");
         assert_eq!(answer["success"], false, "{answer}");
-        assert!(answer["error"]["name"].is_string() && answer["error"]["message"].is_string(), "{answer}");
-        socket.send(json!({"type": "cancelInvocation", "invocationId": "7"})).await;
+        assert!(
+            answer["error"]["name"].is_string() && answer["error"]["message"].is_string(),
+            "{answer}"
+        );
+        socket
+            .send(json!({"type": "cancelInvocation", "invocationId": "7"}))
+            .await;
 
         for stream in [
             json!({"type": "sendToGroup", "group": "g", "data": 1, "stream": {"streamId": "s"}}),
@@ -137,11 +166,19 @@ async fn an_unsupported_request_is_answered_and_does_not_end_the_session() {
             assert!(answer["error"]["message"].is_string(), "{answer}");
         }
 
-        for (ack_id, kind) in (10..).zip(["setGroupState", "subscribeGroupState", "unsubscribeGroupState"]) {
-            let ack =
-                socket.request_ack(json!({"type": kind, "group": "g", "state": {}, "ackId": ack_id})).await;
+        for (ack_id, kind) in (10..).zip([
+            "setGroupState",
+            "subscribeGroupState",
+            "unsubscribeGroupState",
+        ]) {
+            let ack = socket
+                .request_ack(json!({"type": kind, "group": "g", "state": {}, "ackId": ack_id}))
+                .await;
             assert_eq!(ack["success"], false, "{ack}");
-            assert!(ack["error"]["name"].is_string() && ack["error"]["message"].is_string(), "{ack}");
+            assert!(
+                ack["error"]["name"].is_string() && ack["error"]["message"].is_string(),
+                "{ack}"
+            );
         }
         socket.request_ok(join("g", 20)).await;
     }
@@ -187,6 +224,12 @@ async fn ack_ids_are_any_unsigned_64_bit_number() {
     let mut socket = gateway.reliable("a").await;
     for ack_id in [0, u64::MAX, 1 << 53, (1 << 53) + 1, i64::MAX as u64 + 1] {
         socket.send(join("g", ack_id)).await;
-        assert!(socket.read_text().await.contains(&format!("\"ackId\":{ack_id},")), "{ack_id}");
+        assert!(
+            socket
+                .read_text()
+                .await
+                .contains(&format!("\"ackId\":{ack_id},")),
+            "{ack_id}"
+        );
     }
 }

@@ -14,14 +14,20 @@ async fn sockets_are_closed_with_1001_and_nobody_is_accepted_any_more() {
     let reliable = gateway.reliable("a").await;
     let plain = gateway.json("b").await;
     let stopped = gateway.start_shutdown();
-    tokio::join!(stopped, reliable.expect_close(1001), plain.expect_close(1001));
+    tokio::join!(
+        stopped,
+        reliable.expect_close(1001),
+        plain.expect_close(1001)
+    );
     assert!(TcpStream::connect(address).await.is_err());
 }
 
 #[tokio::test]
 async fn what_was_acknowledged_before_goes_out_before_the_close() {
     let gateway = Gateway::start().await;
-    let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let mut subscriber = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=100 {
         publisher.request_ok(publish("g", n, "x")).await;
@@ -32,7 +38,11 @@ async fn what_was_acknowledged_before_goes_out_before_the_close() {
         }
         subscriber.expect_close(1001).await;
     };
-    tokio::join!(gateway.start_shutdown(), reading, publisher.expect_close(1001));
+    tokio::join!(
+        gateway.start_shutdown(),
+        reading,
+        publisher.expect_close(1001)
+    );
 }
 
 #[tokio::test]
@@ -49,7 +59,10 @@ async fn a_publish_in_flight_gets_its_ack_before_the_close() {
     store.resume();
     match publisher.next_frame_or_close().await {
         Ok(RawFrame::Text(ack)) => {
-            assert_eq!(serde_json::from_str::<serde_json::Value>(&ack).unwrap(), success(1));
+            assert_eq!(
+                serde_json::from_str::<serde_json::Value>(&ack).unwrap(),
+                success(1)
+            );
             publisher.expect_close(1001).await;
         }
         // Acceptable only if the machine stalled for the whole drain timeout.
@@ -64,10 +77,20 @@ async fn during_the_drain_delay_only_the_health_check_fails() {
     let mut before = served.reliable("a").await.unwrap();
     served.signal("TERM");
     with_timeout(async {
-        while HttpRequest::new(served.address, "GET", "/api/health").send().await.status != 503 {}
+        while HttpRequest::new(served.address, "GET", "/api/health")
+            .send()
+            .await
+            .status
+            != 503
+        {}
     })
     .await;
-    served.reliable("b").await.unwrap().request_ok(join("g", 1)).await;
+    served
+        .reliable("b")
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
     before.request_ok(join("g", 1)).await;
 }
 

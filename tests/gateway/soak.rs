@@ -18,7 +18,11 @@ fn in_memory() -> GatewayCommand {
 #[tokio::test]
 async fn clients_whose_sockets_are_cut_lose_duplicate_and_reorder_nothing() {
     let mut gateway = Gateway::start(in_memory()).await.unwrap();
-    let round = Round { outcomes_min: 2_000, seed: 1, ..Round::default() };
+    let round = Round {
+        outcomes_min: 2_000,
+        seed: 1,
+        ..Round::default()
+    };
     let report = run(&mut gateway, &round).await.unwrap();
     check_report(&report).unwrap();
     assert!(report.cuts > 0 && report.counts.resumed > 0, "{report}");
@@ -28,7 +32,13 @@ async fn clients_whose_sockets_are_cut_lose_duplicate_and_reorder_nothing() {
 #[tokio::test]
 async fn a_gateway_that_forgets_its_sessions_does_not_pass() {
     let mut gateway = Gateway::start(in_memory()).await.unwrap();
-    let round = Round { kills: 1, clients: 4, outcomes_min: 50, seed: 2, ..Round::default() };
+    let round = Round {
+        kills: 1,
+        clients: 4,
+        outcomes_min: 50,
+        seed: 2,
+        ..Round::default()
+    };
     let error = run(&mut gateway, &round).await.err().unwrap();
     assert!(format!("{error:#}").contains("is lost"), "{error:#}");
 }
@@ -37,12 +47,22 @@ async fn a_gateway_that_forgets_its_sessions_does_not_pass() {
 async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_oncewire"));
-    let fast = FastLoad { subscribers: 3, publishes_per_second: 500, ack_speedup: 5 };
+    let fast = FastLoad {
+        subscribers: 3,
+        publishes_per_second: 500,
+        ack_speedup: 5,
+    };
     let configuration = directory.path().join("oncewire.toml");
     let features = FeatureLoad::start().await.unwrap();
-    std::fs::write(&configuration, fast.configuration() + &features.configuration()).unwrap();
+    std::fs::write(
+        &configuration,
+        fast.configuration() + &features.configuration(),
+    )
+    .unwrap();
     let mut command = GatewayCommand::on_disk(&binary, &directory.path().join("data"), "sync");
-    command.arguments.extend(["--config".to_owned(), configuration.display().to_string()]);
+    command
+        .arguments
+        .extend(["--config".to_owned(), configuration.display().to_string()]);
     let mut gateway = Gateway::start(command).await.unwrap();
     let round = Round {
         kills: 15,
@@ -59,7 +79,10 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     check_report(&report).unwrap();
     assert!(report.counts.resumed >= 15 && report.stops > 0, "{report}");
     let redelivered = report.redelivered.unwrap();
-    assert!(redelivered.terminations_checked > 0 && redelivered.eager.count > 0, "{report}");
+    assert!(
+        redelivered.terminations_checked > 0 && redelivered.eager.count > 0,
+        "{report}"
+    );
     gateway.stop().await.unwrap();
 }
 
@@ -68,10 +91,15 @@ async fn a_client_that_acknowledges_every_5_s_stays_within_the_default_limits() 
     let mut gateway = Gateway::start(in_memory()).await.unwrap();
     let cut_every = Some(Duration::from_millis(700));
     for (hub, cut_every) in [("one_socket", None), ("cut", cut_every)] {
-        let report = SlowAckScenario { hub, publishes_per_second: 500, seconds: 2, cut_every }
-            .run(&gateway)
-            .await
-            .unwrap();
+        let report = SlowAckScenario {
+            hub,
+            publishes_per_second: 500,
+            seconds: 2,
+            cut_every,
+        }
+        .run(&gateway)
+        .await
+        .unwrap();
         assert!(report.is_ok(), "{report}\n{}", report.verdict);
         assert_eq!((report.sent, report.delivered), (1_000, 1_000));
         assert_eq!(report.cuts > 0, cut_every.is_some(), "{report}");
@@ -85,13 +113,23 @@ async fn outbox_limits_too_low_for_a_slowly_acknowledging_client_show_in_the_rep
     let configuration = directory.path().join("oncewire.toml");
     std::fs::write(&configuration, "outbox_messages_max = 100\n").unwrap();
     let mut command = in_memory();
-    command.arguments.extend(["--config".to_owned(), configuration.display().to_string()]);
+    command
+        .arguments
+        .extend(["--config".to_owned(), configuration.display().to_string()]);
     let mut gateway = Gateway::start(command).await.unwrap();
-    let report = SlowAckScenario { hub: "h", publishes_per_second: 500, seconds: 2, cut_every: None }
-        .run(&gateway)
-        .await
-        .unwrap();
-    assert!(!report.is_ok() && report.failure.is_some() && report.counts.closed > 0, "{report}");
+    let report = SlowAckScenario {
+        hub: "h",
+        publishes_per_second: 500,
+        seconds: 2,
+        cut_every: None,
+    }
+    .run(&gateway)
+    .await
+    .unwrap();
+    assert!(
+        !report.is_ok() && report.failure.is_some() && report.counts.closed > 0,
+        "{report}"
+    );
     gateway.stop().await.unwrap();
 }
 
@@ -100,8 +138,14 @@ async fn damage_to_any_one_stored_file_is_survived_or_reported() {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_oncewire"));
     let mut cases = Vec::new();
     // These seeds cover a kill and a stop.
-    let summary =
-        storage::run(&binary, Target::Disk, 25..75, |case| cases.push(case.to_owned())).await.unwrap();
+    let summary = storage::run(&binary, Target::Disk, 25..75, |case| {
+        cases.push(case.to_owned())
+    })
+    .await
+    .unwrap();
     assert_eq!(summary.failed, 0, "{}", cases.join("\n"));
-    assert!(summary.count(Outcome::Survived) > 0 && summary.count(Outcome::SessionsEnded) > 0, "{summary}");
+    assert!(
+        summary.count(Outcome::Survived) > 0 && summary.count(Outcome::SessionsEnded) > 0,
+        "{summary}"
+    );
 }

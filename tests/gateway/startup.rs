@@ -29,12 +29,22 @@ const DAMAGED: &str = "damaged";
 
 impl Store for StoreWithHubs {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
-        let (hub, opening, mut may_open) = (hub.to_string(), self.memory.open(hub), self.may_open.clone());
+        let (hub, opening, mut may_open) = (
+            hub.to_string(),
+            self.memory.open(hub),
+            self.may_open.clone(),
+        );
         async move {
             match hub.as_str() {
                 DAMAGED => {
-                    let cause = StoreErrorCause::Damaged { location: "here".into(), detail: "a bit".into() };
-                    return Err(StoreError { certainty: FailureCertainty::Definite, cause });
+                    let cause = StoreErrorCause::Damaged {
+                        location: "here".into(),
+                        detail: "a bit".into(),
+                    };
+                    return Err(StoreError {
+                        certainty: FailureCertainty::Definite,
+                        cause,
+                    });
                 }
                 SLOW => drop(may_open.wait_for(|may_open| *may_open).await),
                 _ => {}
@@ -65,7 +75,10 @@ impl Store for StoreWithHubs {
 /// Starts a gateway on that store. Also returns the sender that lets the slow hub open.
 async fn start_with_stored_hubs(start_with_damaged_hubs: bool) -> (Gateway, watch::Sender<bool>) {
     let (let_it, may_open) = watch::channel(false);
-    let store = Arc::new(StoreWithHubs { memory: MemoryStore::default(), may_open });
+    let store = Arc::new(StoreWithHubs {
+        memory: MemoryStore::default(),
+        may_open,
+    });
     let gateway = Gateway::with_store(store, |config| {
         config.start_with_damaged_hubs = start_with_damaged_hubs;
         config.handshake_timeout_seconds = 1;
@@ -76,19 +89,32 @@ async fn start_with_stored_hubs(start_with_damaged_hubs: bool) -> (Gateway, watc
 }
 
 async fn health(gateway: &Gateway) -> (u16, HttpResponse) {
-    let head = HttpRequest::new(gateway.address(), "HEAD", "/api/health").send().await;
+    let head = HttpRequest::new(gateway.address(), "HEAD", "/api/health")
+        .send()
+        .await;
     assert!(head.body.is_empty());
-    let answer = HttpRequest::new(gateway.address(), "GET", "/api/health").send().await;
+    let answer = HttpRequest::new(gateway.address(), "GET", "/api/health")
+        .send()
+        .await;
     assert_eq!(head.status, answer.status);
     (answer.status, answer)
 }
 
 fn unknown_identity() -> Identity {
-    Identity { connection_id: "a".repeat(32), reconnection_token: "x".to_owned() }
+    Identity {
+        connection_id: "a".repeat(32),
+        reconnection_token: "x".to_owned(),
+    }
 }
 
 async fn recovery(gateway: &Gateway, hub: &str) -> u16 {
-    gateway.connector().hub(hub).recover(&unknown_identity()).offer(RELIABLE).status().await
+    gateway
+        .connector()
+        .hub(hub)
+        .recover(&unknown_identity())
+        .offer(RELIABLE)
+        .status()
+        .await
 }
 
 #[tokio::test]
@@ -99,14 +125,32 @@ async fn the_gateway_is_not_ready_while_a_stored_hub_is_still_being_folded() {
     let (status, answer) = health(&gateway).await;
     assert_eq!(status, 503);
     assert_eq!(answer.json()["status"], "starting");
-    assert!(gateway.readiness().wait_until_ready().now_or_never().is_none());
-    assert_eq!(recovery(&gateway, SLOW).await, 503, "the hub is still starting");
-    let newcomer = gateway.connector().hub(SLOW).token(&Token::user("n")).offer(RELIABLE);
+    assert!(
+        gateway
+            .readiness()
+            .wait_until_ready()
+            .now_or_never()
+            .is_none()
+    );
+    assert_eq!(
+        recovery(&gateway, SLOW).await,
+        503,
+        "the hub is still starting"
+    );
+    let newcomer = gateway
+        .connector()
+        .hub(SLOW)
+        .token(&Token::user("n"))
+        .offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
     let_it.send_replace(true);
     with_timeout(gateway.readiness().wait_until_ready()).await;
     assert_eq!(health(&gateway).await.0, 200);
-    assert_eq!(recovery(&gateway, SLOW).await, 101, "the recovery is now refused with 1008");
+    assert_eq!(
+        recovery(&gateway, SLOW).await,
+        101,
+        "the recovery is now refused with 1008"
+    );
 }
 
 #[tokio::test]
@@ -122,12 +166,21 @@ async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
         101,
         "its sessions have ended, so the socket closes with 1008"
     );
-    let newcomer = gateway.connector().hub(DAMAGED).token(&Token::user("n")).offer(RELIABLE);
+    let newcomer = gateway
+        .connector()
+        .hub(DAMAGED)
+        .token(&Token::user("n"))
+        .offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
-    let metrics = HttpRequest::new(gateway.address(), "GET", "/metrics").send().await;
+    let metrics = HttpRequest::new(gateway.address(), "GET", "/metrics")
+        .send()
+        .await;
     let metrics = String::from_utf8(metrics.body).unwrap();
-    assert!(metrics.contains("oncewire_hub_damaged{hub=\"damaged\"} 1\n"), "{metrics}");
+    assert!(
+        metrics.contains("oncewire_hub_damaged{hub=\"damaged\"} 1\n"),
+        "{metrics}"
+    );
 }
 
 #[tokio::test]
@@ -143,9 +196,12 @@ async fn a_damaged_hub_can_be_tolerated_by_configuration() {
 /// Overwrites the contents of a hub's segments.
 fn damage(data: &Path, hub: &str) {
     let folder = data.join("hubs").join(hub);
-    let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    let segments: Vec<PathBuf> =
-        files.filter(|path| path.file_name().is_some_and(|name| name != "meta.redb")).collect();
+    let files = std::fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let segments: Vec<PathBuf> = files
+        .filter(|path| path.file_name().is_some_and(|name| name != "meta.redb"))
+        .collect();
     assert!(!segments.is_empty());
     for segment in segments {
         let mut bytes = std::fs::read(&segment).unwrap();
@@ -189,11 +245,16 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     let data = directory.path().join("data");
     let (child, address) = serve(&data, &[]).await;
     let open = async |address, hub: &str| {
-        let connector = Connector::new(address).hub(hub).token(&Token::user("u")).offer(RELIABLE);
+        let connector = Connector::new(address)
+            .hub(hub)
+            .token(&Token::user("u"))
+            .offer(RELIABLE);
         let mut socket = connector.open().await.unwrap();
         socket.read_connected().await;
         for ack_id in 1..=20 {
-            socket.request_ok(publish("g", ack_id, &"x".repeat(1_000))).await;
+            socket
+                .request_ok(publish("g", ack_id, &"x".repeat(1_000)))
+                .await;
         }
         socket.identity()
     };
@@ -204,13 +265,23 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
 
     let (child, address) = serve(&data, &[]).await;
     let answer = HttpRequest::new(address, "GET", "/api/health").send().await;
-    assert_eq!((answer.status, &answer.json()["damagedHubs"]), (503, &json!(["lost"])));
+    assert_eq!(
+        (answer.status, &answer.json()["damagedHubs"]),
+        (503, &json!(["lost"]))
+    );
     for _ in 0..3 {
-        let recovery = Connector::new(address).hub("lost").recover(&lost).offer(RELIABLE);
+        let recovery = Connector::new(address)
+            .hub("lost")
+            .recover(&lost)
+            .offer(RELIABLE);
         recovery.open().await.unwrap().drain_until_close(1008).await;
     }
-    let mut socket =
-        Connector::new(address).recover(&start_with_stored_hubs).offer(RELIABLE).open().await.unwrap();
+    let mut socket = Connector::new(address)
+        .recover(&start_with_stored_hubs)
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap();
     socket.request_ok(publish("g", 21, "on")).await;
     let log = log_output(child).await;
     let errors: Vec<_> = log.lines().filter(|line| line.contains("ERROR")).collect();
@@ -218,7 +289,10 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
 
     let (child, address) = serve(&data, &["--start-with-damaged-hubs"]).await;
     let answer = HttpRequest::new(address, "GET", "/api/health").send().await;
-    assert_eq!((answer.status, &answer.json()["damagedHubs"]), (200, &json!(["lost"])));
+    assert_eq!(
+        (answer.status, &answer.json()["damagedHubs"]),
+        (200, &json!(["lost"]))
+    );
     drop(child);
 }
 
@@ -236,9 +310,21 @@ async fn when_health_is_200_every_session_can_be_resumed() {
     let mut sessions = Vec::new();
     for number in 0..5 {
         let hub = format!("hub{number}");
-        let url = gateway.client_url(Grant { hub: &hub, user: "u", groups: &["g"] }).await.unwrap();
+        let url = gateway
+            .client_url(Grant {
+                hub: &hub,
+                user: "u",
+                groups: &["g"],
+            })
+            .await
+            .unwrap();
         let (_, target) = url.split_once(&gateway.address().to_string()).unwrap();
-        let mut socket = Connector::new(gateway.address()).path(target).offer(RELIABLE).open().await.unwrap();
+        let mut socket = Connector::new(gateway.address())
+            .path(target)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         for ack_id in 0..200 {
             socket.send(publish("g", ack_id, &"y".repeat(2_000))).await;
@@ -251,11 +337,20 @@ async fn when_health_is_200_every_session_can_be_resumed() {
         let restarting = gateway.restart();
         restarting.await.unwrap();
         // The gateway is ready, so no response may be 503.
-        let health = HttpRequest::new(gateway.address(), "HEAD", "/api/health").send().await;
+        let health = HttpRequest::new(gateway.address(), "HEAD", "/api/health")
+            .send()
+            .await;
         assert_eq!(health.status, 200);
         for (hub, identity) in &sessions {
-            let recovery = Connector::new(gateway.address()).hub(hub).recover(identity).offer(RELIABLE);
-            recovery.open().await.unwrap_or_else(|refused| panic!("{hub}: {refused:?}")).cut();
+            let recovery = Connector::new(gateway.address())
+                .hub(hub)
+                .recover(identity)
+                .offer(RELIABLE);
+            recovery
+                .open()
+                .await
+                .unwrap_or_else(|refused| panic!("{hub}: {refused:?}"))
+                .cut();
         }
     }
 }

@@ -9,7 +9,9 @@ use crate::support::*;
 #[tokio::test]
 async fn a_recovery_takes_over_an_idle_socket_and_the_old_one_is_cut() {
     let gateway = Gateway::start().await;
-    let mut old = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let mut old = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     publisher.request_ok(publish("g", 1, "1")).await;
     old.expect(message(1, "g", "p", "1")).await;
@@ -23,7 +25,9 @@ async fn a_recovery_takes_over_an_idle_socket_and_the_old_one_is_cut() {
 #[tokio::test]
 async fn frames_from_the_old_socket_change_nothing() {
     let gateway = Gateway::start().await;
-    let mut old = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let mut old = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let mut publisher = gateway.reliable("p").await;
     publisher.request_ok(publish("g", 1, "1")).await;
     let identity = old.identity();
@@ -33,7 +37,9 @@ async fn frames_from_the_old_socket_change_nothing() {
     // The old socket may already be closed. Either way, these messages must have no effect.
     for message in [leave("g", 1), sequence_ack(1), json!({"type": "nonsense"})] {
         let text = message.to_string();
-        let _ = old.try_send(text.into(), std::time::Duration::from_secs(1)).await;
+        let _ = old
+            .try_send(text.into(), std::time::Duration::from_secs(1))
+            .await;
     }
     drop(old);
     publisher.request_ok(publish("g", 2, "2")).await;
@@ -51,7 +57,9 @@ async fn frames_from_the_old_socket_change_nothing() {
 async fn of_two_recoveries_at_once_one_wins_and_the_session_lives() {
     let gateway = Gateway::start().await;
     for _ in 0..20 {
-        let subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+        let subscriber = gateway
+            .session(RELIABLE, &Token::user("s").group("g"))
+            .await;
         let identity = subscriber.identity();
         subscriber.cut();
         let (mut a, mut b) = tokio::join!(gateway.recover(&identity), gateway.recover(&identity));
@@ -69,7 +77,9 @@ async fn of_two_recoveries_at_once_one_wins_and_the_session_lives() {
 #[tokio::test]
 async fn a_chain_of_takeovers_leaves_the_last_one() {
     let gateway = Gateway::start().await;
-    let mut old = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let mut old = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let identity = old.identity();
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=20 {
@@ -87,7 +97,9 @@ async fn a_chain_of_takeovers_leaves_the_last_one() {
 async fn a_request_in_flight_completes_and_is_answered_on_the_new_socket() {
     let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
-    let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
+    let mut subscriber = gateway
+        .session(RELIABLE, &Token::user("s").group("g"))
+        .await;
     let mut old = gateway.reliable("p").await;
     store.pause();
     old.send(publish("g", 7, "once")).await;
@@ -106,7 +118,12 @@ async fn a_request_in_flight_completes_and_is_answered_on_the_new_socket() {
 async fn a_socket_that_was_taken_over_half_open_does_not_hold_the_session() {
     let gateway = Gateway::start().await;
     let connector = gateway.connector().token(&Token::user("s").group("g"));
-    let mut old = connector.offer(RELIABLE).receive_buffer_bytes(4096).open().await.unwrap();
+    let mut old = connector
+        .offer(RELIABLE)
+        .receive_buffer_bytes(4096)
+        .open()
+        .await
+        .unwrap();
     old.read_connected().await;
     let identity = old.identity();
     let mut publisher = gateway.reliable("p").await;

@@ -29,11 +29,17 @@ async fn wait_for_close(stream: &mut TcpStream) {
 
 /// Sends a request on a persistent connection. Returns the response head and any body bytes read with it.
 async fn request_on(stream: &mut TcpStream, request: &str) -> String {
-    with_timeout(stream.write_all(request.as_bytes())).await.unwrap();
+    with_timeout(stream.write_all(request.as_bytes()))
+        .await
+        .unwrap();
     let mut answer = Vec::new();
     while !answer.windows(4).any(|four| four == b"\r\n\r\n") {
         let read = with_timeout(stream.read_buf(&mut answer)).await.unwrap();
-        assert!(read > 0, "closed after {}", String::from_utf8_lossy(&answer));
+        assert!(
+            read > 0,
+            "closed after {}",
+            String::from_utf8_lossy(&answer)
+        );
     }
     String::from_utf8(answer).unwrap()
 }
@@ -59,13 +65,20 @@ async fn wait_for_log(log: &mut BufReader<ChildStderr>, what: &str) {
 fn newest_segment(data: &Path) -> Option<String> {
     let files = std::fs::read_dir(data.join("hubs").join(HUB)).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-    names.filter(|name| name.starts_with('0') && name.ends_with(".redb")).max()
+    names
+        .filter(|name| name.starts_with('0') && name.ends_with(".redb"))
+        .max()
 }
 
 #[tokio::test]
 async fn connections_without_a_token_take_no_descriptor_from_the_log() {
     let data = tempfile::tempdir().unwrap();
-    let arguments = ["--data-dir", data.path().to_str().unwrap(), "--durability", "os"];
+    let arguments = [
+        "--data-dir",
+        data.path().to_str().unwrap(),
+        "--durability",
+        "os",
+    ];
     let served = GatewayProcess::start_on(Some(400), "disk", &arguments).await;
     let mut publisher = served.reliable("publisher").await.unwrap();
     let identity = publisher.identity();
@@ -73,17 +86,33 @@ async fn connections_without_a_token_take_no_descriptor_from_the_log() {
     // Publish more than a segment holds, so that new files must be created.
     let text = "x".repeat(1_000_000);
     let mut published = 1;
-    publisher.request_ok(publish("nobody", published, &text)).await;
+    publisher
+        .request_ok(publish("nobody", published, &text))
+        .await;
     let first = newest_segment(data.path());
     while newest_segment(data.path()) == first {
         published += 1;
-        publisher.request_ok(publish("nobody", published, &text)).await;
+        publisher
+            .request_ok(publish("nobody", published, &text))
+            .await;
         assert!(published < 200, "no second segment");
     }
     publisher.cut();
-    let recovery = Connector::new(served.address).recover(&identity).offer(RELIABLE);
-    recovery.open().await.unwrap().request_ok(join("g", published + 1)).await;
-    served.reliable("newcomer").await.unwrap().request_ok(join("g", 1)).await;
+    let recovery = Connector::new(served.address)
+        .recover(&identity)
+        .offer(RELIABLE);
+    recovery
+        .open()
+        .await
+        .unwrap()
+        .request_ok(join("g", published + 1))
+        .await;
+    served
+        .reliable("newcomer")
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
     drop(crowd);
     let (_, stderr) = served.stop().await;
     assert!(!stderr.contains("ERROR"), "{stderr}");
@@ -92,7 +121,12 @@ async fn connections_without_a_token_take_no_descriptor_from_the_log() {
 #[tokio::test]
 async fn a_file_size_limit_does_not_kill_the_process() {
     let data = tempfile::tempdir().unwrap();
-    let arguments = ["--data-dir", data.path().to_str().unwrap(), "--durability", "os"];
+    let arguments = [
+        "--data-dir",
+        data.path().to_str().unwrap(),
+        "--durability",
+        "os",
+    ];
     let served = GatewayProcess::start_with_small_files(8 * 1024, "disk", &arguments).await;
     let mut publisher = served.reliable("publisher").await.unwrap();
     let mut subscriber = Connector::new(served.address)
@@ -108,7 +142,9 @@ async fn a_file_size_limit_does_not_kill_the_process() {
         publisher.request_ok(publish("g", ack_id, &text)).await;
         let message = subscriber.read().await;
         assert_eq!(message["data"].as_str().map(str::len), Some(text.len()));
-        subscriber.send(sequence_ack(message["sequenceId"].as_u64().unwrap())).await;
+        subscriber
+            .send(sequence_ack(message["sequenceId"].as_u64().unwrap()))
+            .await;
     }
     served.stop().await;
 }
@@ -120,7 +156,9 @@ async fn the_last_descriptors_are_reserved_for_recoveries() {
     let identity = waiting.identity();
     let mut inside = Vec::new();
     let refused = loop {
-        let connector = Connector::new(served.address).token(&Token::user("a")).offer(RELIABLE);
+        let connector = Connector::new(served.address)
+            .token(&Token::user("a"))
+            .offer(RELIABLE);
         match connector.open().await {
             Ok(socket) => inside.push(socket),
             Err(Refused(status)) => break status,
@@ -129,8 +167,15 @@ async fn the_last_descriptors_are_reserved_for_recoveries() {
     };
     assert_eq!(refused, 503);
     // The old socket still holds its descriptor, so the recovery needs another.
-    let recovery = Connector::new(served.address).recover(&identity).offer(RELIABLE);
-    recovery.open().await.unwrap().request_ok(join("g", 1)).await;
+    let recovery = Connector::new(served.address)
+        .recover(&identity)
+        .offer(RELIABLE);
+    recovery
+        .open()
+        .await
+        .unwrap()
+        .request_ok(join("g", 1))
+        .await;
     drop((inside, waiting));
     let (_, stderr) = served.stop().await;
     assert!(!stderr.contains("ERROR"), "{stderr}");
@@ -146,8 +191,18 @@ async fn idle_connections_keep_nobody_out() {
     .await;
     let mut early = gateway.reliable("early").await;
     let mut crowd = silent_connections(gateway.address(), 300).await;
-    gateway.reliable("late").await.request_ok(join("g", 1)).await;
-    assert_eq!(HttpRequest::new(gateway.address(), "HEAD", "/api/health").send().await.status, 200);
+    gateway
+        .reliable("late")
+        .await
+        .request_ok(join("g", 1))
+        .await;
+    assert_eq!(
+        HttpRequest::new(gateway.address(), "HEAD", "/api/health")
+            .send()
+            .await
+            .status,
+        200
+    );
     early.request_ok(join("g", 1)).await;
     for stream in &mut crowd[..270] {
         wait_for_close(stream).await;
@@ -161,13 +216,23 @@ async fn the_longest_idle_connection_is_evicted_first() {
         config.header_read_timeout_seconds = 300;
     })
     .await;
-    let [mut first, mut second] = silent_connections(gateway.address(), 2).await.try_into().unwrap();
+    let [mut first, mut second] = silent_connections(gateway.address(), 2)
+        .await
+        .try_into()
+        .unwrap();
     // A partial request head doesn't protect a connection from eviction.
-    first.write_all(b"HEAD /api/health HTTP/1.1\r\n").await.unwrap();
+    first
+        .write_all(b"HEAD /api/health HTTP/1.1\r\n")
+        .await
+        .unwrap();
     let mut third = TcpStream::connect(gateway.address()).await.unwrap();
     wait_for_close(&mut first).await;
     for stream in [&mut second, &mut third] {
-        assert!(request_on(stream, &health("")).await.starts_with("HTTP/1.1 200 "));
+        assert!(
+            request_on(stream, &health(""))
+                .await
+                .starts_with("HTTP/1.1 200 ")
+        );
     }
 }
 
@@ -177,11 +242,19 @@ async fn an_idle_http_connection_is_evicted_at_the_limit_and_a_websocket_is_not(
     let mut socket = gateway.reliable("a").await;
     let mut kept = silent_connections(gateway.address(), 3).await;
     for stream in &mut kept {
-        assert!(request_on(stream, &health("")).await.starts_with("HTTP/1.1 200 "));
+        assert!(
+            request_on(stream, &health(""))
+                .await
+                .starts_with("HTTP/1.1 200 ")
+        );
     }
     wait_for_close(&mut kept[0]).await;
     for stream in &mut kept[1..] {
-        assert!(request_on(stream, &health("")).await.starts_with("HTTP/1.1 200 "));
+        assert!(
+            request_on(stream, &health(""))
+                .await
+                .starts_with("HTTP/1.1 200 ")
+        );
     }
     socket.request_ok(join("g", 1)).await;
 }
@@ -190,13 +263,24 @@ async fn an_idle_http_connection_is_evicted_at_the_limit_and_a_websocket_is_not(
 async fn an_http_connection_outlives_the_header_timeout() {
     let gateway = Gateway::with(|config| config.header_read_timeout_seconds = 1).await;
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
-    assert!(request_on(&mut stream, &health("")).await.starts_with("HTTP/1.1 200 "));
+    assert!(
+        request_on(&mut stream, &health(""))
+            .await
+            .starts_with("HTTP/1.1 200 ")
+    );
     for _ in 0..6 {
         wait_quiet_period().await;
     }
-    assert!(request_on(&mut stream, &health("")).await.starts_with("HTTP/1.1 200 "));
+    assert!(
+        request_on(&mut stream, &health(""))
+            .await
+            .starts_with("HTTP/1.1 200 ")
+    );
     // The header timeout also applies to later requests.
-    stream.write_all(b"HEAD /api/health HTTP/1.1\r\n").await.unwrap();
+    stream
+        .write_all(b"HEAD /api/health HTTP/1.1\r\n")
+        .await
+        .unwrap();
     wait_for_close(&mut stream).await;
 }
 
@@ -205,14 +289,22 @@ async fn an_http_connection_is_closed_after_its_keep_alive_timeout() {
     let gateway = Gateway::with(|config| config.http_keep_alive_seconds = 1).await;
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     for _ in 0..3 {
-        assert!(request_on(&mut stream, &health("")).await.starts_with("HTTP/1.1 200 "));
+        assert!(
+            request_on(&mut stream, &health(""))
+                .await
+                .starts_with("HTTP/1.1 200 ")
+        );
     }
     wait_for_close(&mut stream).await;
 }
 
 #[tokio::test]
 async fn connections_per_address_are_limited_except_for_a_trusted_proxy() {
-    for (trusted, may_more) in [(&[][..], false), (&["192.0.2.0/24"], false), (&["127.0.0.0/8"], true)] {
+    for (trusted, may_more) in [
+        (&[][..], false),
+        (&["192.0.2.0/24"], false),
+        (&["127.0.0.0/8"], true),
+    ] {
         let gateway = Gateway::with(|config| {
             config.connections_per_address_max = Some(3);
             config.trusted_proxies = trusted.iter().map(|range| range.parse().unwrap()).collect();
@@ -220,10 +312,18 @@ async fn connections_per_address_are_limited_except_for_a_trusted_proxy() {
         .await;
         let mut inside = [gateway.reliable("a").await, gateway.reliable("b").await];
         let mut third = TcpStream::connect(gateway.address()).await.unwrap();
-        assert!(request_on(&mut third, &health("")).await.starts_with("HTTP/1.1 200 "));
+        assert!(
+            request_on(&mut third, &health(""))
+                .await
+                .starts_with("HTTP/1.1 200 ")
+        );
         let mut fourth = TcpStream::connect(gateway.address()).await.unwrap();
         if may_more {
-            assert!(request_on(&mut fourth, &health("")).await.starts_with("HTTP/1.1 200 "));
+            assert!(
+                request_on(&mut fourth, &health(""))
+                    .await
+                    .starts_with("HTTP/1.1 200 ")
+            );
             continue;
         }
         wait_for_close(&mut fourth).await;
@@ -251,26 +351,49 @@ async fn unread_responses_time_out() {
     const REQUESTS: usize = 100;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "http_write_timeout_seconds = 1\ndemo = true\n").unwrap();
-    let arguments = ["--config", file.path().to_str().unwrap(), "--log", "oncewire::edge=debug"];
+    let arguments = [
+        "--config",
+        file.path().to_str().unwrap(),
+        "--log",
+        "oncewire::edge=debug",
+    ];
     let mut served = GatewayProcess::start(None, &arguments).await;
     let mut log = BufReader::new(served.child.stderr.take().unwrap());
-    let page = HttpRequest::new(served.address, "GET", "/").header("host", "localhost").send().await;
+    let page = HttpRequest::new(served.address, "GET", "/")
+        .header("host", "localhost")
+        .send()
+        .await;
     let page = String::from_utf8(page.body).unwrap();
-    let script = page.split('"').find(|part| part.ends_with(".js")).unwrap().trim_start_matches('.');
+    let script = page
+        .split('"')
+        .find(|part| part.ends_with(".js"))
+        .unwrap()
+        .trim_start_matches('.');
     let script = format!("/{}", script.trim_start_matches('/'));
-    let whole =
-        HttpRequest::new(served.address, "GET", &script).header("host", "localhost").send().await.body.len();
+    let whole = HttpRequest::new(served.address, "GET", &script)
+        .header("host", "localhost")
+        .send()
+        .await
+        .body
+        .len();
     assert!(whole > 100_000, "{whole} bytes are too few for this test");
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
     let mut never = socket.connect(served.address).await.unwrap();
     let request = format!("GET {script} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    never.write_all(request.repeat(REQUESTS).as_bytes()).await.unwrap();
+    never
+        .write_all(request.repeat(REQUESTS).as_bytes())
+        .await
+        .unwrap();
     wait_for_log(&mut log, "timed out writing the response").await;
     let mut rest = Vec::new();
     let _ = with_timeout(never.read_to_end(&mut rest)).await;
-    assert!(rest.len() < 2 * whole, "{} bytes had been kept for it", rest.len());
+    assert!(
+        rest.len() < 2 * whole,
+        "{} bytes had been kept for it",
+        rest.len()
+    );
     served.child.stderr = Some(log.into_inner());
     served.stop().await;
 }
@@ -289,13 +412,29 @@ async fn slow_bodies_at_the_demo_keep_no_other_request_waiting() {
     }
     // The last request is refused, which shows that the gateway is waiting for the earlier ones.
     let mut answer = [0; 12];
-    with_timeout(slow[1099].read_exact(&mut answer)).await.unwrap();
+    with_timeout(slow[1099].read_exact(&mut answer))
+        .await
+        .unwrap();
     assert_eq!(&answer, b"HTTP/1.1 503");
-    assert_eq!(HttpRequest::new(address, "GET", "/api/health").send().await.status, 200);
+    assert_eq!(
+        HttpRequest::new(address, "GET", "/api/health")
+            .send()
+            .await
+            .status,
+        200
+    );
     let target = "/api/hubs/chat/:send?api-version=2024-12-01";
     let token = Token::bare().sign(&format!("http://{address}{target}"));
-    let send = HttpRequest::new(address, "POST", target).header("authorization", &format!("Bearer {token}"));
-    assert_eq!(send.header("content-type", "text/plain").body("hi").send().await.status, 202);
+    let send = HttpRequest::new(address, "POST", target)
+        .header("authorization", &format!("Bearer {token}"));
+    assert_eq!(
+        send.header("content-type", "text/plain")
+            .body("hi")
+            .send()
+            .await
+            .status,
+        202
+    );
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
 }
 
@@ -313,15 +452,28 @@ async fn a_website_can_do_nothing_when_the_key_is_public() {
         (address.to_string(), Some("null"), false),
         // DNS rebinding: a website's name that resolves to this machine.
         ("evil.example".to_owned(), None, false),
-        ("evil.example".to_owned(), Some("http://evil.example"), false),
+        (
+            "evil.example".to_owned(),
+            Some("http://evil.example"),
+            false,
+        ),
     ] {
-        let connector = gateway.connector().host(&host).via(address).token(&Token::user("a")).offer(RELIABLE);
+        let connector = gateway
+            .connector()
+            .host(&host)
+            .via(address)
+            .token(&Token::user("a"))
+            .offer(RELIABLE);
         let token = Token::bare().sign(&format!("http://{host}{target}"));
-        let send =
-            HttpRequest::new(address, "POST", target).header("host", &host).header("content-length", "0");
+        let send = HttpRequest::new(address, "POST", target)
+            .header("host", &host)
+            .header("content-length", "0");
         let send = send.header("authorization", &format!("Bearer {token}"));
         let (connector, send) = match origin {
-            Some(origin) => (connector.header("Origin", origin), send.header("origin", origin)),
+            Some(origin) => (
+                connector.header("Origin", origin),
+                send.header("origin", origin),
+            ),
             None => (connector, send),
         };
         let expected = if is_served { (101, 202) } else { (403, 403) };
@@ -354,7 +506,10 @@ async fn an_encoded_body_or_one_of_ambiguous_length_is_400() {
     for (lines, status) in [
         ("Transfer-Encoding: chunked\r\n", "401"),
         ("Transfer-Encoding: gzip, chunked\r\n", "400"),
-        ("Transfer-Encoding: gzip\r\nTransfer-Encoding: chunked\r\n", "400"),
+        (
+            "Transfer-Encoding: gzip\r\nTransfer-Encoding: chunked\r\n",
+            "400",
+        ),
         ("Transfer-Encoding: identity\r\n", "400"),
         ("Content-Length: 0\r\n", "401"),
     ] {
@@ -371,12 +526,24 @@ async fn an_encoded_body_or_one_of_ambiguous_length_is_400() {
 async fn with_an_admin_listener_metrics_are_served_only_there() {
     let free = oncewire_test_nats::free_address().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "metrics = true\nheader_read_timeout_seconds = 300\n").unwrap();
-    let arguments = ["--config", file.path().to_str().unwrap(), "--admin-listen", &free.to_string()];
+    std::fs::write(
+        file.path(),
+        "metrics = true\nheader_read_timeout_seconds = 300\n",
+    )
+    .unwrap();
+    let arguments = [
+        "--config",
+        file.path().to_str().unwrap(),
+        "--admin-listen",
+        &free.to_string(),
+    ];
     let served = GatewayProcess::start(None, &arguments).await;
     let mut socket = served.reliable("a").await.unwrap();
     // The flood doesn't lock the operator out either.
-    let _crowd = (silent_connections(free, 200).await, silent_connections(served.address, 200).await);
+    let _crowd = (
+        silent_connections(free, 200).await,
+        silent_connections(served.address, 200).await,
+    );
     for (address, path, status) in [
         (free, "/api/health", 200),
         (free, "/livez", 200),
@@ -387,10 +554,18 @@ async fn with_an_admin_listener_metrics_are_served_only_there() {
         (served.address, "/livez", 200),
         (served.address, "/metrics", 404),
     ] {
-        assert_eq!(HttpRequest::new(address, "GET", path).send().await.status, status, "{path} at {address}");
+        assert_eq!(
+            HttpRequest::new(address, "GET", path).send().await.status,
+            status,
+            "{path} at {address}"
+        );
     }
     let metrics = HttpRequest::new(free, "GET", "/metrics").send().await;
-    assert!(String::from_utf8(metrics.body).unwrap().contains("oncewire_sockets{hub=\"chat\"} 1"));
+    assert!(
+        String::from_utf8(metrics.body)
+            .unwrap()
+            .contains("oncewire_sockets{hub=\"chat\"} 1")
+    );
     socket.request_ok(join("g", 1)).await;
     served.stop().await;
 }
@@ -402,7 +577,9 @@ async fn a_gateway_whose_store_does_nothing_is_alive() {
     let mut socket = gateway.reliable("a").await;
     store.pause();
     socket.send(join("g", 1)).await;
-    let answer = HttpRequest::new(gateway.address(), "GET", "/livez").send().await;
+    let answer = HttpRequest::new(gateway.address(), "GET", "/livez")
+        .send()
+        .await;
     assert_eq!((answer.status, &*answer.body), (200, &b"ok\n"[..]));
     store.resume();
     socket.expect(success(1)).await;

@@ -22,7 +22,9 @@ const REQUEST_HEAD_BYTES_MAX: usize = 64 * 1024;
 fn metadata_of(bytes: usize) -> Vec<(String, String)> {
     let entry = |n: usize, value_bytes: usize| (format!("key-{n:04}"), "v".repeat(value_bytes));
     let whole = 8 + METADATA_VALUE_BYTES_MAX;
-    let mut entries: Vec<_> = (0..bytes / whole).map(|n| entry(n, METADATA_VALUE_BYTES_MAX)).collect();
+    let mut entries: Vec<_> = (0..bytes / whole)
+        .map(|n| entry(n, METADATA_VALUE_BYTES_MAX))
+        .collect();
     let rest = bytes % whole;
     assert!(rest == 0 || rest >= 8, "{rest} bytes are less than a key");
     entries.extend((rest > 0).then(|| entry(9999, rest - 8)));
@@ -64,12 +66,17 @@ async fn a_message_of_66_000_characters_fits_the_java_clients_frame_limit() {
     let gateway = Gateway::start().await;
     let mut publisher = gateway.reliable("p").await;
     for (first_ack_id, subprotocol) in [(1, RELIABLE), (101, JSON)] {
-        let connector = gateway.connector().token(&Token::bare().group("g")).offer(subprotocol);
+        let connector = gateway
+            .connector()
+            .token(&Token::bare().group("g"))
+            .offer(subprotocol);
         let mut like_netty = connector.frame_bytes_max(65_536).open().await.unwrap();
         like_netty.read_connected().await;
         for (n, characters) in (1..).zip([65_400, 65_536, 66_000, 300_000, 1_000_000]) {
             let text = "x".repeat(characters);
-            publisher.request_ok(publish("g", first_ack_id + n, &text)).await;
+            publisher
+                .request_ok(publish("g", first_ack_id + n, &text))
+                .await;
             let expected = match subprotocol {
                 RELIABLE => message(n, "g", "p", &text),
                 _ => unsequenced("g", "p", &text),
@@ -89,7 +96,8 @@ async fn json_messages_at_each_limit_are_accepted_and_one_above_closes_with_1007
         expect_json_accepted(&gateway, publish(&longest, 1, "x"), "ack").await;
         expect_json_refused(&gateway, publish(&longer, 1, "x")).await;
     }
-    let event = |name: usize| json!({"type": "event", "event": "e".repeat(name), "ackId": 1, "data": 1});
+    let event =
+        |name: usize| json!({"type": "event", "event": "e".repeat(name), "ackId": 1, "data": 1});
     expect_json_accepted(&gateway, event(EVENT_NAME_CHARS_MAX), "ack").await;
     expect_json_refused(&gateway, event(EVENT_NAME_CHARS_MAX + 1)).await;
 
@@ -103,7 +111,11 @@ async fn json_messages_at_each_limit_are_accepted_and_one_above_closes_with_1007
 
     let with_metadata = |entries: &[(String, String)]| {
         let mut message = publish("g", 1, "x");
-        message["metadata"] = entries.iter().cloned().map(|(key, value)| (key, Value::from(value))).collect();
+        message["metadata"] = entries
+            .iter()
+            .cloned()
+            .map(|(key, value)| (key, Value::from(value)))
+            .collect();
         message
     };
     let key = |bytes: usize| with_metadata(&[("k".repeat(bytes), String::new())]);
@@ -112,8 +124,17 @@ async fn json_messages_at_each_limit_are_accepted_and_one_above_closes_with_1007
     let value = |bytes: usize| with_metadata(&[("k".to_owned(), "v".repeat(bytes))]);
     expect_json_accepted(&gateway, value(METADATA_VALUE_BYTES_MAX), "ack").await;
     expect_json_refused(&gateway, value(METADATA_VALUE_BYTES_MAX + 1)).await;
-    expect_json_accepted(&gateway, with_metadata(&metadata_of(METADATA_BYTES_MAX)), "ack").await;
-    expect_json_refused(&gateway, with_metadata(&metadata_of(METADATA_BYTES_MAX + 1))).await;
+    expect_json_accepted(
+        &gateway,
+        with_metadata(&metadata_of(METADATA_BYTES_MAX)),
+        "ack",
+    )
+    .await;
+    expect_json_refused(
+        &gateway,
+        with_metadata(&metadata_of(METADATA_BYTES_MAX + 1)),
+    )
+    .await;
 
     let invoke = |bytes: usize| json!({"type": "invoke", "invocationId": "1".repeat(bytes), "target": "event", "event": "e"});
     expect_json_accepted(&gateway, invoke(OPERATION_ID_BYTES_MAX), "invokeResponse").await;
@@ -138,7 +159,12 @@ async fn json_of_128_levels_is_published_and_of_129_closes_with_1007() {
     let mut socket = gateway.reliable("a").await;
     socket.send_text(&nested(JSON_DEPTH_MAX)).await;
     socket.expect(success(1)).await;
-    assert!(subscriber.read_text().await.contains(&"[".repeat(JSON_DEPTH_MAX - 1)));
+    assert!(
+        subscriber
+            .read_text()
+            .await
+            .contains(&"[".repeat(JSON_DEPTH_MAX - 1))
+    );
     socket.send_text(&nested(JSON_DEPTH_MAX + 1)).await;
     socket.expect_close(1007).await;
     subscriber.expect_quiet().await;
@@ -163,7 +189,8 @@ async fn expect_protobuf_refused(gateway: &Gateway, message: &[u8]) {
         let mut socket = gateway.protobuf(subprotocol, &Token::user("a")).await;
         socket.send_binary(message).await;
         let received = socket.next_frame_or_close().await;
-        let reason = "The client message is not a valid protobuf.webpubsub.azure.v1 protocol message.";
+        let reason =
+            "The client message is not a valid protobuf.webpubsub.azure.v1 protocol message.";
         assert_eq!(received, Err((1007, reason.to_owned())), "{message:02x?}");
     }
 }
@@ -179,7 +206,14 @@ async fn protobuf_messages_at_each_limit_are_accepted_and_one_above_closes_with_
         expect_protobuf_refused(&gateway, &join(&longer)).await;
     }
     let event = |chars: usize| {
-        embedded(5, &[field(1, "e".repeat(chars).as_bytes()), embedded(2, &[field(1, b"x")]), integer(3, 1)])
+        embedded(
+            5,
+            &[
+                field(1, "e".repeat(chars).as_bytes()),
+                embedded(2, &[field(1, b"x")]),
+                integer(3, 1),
+            ],
+        )
     };
     expect_protobuf_accepted(&gateway, &event(EVENT_NAME_CHARS_MAX)).await;
     expect_protobuf_refused(&gateway, &event(EVENT_NAME_CHARS_MAX + 1)).await;
@@ -205,7 +239,14 @@ async fn protobuf_messages_at_each_limit_are_accepted_and_one_above_closes_with_
     // The envelope that a JSON subscriber receives adds one level.
     let nested = |depth: usize| {
         let json = ["[".repeat(depth), "]".repeat(depth)].concat();
-        embedded(1, &[field(1, b"g"), integer(2, 1), embedded(3, &[field(4, json.as_bytes())])])
+        embedded(
+            1,
+            &[
+                field(1, b"g"),
+                integer(2, 1),
+                embedded(3, &[field(4, json.as_bytes())]),
+            ],
+        )
     };
     expect_protobuf_accepted(&gateway, &nested(JSON_DEPTH_MAX - 1)).await;
     expect_protobuf_refused(&gateway, &nested(JSON_DEPTH_MAX)).await;
@@ -228,19 +269,43 @@ async fn a_text_frame_closes_a_protobuf_session_with_1003() {
 #[tokio::test]
 async fn protobuf_ids_that_are_present_count_and_only_reliable_sessions_get_sequence_ids() {
     let gateway = Gateway::start().await;
-    let publish = embedded(1, &[field(1, b"g"), integer(2, 0), embedded(3, &[field(4, b"{\"a\":1}")])]);
+    let publish = embedded(
+        1,
+        &[
+            field(1, b"g"),
+            integer(2, 0),
+            embedded(3, &[field(4, b"{\"a\":1}")]),
+        ],
+    );
     let silent = embedded(1, &[field(1, b"g"), embedded(3, &[field(4, b"{\"a\":1}")])]);
     for (subprotocol, is_reliable) in [(PROTOBUF, false), (PROTOBUF_RELIABLE, true)] {
-        let mut socket = gateway.protobuf(subprotocol, &Token::user("a").group("g")).await;
+        let mut socket = gateway
+            .protobuf(subprotocol, &Token::user("a").group("g"))
+            .await;
         for sequence_id in [1, 2] {
             // An ack id of 0 requests an ack. An absent ack id doesn't.
             let wants_ack = sequence_id == 1;
-            socket.send_binary(if wants_ack { &publish } else { &silent }).await;
-            let id = if is_reliable { integer(4, sequence_id) } else { Vec::new() };
-            let data = [field(1, b"group"), field(2, b"g"), embedded(3, &[field(4, b"{\"a\":1}")]), id];
-            socket.expect_frame(RawFrame::Binary(embedded(2, &data))).await;
+            socket
+                .send_binary(if wants_ack { &publish } else { &silent })
+                .await;
+            let id = if is_reliable {
+                integer(4, sequence_id)
+            } else {
+                Vec::new()
+            };
+            let data = [
+                field(1, b"group"),
+                field(2, b"g"),
+                embedded(3, &[field(4, b"{\"a\":1}")]),
+                id,
+            ];
+            socket
+                .expect_frame(RawFrame::Binary(embedded(2, &data)))
+                .await;
             if wants_ack {
-                socket.expect_frame(RawFrame::Binary(embedded(1, &[integer(2, 1)]))).await;
+                socket
+                    .expect_frame(RawFrame::Binary(embedded(1, &[integer(2, 1)])))
+                    .await;
             }
         }
         socket.send_binary(&field(9, b"")).await;
@@ -254,8 +319,14 @@ async fn connection_ids_are_random_uuids_of_32_lower_case_digits() {
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..50 {
         let id = gateway.reliable("a").await.identity().connection_id;
-        assert!(id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')), "{id}");
-        assert!(id.as_bytes()[12] == b'4' && b"89ab".contains(&id.as_bytes()[16]), "{id}");
+        assert!(
+            id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')),
+            "{id}"
+        );
+        assert!(
+            id.as_bytes()[12] == b'4' && b"89ab".contains(&id.as_bytes()[16]),
+            "{id}"
+        );
         assert!(seen.insert(id));
     }
 }
@@ -266,7 +337,10 @@ async fn a_request_head_of_64_kib_is_accepted_and_a_longer_one_is_431() {
     let begin = "GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                  Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\nX: ";
     let whole = |bytes: usize| format!("{begin}{}\r\n\r\n", "x".repeat(bytes - begin.len() - 4));
-    let endless = format!("{begin}{}", "x".repeat(REQUEST_HEAD_BYTES_MAX - begin.len()));
+    let endless = format!(
+        "{begin}{}",
+        "x".repeat(REQUEST_HEAD_BYTES_MAX - begin.len())
+    );
     assert_eq!(endless.len(), REQUEST_HEAD_BYTES_MAX);
     for (head, status) in [(whole(REQUEST_HEAD_BYTES_MAX - 1), "401"), (endless, "431")] {
         let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
@@ -282,7 +356,11 @@ async fn a_hub_name_of_128_characters_is_served_and_a_longer_one_is_400() {
     let gateway = Gateway::start().await;
     for (chars, status) in [(128, 101), (129, 400)] {
         let hub = "h".repeat(chars);
-        let connector = gateway.connector().hub(&hub).token(&Token::user("a")).offer(RELIABLE);
+        let connector = gateway
+            .connector()
+            .hub(&hub)
+            .token(&Token::user("a"))
+            .offer(RELIABLE);
         assert_eq!(connector.status().await, status, "{chars} characters");
     }
 }

@@ -32,6 +32,7 @@ pub fn run(args: &AcceptArgs) -> Result<()> {
         setting: ("in flight", &args.in_flight),
         load: json!({}),
     };
-    comparison
-        .run(&args.compare, |subject, window, in_flight| accept::run(subject, in_flight as usize, window))
+    comparison.run(&args.compare, |subject, window, in_flight| {
+        accept::run(subject, in_flight as usize, window)
+    })
 }

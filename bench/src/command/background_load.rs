@@ -82,7 +82,10 @@ impl Round {
 
     /// CPU time per delivery, without that of the loaded hub's publishes.
     fn loaded_ns(&self) -> f64 {
-        let Load { cpu_ns_per_publish, publishes_per_second } = self.load;
+        let Load {
+            cpu_ns_per_publish,
+            publishes_per_second,
+        } = self.load;
         let load_ns = cpu_ns_per_publish * publishes_per_second * self.loaded.wall_ns as f64 / 1e9;
         (self.loaded.cpu_ns as f64 - load_ns) / self.loaded.operations as f64
     }
@@ -106,10 +109,18 @@ pub fn run(args: &BackgroundLoadArgs) -> Result<()> {
         let round = if index % 2 == 0 {
             let (alone, _) = measure(args, window, false)?;
             let (loaded, load) = measure(args, window, true)?;
-            Round { alone, loaded, load: load.context("no load")? }
+            Round {
+                alone,
+                loaded,
+                load: load.context("no load")?,
+            }
         } else {
             let (loaded, load) = measure(args, window, true)?;
-            Round { alone: measure(args, window, false)?.0, loaded, load: load.context("no load")? }
+            Round {
+                alone: measure(args, window, false)?.0,
+                loaded,
+                load: load.context("no load")?,
+            }
         };
         writeln!(
             io::stderr(),
@@ -136,8 +147,20 @@ pub fn run(args: &BackgroundLoadArgs) -> Result<()> {
         "background-load: server CPU ns per delivery; ratio of rates",
         &report.header.machine,
     )?;
-    report::write_row(&mut out, "delivery", "alone", &report.alone_cpu_ns_per_delivery, 0)?;
-    report::write_row(&mut out, "", "loaded", &report.loaded_cpu_ns_per_delivery, 0)?;
+    report::write_row(
+        &mut out,
+        "delivery",
+        "alone",
+        &report.alone_cpu_ns_per_delivery,
+        0,
+    )?;
+    report::write_row(
+        &mut out,
+        "",
+        "loaded",
+        &report.loaded_cpu_ns_per_delivery,
+        0,
+    )?;
     report::write_row(&mut out, "", "ratio", &report.ratio, 3)?;
     report::print_json(&report)
 }
@@ -156,7 +179,12 @@ fn measure(
         crate::message::HUB
     );
     fs::write(&config, hubs)?;
-    let text = |path: PathBuf| path.into_os_string().into_string().ok().context("a path is not valid UTF-8");
+    let text = |path: PathBuf| {
+        path.into_os_string()
+            .into_string()
+            .ok()
+            .context("a path is not valid UTF-8")
+    };
     let arguments = [
         "--config".to_owned(),
         text(config)?,
@@ -165,25 +193,42 @@ fn measure(
         "--data-dir".to_owned(),
         text(scratch.path().join("data"))?,
     ];
-    let running = args.gateway.server(&arguments).start(Some(args.schedule.server_core))?;
-    let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
+    let running = args
+        .gateway
+        .server(&arguments)
+        .start(Some(args.schedule.server_core))?;
+    let subject = Subject {
+        endpoint: running.endpoint.clone(),
+        pid: running.pid(),
+    };
     let plan = args.load.plan(args.burst, window);
     if !is_loaded {
         return Ok((fanout::run(&subject, &plan)?, None));
     }
-    let steady = SteadyPlan { hub: LOADED_HUB, rate: args.rate, payload_bytes: 200 };
+    let steady = SteadyPlan {
+        hub: LOADED_HUB,
+        rate: args.rate,
+        payload_bytes: 200,
+    };
     let load = SteadyLoad::start(&subject.endpoint, steady)?;
     std::thread::sleep(LOAD_WARMUP);
     let (before, cpu) = (load.acknowledged(), CpuTime::of_process(subject.pid)?);
     std::thread::sleep(LOAD_MEASURED);
     let cpu_ns = CpuTime::of_process(subject.pid)?.since(&cpu).as_nanos() as f64;
     let published = load.acknowledged() - before;
-    ensure!(published > 0, "no publish to the loaded hub was acknowledged");
+    ensure!(
+        published > 0,
+        "no publish to the loaded hub was acknowledged"
+    );
     let (before, started_at) = (load.acknowledged(), Instant::now());
     let measurement = fanout::run(&subject, &plan)?;
-    let publishes_per_second = (load.acknowledged() - before) as f64 / started_at.elapsed().as_secs_f64();
+    let publishes_per_second =
+        (load.acknowledged() - before) as f64 / started_at.elapsed().as_secs_f64();
     load.stop()?;
-    let load = Load { cpu_ns_per_publish: cpu_ns / published as f64, publishes_per_second };
+    let load = Load {
+        cpu_ns_per_publish: cpu_ns / published as f64,
+        publishes_per_second,
+    };
     Ok((measurement, Some(load)))
 }
 
@@ -193,9 +238,27 @@ mod tests {
 
     #[test]
     fn the_cost_of_the_background_load_is_subtracted() {
-        let alone = Measurement { operations: 1_000, cpu_ns: 1_000_000, wall_ns: 1_000_000_000 };
-        let loaded = Measurement { cpu_ns: 1_250_000, ..alone };
-        let load = Load { cpu_ns_per_publish: 50.0, publishes_per_second: 5_000.0 };
-        assert_eq!(Round { alone, loaded, load }.ratio(), 1.0);
+        let alone = Measurement {
+            operations: 1_000,
+            cpu_ns: 1_000_000,
+            wall_ns: 1_000_000_000,
+        };
+        let loaded = Measurement {
+            cpu_ns: 1_250_000,
+            ..alone
+        };
+        let load = Load {
+            cpu_ns_per_publish: 50.0,
+            publishes_per_second: 5_000.0,
+        };
+        assert_eq!(
+            Round {
+                alone,
+                loaded,
+                load
+            }
+            .ratio(),
+            1.0
+        );
     }
 }

@@ -86,8 +86,13 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
     fs::create_dir(scratch.path())?;
     let config = scratch.path().join("oncewire.toml").display().to_string();
     fs::write(&config, "session_retention_seconds = 3600")?;
-    let mut bench =
-        Bench { args, nats: Nats::start(SERVERS)?, config, clusters: 0, figures: BTreeMap::new() };
+    let mut bench = Bench {
+        args,
+        nats: Nats::start(SERVERS)?,
+        config,
+        clusters: 0,
+        figures: BTreeMap::new(),
+    };
     for _ in 0..args.rounds {
         for &burst in &args.bursts {
             bench.rate(1, burst)?;
@@ -99,7 +104,11 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
     bench.sessions()?;
 
     let (mut out, mut figures) = (io::stderr(), BTreeMap::<_, BTreeMap<_, _>>::new());
-    report::write_titles(&mut out, "cluster: gateways over three NATS servers", &machine)?;
+    report::write_titles(
+        &mut out,
+        "cluster: gateways over three NATS servers",
+        &machine,
+    )?;
     for ((label, name), values) in &bench.figures {
         if !figures.contains_key(label) {
             writeln!(out, "{label}")?;
@@ -132,18 +141,27 @@ struct Bench<'a> {
 impl Bench<'_> {
     fn rate(&mut self, count: usize, burst: u32) -> Result<()> {
         let gateways = self.new_cluster(count)?;
-        let window = Window { warmup: RATE_WARMUP, ..self.window() };
+        let window = Window {
+            warmup: RATE_WARMUP,
+            ..self.window()
+        };
         let rate = sum_in_parallel(count, |index| {
-            Ok(self.publish(&gateways[index], burst, window)?.operations_per_second())
+            Ok(self
+                .publish(&gateways[index], burst, window)?
+                .operations_per_second())
         })?;
         drop(gateways);
         let (subject, groups) = self.sample_batches()?;
-        let per_group =
-            groups.iter().map(|group| records_in(group)).sum::<usize>() as f64 / groups.len() as f64;
+        let per_group = groups.iter().map(|group| records_in(group)).sum::<usize>() as f64
+            / groups.len() as f64;
         let raw = sum_in_parallel(count, |index| {
             let mut client = Client::connect(self.nats.address(index), STALL_TIMEOUT)?;
             let (started_at, mut records) = (Instant::now(), 0);
-            for group in groups.iter().cycle().take_while(|_| started_at.elapsed() < self.args.measured) {
+            for group in groups
+                .iter()
+                .cycle()
+                .take_while(|_| started_at.elapsed() < self.args.measured)
+            {
                 let ack = client.request(&subject, group)?;
                 ensure!(ack["error"].is_null(), "NATS refused a batch: {ack}");
                 records += records_in(group);
@@ -156,14 +174,18 @@ impl Bench<'_> {
             ("ratio", rate / raw),
             ("records/batch", per_group),
         ];
-        self.record_figures(&format!("rate of {count} gateway(s), burst {burst}"), &figures);
+        self.record_figures(
+            &format!("rate of {count} gateway(s), burst {burst}"),
+            &figures,
+        );
         Ok(())
     }
 
     fn record_cost(&mut self, burst: u32) -> Result<()> {
-        self.cost(&format!("CPU us per record, burst {burst}"), |bench, gateway| {
-            bench.publish(gateway, burst, bench.window())
-        })
+        self.cost(
+            &format!("CPU us per record, burst {burst}"),
+            |bench, gateway| bench.publish(gateway, burst, bench.window()),
+        )
     }
 
     fn delivery_cost(&mut self) -> Result<()> {
@@ -175,9 +197,10 @@ impl Bench<'_> {
             payload_bytes: PAYLOAD_BYTES,
             window: self.window(),
         };
-        self.cost(&format!("CPU us per delivery, {subscribers} members"), |_, gateway| {
-            fanout::run(&subject(gateway), &plan)
-        })
+        self.cost(
+            &format!("CPU us per delivery, {subscribers} members"),
+            |_, gateway| fanout::run(&subject(gateway), &plan),
+        )
     }
 
     /// Applies a load to one of two gateways, and records each process's CPU time per operation.
@@ -186,16 +209,27 @@ impl Bench<'_> {
         label: &str,
         load: impl Fn(&Self, &RunningServer) -> Result<Measurement>,
     ) -> Result<()> {
-        let alone = load(self, &self.args.gateway.server(&["--store=memory".to_owned()]).start(None)?)?;
+        let alone = load(
+            self,
+            &self
+                .args
+                .gateway
+                .server(&["--store=memory".to_owned()])
+                .start(None)?,
+        )?;
         let alone = alone.cpu_ns_per_operation() / 1e3;
         let gateways = self.new_cluster(2)?;
-        let pids =
-            [gateways[1].pid()].into_iter().chain((0..SERVERS).filter_map(|index| self.nats.pid(index)));
-        let before = pids.map(|pid| Ok((pid, CpuTime::of_process(pid)?))).collect::<Result<Vec<_>>>()?;
+        let pids = [gateways[1].pid()]
+            .into_iter()
+            .chain((0..SERVERS).filter_map(|index| self.nats.pid(index)));
+        let before = pids
+            .map(|pid| Ok((pid, CpuTime::of_process(pid)?)))
+            .collect::<Result<Vec<_>>>()?;
         let measurement = load(self, &gateways[0])?;
         await_fold(&gateways[1])?;
         let used = before.iter().map(|(pid, before)| {
-            Ok(CpuTime::of_process(*pid)?.since(before).as_secs_f64() * 1e6 / measurement.operations as f64)
+            Ok(CpuTime::of_process(*pid)?.since(before).as_secs_f64() * 1e6
+                / measurement.operations as f64)
         });
         let used = used.collect::<Result<Vec<_>>>()?;
         let proposer = measurement.cpu_ns_per_operation() / 1e3;
@@ -229,7 +263,10 @@ impl Bench<'_> {
         }
         await_fold(reader)?;
         let bytes = (resident_bytes(reader.pid())? as f64 - before as f64) / sessions as f64;
-        self.record_figures(&format!("memory of {sessions} foreign sessions"), &[("bytes each", bytes)]);
+        self.record_figures(
+            &format!("memory of {sessions} foreign sessions"),
+            &[("bytes each", bytes)],
+        );
 
         let mut stored = self.fresh_gateway(2, "at once")?;
         let started_at = Instant::now();
@@ -247,9 +284,14 @@ impl Bench<'_> {
     fn fresh_gateway(&mut self, index: usize, when: &str) -> Result<u64> {
         let (stored, started_at) = (self.checkpoint_bytes()?, Instant::now());
         let _gateway = self.start(index)?;
-        let figures =
-            [("seconds", started_at.elapsed().as_secs_f64()), ("checkpoint MB", stored as f64 / 1e6)];
-        self.record_figures(&format!("fresh gateway with {} sessions, {when}", self.args.sessions), &figures);
+        let figures = [
+            ("seconds", started_at.elapsed().as_secs_f64()),
+            ("checkpoint MB", stored as f64 / 1e6),
+        ];
+        self.record_figures(
+            &format!("fresh gateway with {} sessions, {when}", self.args.sessions),
+            &figures,
+        );
         Ok(stored)
     }
 
@@ -279,30 +321,50 @@ impl Bench<'_> {
     }
 
     fn publish(&self, gateway: &RunningServer, burst: u32, window: Window) -> Result<Measurement> {
-        let plan =
-            InboundPlan { publishers: self.args.publishers, burst, payload_bytes: PAYLOAD_BYTES, window };
+        let plan = InboundPlan {
+            publishers: self.args.publishers,
+            burst,
+            payload_bytes: PAYLOAD_BYTES,
+            window,
+        };
         inbound::run(&subject(gateway), &plan)
     }
 
     /// Returns a window without a warm-up, because the other processes' CPU time is read around the whole
     /// load.
     fn window(&self) -> Window {
-        Window { warmup: Duration::ZERO, measured: self.args.measured }
+        Window {
+            warmup: Duration::ZERO,
+            measured: self.args.measured,
+        }
     }
 
     /// Returns the subject of the hub's stream, and consecutive record batches from its middle.
     fn sample_batches(&self) -> Result<(String, Vec<Vec<u8>>)> {
         let stream = format!("H_{HUB}");
         let info = self.nats_request("INFO", &stream, "")?;
-        let sequence =
-            |name: &str| info["state"][name].as_u64().with_context(|| format!("no stream: {info}"));
+        let sequence = |name: &str| {
+            info["state"][name]
+                .as_u64()
+                .with_context(|| format!("no stream: {info}"))
+        };
         let (first, last) = (sequence("first_seq")?, sequence("last_seq")?);
-        let groups = (first.midpoint(last)..=last).take(SAMPLE_BATCHES).map(|sequence| {
-            let answer = self.nats_request("MSG.GET", &stream, &json!({ "seq": sequence }).to_string())?;
-            Ok(BASE64_STANDARD.decode(answer["message"]["data"].as_str().context("a batch is missing")?)?)
-        });
+        let groups = (first.midpoint(last)..=last)
+            .take(SAMPLE_BATCHES)
+            .map(|sequence| {
+                let answer =
+                    self.nats_request("MSG.GET", &stream, &json!({ "seq": sequence }).to_string())?;
+                Ok(BASE64_STANDARD.decode(
+                    answer["message"]["data"]
+                        .as_str()
+                        .context("a batch is missing")?,
+                )?)
+            });
         Ok((
-            info["config"]["subjects"][0].as_str().context("no subject")?.to_owned(),
+            info["config"]["subjects"][0]
+                .as_str()
+                .context("no subject")?
+                .to_owned(),
             groups.collect::<Result<_>>()?,
         ))
     }
@@ -314,19 +376,28 @@ impl Bench<'_> {
     }
 
     fn nats_request(&self, operation: &str, stream: &str, body: &str) -> Result<Value> {
-        Ok(self.nats.request(&format!("$JS.API.STREAM.{operation}.B{}_{stream}", self.clusters), body)?)
+        Ok(self.nats.request(
+            &format!("$JS.API.STREAM.{operation}.B{}_{stream}", self.clusters),
+            body,
+        )?)
     }
 
     fn record_figures(&mut self, label: &str, figures: &[(&'static str, f64)]) {
         for (name, value) in figures {
-            self.figures.entry((label.to_owned(), name)).or_default().push(*value);
+            self.figures
+                .entry((label.to_owned(), name))
+                .or_default()
+                .push(*value);
         }
     }
 }
 
 /// Returns a gateway as the subject of a load.
 pub fn subject(gateway: &RunningServer) -> Subject {
-    Subject { endpoint: gateway.endpoint.clone(), pid: gateway.pid() }
+    Subject {
+        endpoint: gateway.endpoint.clone(),
+        pid: gateway.pid(),
+    }
 }
 
 /// Waits until a gateway has applied the hub's whole log, by opening a reliable session.
@@ -341,10 +412,16 @@ pub fn await_fold(gateway: &RunningServer) -> Result<()> {
 fn sum_in_parallel(count: usize, work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
     let work = &work;
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..count).map(|index| scope.spawn(move || work(index))).collect();
+        let threads: Vec<_> = (0..count)
+            .map(|index| scope.spawn(move || work(index)))
+            .collect();
         threads
             .into_iter()
-            .map(|thread| thread.join().map_err(|_| anyhow!("a thread of the load panicked"))?)
+            .map(|thread| {
+                thread
+                    .join()
+                    .map_err(|_| anyhow!("a thread of the load panicked"))?
+            })
             .sum()
     })
 }

@@ -81,16 +81,34 @@ pub fn run(args: &EventsArgs) -> Result<()> {
             "[[hubs.\"{HUB}\".event_handlers]]\nurl_template = \"http://{handler}/{{event}}\"\nuser_event_pattern = \"*\"\n"
         ),
     )?;
-    let arguments = ["--config".to_owned(), config.to_str().context("a path in UTF-8")?.to_owned()];
+    let arguments = [
+        "--config".to_owned(),
+        config.to_str().context("a path in UTF-8")?.to_owned(),
+    ];
     let payload_bytes = args.payload_bytes as usize;
     let mut rounds = Vec::new();
     for index in 0..args.schedule.rounds {
-        let running = args.gateway.server(&arguments).start(Some(args.schedule.server_core))?;
-        let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
-        let plan = EventPlan { sessions: args.sessions, payload_bytes, window };
+        let running = args
+            .gateway
+            .server(&arguments)
+            .start(Some(args.schedule.server_core))?;
+        let subject = Subject {
+            endpoint: running.endpoint.clone(),
+            pid: running.pid(),
+        };
+        let plan = EventPlan {
+            sessions: args.sessions,
+            payload_bytes,
+            window,
+        };
         let throughput = events::run(&subject, &plan)?;
-        let (of_events, of_calls) = events::latencies(&subject, handler, payload_bytes, args.latencies)?;
-        rounds.push(Round { throughput, event: median(of_events)?, bare_call: median(of_calls)? });
+        let (of_events, of_calls) =
+            events::latencies(&subject, handler, payload_bytes, args.latencies)?;
+        rounds.push(Round {
+            throughput,
+            event: median(of_events)?,
+            bare_call: median(of_calls)?,
+        });
         writeln!(io::stderr(), "round {}/{}", index + 1, args.schedule.rounds)?;
     }
     report(args, machine, rounds)
@@ -106,7 +124,9 @@ fn report(args: &EventsArgs, machine: Machine, rounds: Vec<Round>) -> Result<()>
         sessions: args.sessions,
         payload_bytes: args.payload_bytes,
         events_per_cpu_second: Summary::of(
-            rounds.iter().map(|round| round.throughput.operations_per_cpu_second()),
+            rounds
+                .iter()
+                .map(|round| round.throughput.operations_per_cpu_second()),
         )?,
         event_microseconds: Summary::of(rounds.iter().map(|round| round.event))?,
         bare_call_microseconds: Summary::of(rounds.iter().map(|round| round.bare_call))?,
@@ -114,10 +134,26 @@ fn report(args: &EventsArgs, machine: Machine, rounds: Vec<Round>) -> Result<()>
         rounds,
     };
     let mut out = io::stderr();
-    report::write_titles(&mut out, "events: user events to an echoing handler", &report.header.machine)?;
-    report::write_row(&mut out, "events", "CPU-s", &report.events_per_cpu_second, 0)?;
+    report::write_titles(
+        &mut out,
+        "events: user events to an echoing handler",
+        &report.header.machine,
+    )?;
+    report::write_row(
+        &mut out,
+        "events",
+        "CPU-s",
+        &report.events_per_cpu_second,
+        0,
+    )?;
     report::write_row(&mut out, "event", "us", &report.event_microseconds, 1)?;
-    report::write_row(&mut out, "bare call", "us", &report.bare_call_microseconds, 1)?;
+    report::write_row(
+        &mut out,
+        "bare call",
+        "us",
+        &report.bare_call_microseconds,
+        1,
+    )?;
     report::write_row(&mut out, "latency", "ratio", &report.latency_ratio, 2)?;
     report::print_json(&report)
 }

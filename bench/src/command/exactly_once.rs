@@ -20,7 +20,9 @@ use crate::generator::events::{self, EventPlan};
 use crate::generator::fanout::{self, FanoutPlan};
 use crate::generator::inbound::{self, InboundPlan};
 use crate::generator::{Subject, Window};
-use crate::message::{self, HUB, MESSAGE_ID_KEY, RELIABLE_JSON, Stamp, TRANSACTION_MESSAGES, WriteRequest};
+use crate::message::{
+    self, HUB, MESSAGE_ID_KEY, RELIABLE_JSON, Stamp, TRANSACTION_MESSAGES, WriteRequest,
+};
 use crate::process::{self, RunningServer, ScratchDirectory};
 use crate::procfs::{self, Machine};
 use crate::report::{self, Figure};
@@ -87,8 +89,11 @@ const RATIOS: [(&str, &str, Load, Load); 6] = [
     ("10 vs. singles", "cost", Load::Transactions, Load::Singles),
     ("10 vs. a burst", "cost", Load::Transactions, Load::Bursts),
 ];
-const SIZES: [(&str, &str); 3] =
-    [("ids, memory", "MiB"), ("ids, checkpoint", "MiB"), ("audit, session", "B")];
+const SIZES: [(&str, &str); 3] = [
+    ("ids, memory", "MiB"),
+    ("ids, checkpoint", "MiB"),
+    ("audit, session", "B"),
+];
 
 #[derive(Serialize)]
 struct Report {
@@ -120,14 +125,24 @@ pub fn run(args: &ExactlyOnceArgs) -> Result<()> {
     );
     let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "exactly-once");
     fs::create_dir_all(scratch.path())?;
-    let bench = Bench { args, window, directory: scratch.path(), handler };
+    let bench = Bench {
+        args,
+        window,
+        directory: scratch.path(),
+        handler,
+    };
 
     let mut loads: Vec<Load> = RATIOS.iter().flat_map(|ratio| [ratio.2, ratio.3]).collect();
     loads.sort();
     loads.dedup();
     let (mut rounds, mut sizes) = (Vec::<Round>::new(), Vec::new());
     for index in 0..args.schedule.rounds {
-        let measure = |load: &Load| Ok((*load, bench.measure(*load).with_context(|| format!("{load:?}"))?));
+        let measure = |load: &Load| {
+            Ok((
+                *load,
+                bench.measure(*load).with_context(|| format!("{load:?}"))?,
+            ))
+        };
         rounds.push(loads.iter().map(measure).collect::<Result<_>>()?);
         // Alternate the order, so that a drift in the machine's speed favours neither side.
         loads.reverse();
@@ -140,14 +155,30 @@ pub fn run(args: &ExactlyOnceArgs) -> Result<()> {
     let mut figures = Vec::new();
     for (name, unit, above, below) in RATIOS {
         let summary = Summary::of(rounds.iter().map(|round| round[&above] / round[&below]))?;
-        figures.push(Figure { name, unit, summary });
+        figures.push(Figure {
+            name,
+            unit,
+            summary,
+        });
     }
     for (index, (name, unit)) in SIZES.into_iter().enumerate() {
-        figures.push(Figure { name, unit, summary: Summary::of(sizes.iter().map(|sizes| sizes[index]))? });
+        figures.push(Figure {
+            name,
+            unit,
+            summary: Summary::of(sizes.iter().map(|sizes| sizes[index]))?,
+        });
     }
-    report::write_figures("exactly-once: each feature against the gateway without it", &machine, &figures)?;
+    report::write_figures(
+        "exactly-once: each feature against the gateway without it",
+        &machine,
+        &figures,
+    )?;
     let header = args.schedule.header("exactly-once", "message", machine);
-    report::print_json(&Report { header, figures, cpu_ns_per_operation: rounds })
+    report::print_json(&Report {
+        header,
+        figures,
+        cpu_ns_per_operation: rounds,
+    })
 }
 
 impl Bench<'_> {
@@ -162,10 +193,19 @@ impl Bench<'_> {
         let (_running, subject) = self.start(&settings, &[])?;
         let Self { window, .. } = *self;
         let publish = |burst, write| {
-            let plan = InboundPlan { publishers: SESSIONS, burst, payload_bytes: PAYLOAD_BYTES, window };
+            let plan = InboundPlan {
+                publishers: SESSIONS,
+                burst,
+                payload_bytes: PAYLOAD_BYTES,
+                window,
+            };
             inbound::run_with(&subject, &plan, write)
         };
-        let plan = EventPlan { sessions: SESSIONS, payload_bytes: PAYLOAD_BYTES, window };
+        let plan = EventPlan {
+            sessions: SESSIONS,
+            payload_bytes: PAYLOAD_BYTES,
+            window,
+        };
         let measurement = match load {
             Load::Metadata | Load::MessageIds => {
                 publish(TRANSACTION_MESSAGES, message::write_publish_with_id)
@@ -176,42 +216,72 @@ impl Bench<'_> {
             Load::Events => events::run(&subject, &plan),
             Load::Invocations => events::run_with(&subject, &plan, message::write_invocation),
         }?;
-        let messages = if load == Load::Transactions { TRANSACTION_MESSAGES } else { 1 };
+        let messages = if load == Load::Transactions {
+            TRANSACTION_MESSAGES
+        } else {
+            1
+        };
         Ok(measurement.cpu_ns_per_operation() / f64::from(messages))
     }
 
     /// Returns the values of [`SIZES`].
     fn measure_sizes(&self) -> Result<[f64; 3]> {
         let data = self.directory.join("data");
-        let on_disk =
-            ["--store=disk", "--durability=os", &format!("--data-dir={}", data.display())].map(str::to_owned);
+        let on_disk = [
+            "--store=disk",
+            "--durability=os",
+            &format!("--data-dir={}", data.display()),
+        ]
+        .map(str::to_owned);
         let with_ids = |settings: &str| {
             if data.exists() {
                 fs::remove_dir_all(&data)?;
             }
             let (running, subject) = self.start(settings, &on_disk)?;
-            publish_all(&subject, message::write_publish_with_id, (IDS, PAYLOAD_BYTES))?;
+            publish_all(
+                &subject,
+                message::write_publish_with_id,
+                (IDS, PAYLOAD_BYTES),
+            )?;
             // The allocator returns freed memory with a delay.
             thread::sleep(Duration::from_millis(1_500));
-            anyhow::Ok((procfs::resident_bytes(subject.pid)? as f64, running, subject))
+            anyhow::Ok((
+                procfs::resident_bytes(subject.pid)? as f64,
+                running,
+                subject,
+            ))
         };
         let (resident_without, ..) = with_ids("")?;
         let (resident, running, subject) = with_ids(&message_id_rule())?;
 
-        let window = Window { warmup: Duration::ZERO, measured: Duration::from_secs(1) };
-        let plan =
-            FanoutPlan { subscribers: AUDITED_SESSIONS, publishers: 1, burst: 64, payload_bytes: 16, window };
+        let window = Window {
+            warmup: Duration::ZERO,
+            measured: Duration::from_secs(1),
+        };
+        let plan = FanoutPlan {
+            subscribers: AUDITED_SESSIONS,
+            publishers: 1,
+            burst: 64,
+            payload_bytes: 16,
+            window,
+        };
         fanout::run(&subject, &plan)?;
         publish_all(&subject, write_filler, FILLER)?;
         wait_until_idle(&subject)?;
         drop(running);
         let (id_bytes, audit_bytes) = read_checkpoint(&data)?;
-        Ok([(resident - resident_without) / MIB, id_bytes as f64 / MIB, audit_bytes])
+        Ok([
+            (resident - resident_without) / MIB,
+            id_bytes as f64 / MIB,
+            audit_bytes,
+        ])
     }
 
     fn start(&self, settings: &str, arguments: &[String]) -> Result<(RunningServer, Subject)> {
         let file = self.directory.join("gateway.toml");
-        self.args.gateway.start_with(&file, settings, arguments, &self.args.schedule)
+        self.args
+            .gateway
+            .start_with(&file, settings, arguments, &self.args.schedule)
     }
 }
 
@@ -222,12 +292,16 @@ fn message_id_rule() -> String {
 /// Writes a publish to a group without members.
 fn write_filler(ack_id: u64, _: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
     let data = "x".repeat(payload_bytes);
-    *out =
-        format!(r#"{{"type":"sendToGroup","group":"nobody","ackId":{ack_id},"data":"{data}"}}"#).into_bytes();
+    *out = format!(r#"{{"type":"sendToGroup","group":"nobody","ackId":{ack_id},"data":"{data}"}}"#)
+        .into_bytes();
 }
 
 /// Sends `count` requests in one session, and waits for their acks. `count` must be a multiple of 50.
-fn publish_all(subject: &Subject, write: WriteRequest, (count, payload_bytes): (u64, usize)) -> Result<()> {
+fn publish_all(
+    subject: &Subject,
+    write: WriteRequest,
+    (count, payload_bytes): (u64, usize),
+) -> Result<()> {
     const BURST: u64 = 50;
     let mut clients = Clients::new()?;
     clients.open_all(
@@ -240,12 +314,23 @@ fn publish_all(subject: &Subject, write: WriteRequest, (count, payload_bytes): (
     while acknowledged < count {
         let (mut frames, end, started_at) = (Vec::new(), acknowledged + BURST, Instant::now());
         for number in acknowledged..end {
-            write(number, Stamp { publisher: 0, number }, payload_bytes, &mut text);
+            write(
+                number,
+                Stamp {
+                    publisher: 0,
+                    number,
+                },
+                payload_bytes,
+                &mut text,
+            );
             frame::push_client_frame(Opcode::Text, &text, &mut frames);
         }
         clients.send(0, &frames)?;
         while acknowledged < end {
-            ensure!(started_at.elapsed() < STALL_TIMEOUT, "no ack for {STALL_TIMEOUT:?}");
+            ensure!(
+                started_at.elapsed() < STALL_TIMEOUT,
+                "no ack for {STALL_TIMEOUT:?}"
+            );
             clients.poll(Duration::from_millis(100), |_, _| {
                 acknowledged += 1;
                 Ok(())
@@ -270,7 +355,9 @@ fn wait_until_idle(subject: &Subject) -> Result<()> {
 fn read_checkpoint(data: &Path) -> Result<(usize, f64)> {
     let (mut id_bytes, mut chunks, mut is_complete) = (0, Vec::new(), false);
     OfflineStore::open(data)?.scan(&HubName::new(HUB)?, |item| {
-        let ScanItem::Checkpoint(key, part) = item else { return };
+        let ScanItem::Checkpoint(key, part) = item else {
+            return;
+        };
         match CheckpointKey::parse(key) {
             Some(CheckpointKey::Requests(_)) => id_bytes += key.len() + part.bytes.len(),
             Some(CheckpointKey::Chunk(_)) => chunks.push(part.bytes),
@@ -284,7 +371,10 @@ fn read_checkpoint(data: &Path) -> Result<(usize, f64)> {
         let mut chunk = ChunkCheckpoint::decode(bytes.clone())?;
         sessions += chunk.sessions.len();
         chunk.ended_counts = None;
-        chunk.sessions.iter_mut().for_each(|session| session.counts = None);
+        chunk
+            .sessions
+            .iter_mut()
+            .for_each(|session| session.counts = None);
         audit_bytes += bytes.len() - chunk.encode().len();
     }
     Ok((id_bytes, audit_bytes as f64 / sessions as f64))

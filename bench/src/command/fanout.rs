@@ -76,5 +76,7 @@ pub fn run(args: &FanoutArgs) -> Result<()> {
             "subscribers": load.subscribers, "publishers": load.publishers, "payload_bytes": load.payload_bytes,
         }),
     };
-    comparison.run(&args.compare, |subject, window, burst| fanout::run(subject, &load.plan(burst, window)))
+    comparison.run(&args.compare, |subject, window, burst| {
+        fanout::run(subject, &load.plan(burst, window))
+    })
 }

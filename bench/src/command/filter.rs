@@ -24,13 +24,18 @@ const CLAUSES: &[(&str, &str)] = &[
     ("tolower", "tolower(concat(userId,'#')) eq '!'"),
     ("substring", "substring(userId,#,21) eq '!'"),
     ("length", "length(concat(userId,'#')) eq 0"),
-    ("computed part", "contains(userId,concat(substring(userId,#,5),'!'))"),
+    (
+        "computed part",
+        "contains(userId,concat(substring(userId,#,5),'!'))",
+    ),
     ("computed group", "concat(userId,'#') in groups"),
 ];
 
 /// A name and the characters of each kind of user id.
-const ALPHABETS: &[(&str, &str)] =
-    &[("ASCII", "abcdefghijklmnopqrstuvwxyzABCDEF@."), ("Cyrillic", "абвгдежзиклмнАБВГДЕ")];
+const ALPHABETS: &[(&str, &str)] = &[
+    ("ASCII", "abcdefghijklmnopqrstuvwxyzABCDEF@."),
+    ("Cyrillic", "абвгдежзиклмнАБВГДЕ"),
+];
 
 /// Measure how long a publish waits while its hub evaluates a filter at the cost limit.
 ///
@@ -73,19 +78,34 @@ struct Cell {
 /// Fails if the gateway can't be started, refuses a request, or stalls.
 pub fn run(args: &FilterArgs) -> Result<()> {
     process::allow_descriptors(u64::from(args.sessions) + 256)?;
-    let mut report =
-        Report { command: report::command_line(), machine: Machine::describe()?, cells: Vec::new() };
+    let mut report = Report {
+        command: report::command_line(),
+        machine: Machine::describe()?,
+        cells: Vec::new(),
+    };
     let mut out = io::stderr();
-    report::write_titles(&mut out, "filter: the longest wait of a publish, in ms", &report.machine)?;
+    report::write_titles(
+        &mut out,
+        "filter: the longest wait of a publish, in ms",
+        &report.machine,
+    )?;
     for &(user_ids, alphabet) in ALPHABETS {
         let running = args.gateway.server(&[]).start(None)?;
         let endpoint = &running.endpoint;
         let mut sessions = Clients::new()?;
         for number in 0..args.sessions {
             let user = user_id(number, alphabet, args.user_id_bytes.into());
-            sessions.open_all(1, endpoint, &endpoint.target_as(Some(&user), &[], &[])?, RELIABLE_JSON)?;
+            sessions.open_all(
+                1,
+                endpoint,
+                &endpoint.target_as(Some(&user), &[], &[])?,
+                RELIABLE_JSON,
+            )?;
         }
-        let mut publisher = Publisher { client: Clients::new()?, ack_id: 0 };
+        let mut publisher = Publisher {
+            client: Clients::new()?,
+            ack_id: 0,
+        };
         publisher.client.open_all(
             1,
             endpoint,
@@ -98,7 +118,12 @@ pub fn run(args: &FilterArgs) -> Result<()> {
             let waits = (0..args.rounds).map(|_| publisher.longest_wait_ms(endpoint, &filter));
             let wait_ms = Summary::of(waits.collect::<Result<Vec<_>>>()?)?;
             report::write_row(&mut out, name, user_ids, &wait_ms, 1)?;
-            report.cells.push(Cell { filter: name, clauses, user_ids, wait_ms });
+            report.cells.push(Cell {
+                filter: name,
+                clauses,
+                user_ids,
+                wait_ms,
+            });
         }
     }
     report::print_json(&report)
@@ -107,13 +132,22 @@ pub fn run(args: &FilterArgs) -> Result<()> {
 /// Returns a distinct user id of up to `bytes` bytes.
 fn user_id(number: u32, alphabet: &str, bytes: usize) -> String {
     let mut id = number.to_string();
-    id.extend(alphabet.chars().cycle().skip(number as usize % alphabet.len()).take(bytes));
+    id.extend(
+        alphabet
+            .chars()
+            .cycle()
+            .skip(number as usize % alphabet.len())
+            .take(bytes),
+    );
     id.truncate(id.floor_char_boundary(bytes));
     id
 }
 
 fn repeat(clause: &str, count: usize) -> String {
-    (0..count).map(|number| clause.replace('#', &number.to_string())).collect::<Vec<_>>().join(" or ")
+    (0..count)
+        .map(|number| clause.replace('#', &number.to_string()))
+        .collect::<Vec<_>>()
+        .join(" or ")
 }
 
 /// Returns the largest number of clauses that the gateway accepts. It asks the gateway, so that builds with
@@ -164,7 +198,10 @@ impl Publisher {
             while !request.is_finished() {
                 longest = longest.max(self.publish()?);
             }
-            ensure!(request.join().ok().context("the send panicked")??, "the gateway refused the filter");
+            ensure!(
+                request.join().ok().context("the send panicked")??,
+                "the gateway refused the filter"
+            );
             Ok(longest.as_secs_f64() * 1e3)
         })
     }
@@ -175,7 +212,10 @@ impl Publisher {
         let (mut text, mut frames) = (Vec::new(), Vec::new());
         message::write_publish(
             self.ack_id,
-            Stamp { publisher: 0, number: self.ack_id },
+            Stamp {
+                publisher: 0,
+                number: self.ack_id,
+            },
             STAMP_BYTES,
             &mut text,
         );
@@ -184,9 +224,18 @@ impl Publisher {
         self.client.send(0, &frames)?;
         let mut is_acknowledged = false;
         while !is_acknowledged {
-            ensure!(sent_at.elapsed() < STALL_TIMEOUT, "a publish was not acknowledged");
+            ensure!(
+                sent_at.elapsed() < STALL_TIMEOUT,
+                "a publish was not acknowledged"
+            );
             self.client.poll(Duration::from_millis(100), |_, message| {
-                ensure!(message == Downstream::Ack { ack_id: self.ack_id }, "the publisher got {message:?}");
+                ensure!(
+                    message
+                        == Downstream::Ack {
+                            ack_id: self.ack_id
+                        },
+                    "the publisher got {message:?}"
+                );
                 is_acknowledged = true;
                 Ok(())
             })?;

@@ -138,18 +138,35 @@ impl Bystanders {
     }
 
     fn write(&self, out: &mut impl Write) -> Result<()> {
-        let Self { connect, publish_maximum_ms, newcomers_failed, .. } = self;
+        let Self {
+            connect,
+            publish_maximum_ms,
+            newcomers_failed,
+            ..
+        } = self;
         write!(out, "{:<57}", "")?;
         write_latency(out, "connect", *connect)?;
-        writeln!(out, "  {} newcomers, {newcomers_failed} failed", connect.count)?;
-        for failure in self.session_ended.iter().chain(&self.first_newcomer_failure) {
+        writeln!(
+            out,
+            "  {} newcomers, {newcomers_failed} failed",
+            connect.count
+        )?;
+        for failure in self
+            .session_ended
+            .iter()
+            .chain(&self.first_newcomer_failure)
+        {
             writeln!(out, "{:<18}a bystander failed: {failure}", "")?;
         }
         Ok(writeln!(
             out,
             "{:<18}bystanders: session ended {}, connect {:.0} ms, publish {publish_maximum_ms:.0} ms, within target {}",
             "",
-            if self.session_ended.is_some() { "YES" } else { "no" },
+            if self.session_ended.is_some() {
+                "YES"
+            } else {
+                "no"
+            },
             connect.maximum_ms,
             if self.is_within_target { "yes" } else { "NO" },
         )?)
@@ -164,7 +181,11 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
     process::allow_descriptors(12_000)?;
     let machine = Machine::describe()?;
     process::pin(args.generator_core)?;
-    let kinds = if args.kinds.is_empty() { Kind::value_variants() } else { &args.kinds[..] };
+    let kinds = if args.kinds.is_empty() {
+        Kind::value_variants()
+    } else {
+        &args.kinds[..]
+    };
     let mut floods = Vec::new();
     for kind in kinds {
         floods.push(measure(args, *kind).with_context(|| format!("{kind:?}"))?);
@@ -175,7 +196,10 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
     for row in &floods {
         row.write(&mut out)?;
     }
-    let failed = floods.iter().filter(|row| row.bystanders.have_failed()).count();
+    let failed = floods
+        .iter()
+        .filter(|row| row.bystanders.have_failed())
+        .count();
     report::print_json(&Report {
         benchmark: "floods",
         command: report::command_line(),
@@ -193,19 +217,34 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     fs::create_dir_all(scratch.path())?;
     let config = scratch.path().join("gateway.toml");
     fs::write(&config, kind.configuration())?;
-    let config = config.into_os_string().into_string().ok().context("a path is not valid UTF-8")?;
+    let config = config
+        .into_os_string()
+        .into_string()
+        .ok()
+        .context("a path is not valid UTF-8")?;
     let mut arguments = vec!["--config".to_owned(), config];
     if kind.is_on_disk() {
         let data = scratch.path().join("data");
-        arguments.extend(["--store=disk".to_owned(), format!("--data-dir={}", data.display())]);
+        arguments.extend([
+            "--store=disk".to_owned(),
+            format!("--data-dir={}", data.display()),
+        ]);
     }
-    let running =
-        args.gateway.server(&arguments).start_limited(Some(args.server_core), kind.descriptors_max())?;
+    let running = args
+        .gateway
+        .server(&arguments)
+        .start_limited(Some(args.server_core), kind.descriptors_max())?;
     let mut idle = idle_sessions(&running.endpoint, kind.idle_sessions())?;
 
-    let plan = SteadyPlan { hub: HUB, rate: RATE, payload_bytes: 128 };
+    let plan = SteadyPlan {
+        hub: HUB,
+        rate: RATE,
+        payload_bytes: 128,
+    };
     let bystander = SteadyLoad::start_as(&running.endpoint, plan, Some("bystander"))?;
-    let subscribers = kind.fills_budget().then(|| Subscribers::start(&running.endpoint));
+    let subscribers = kind
+        .fills_budget()
+        .then(|| Subscribers::start(&running.endpoint));
     // Discard the latencies of the handshake and of the first publishes to a fresh process.
     wait_idle(&mut idle, Duration::from_secs(1))?;
     bystander.take_latencies();
@@ -270,9 +309,20 @@ fn wait_idle(idle: &mut Clients, duration: Duration) -> Result<()> {
 }
 
 fn write_titles(out: &mut impl Write, machine: &Machine) -> Result<()> {
-    let Machine { cpu_model, cores, kernel, load_average } = machine;
-    writeln!(out, "\nfloods: resident memory in MiB, a bystander's publish to ack in ms, and the load")?;
-    writeln!(out, "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}")?;
+    let Machine {
+        cpu_model,
+        cores,
+        kernel,
+        load_average,
+    } = machine;
+    writeln!(
+        out,
+        "\nfloods: resident memory in MiB, a bystander's publish to ack in ms, and the load"
+    )?;
+    writeln!(
+        out,
+        "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}"
+    )?;
     Ok(writeln!(
         out,
         "{:<18}{:>6}{:>7}{:>8}{:>9}{:>8} {:<7}{:>9}{:>9}{:>9}  load",
@@ -282,12 +332,33 @@ fn write_titles(out: &mut impl Write, machine: &Machine) -> Result<()> {
 
 impl Row {
     fn write(&self, out: &mut impl Write) -> Result<()> {
-        let Self { kind, idle_bytes, peak_bytes, limits_bytes, before, during, load, seconds, .. } = self;
-        let name = kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-        let [idle, peak, limits, ceiling] = [*idle_bytes, *peak_bytes, *limits_bytes, ceiling(*limits_bytes)]
-            .map(|bytes| (bytes as f64 / MIB).round());
+        let Self {
+            kind,
+            idle_bytes,
+            peak_bytes,
+            limits_bytes,
+            before,
+            during,
+            load,
+            seconds,
+            ..
+        } = self;
+        let name = kind
+            .to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default();
+        let [idle, peak, limits, ceiling] = [
+            *idle_bytes,
+            *peak_bytes,
+            *limits_bytes,
+            ceiling(*limits_bytes),
+        ]
+        .map(|bytes| (bytes as f64 / MIB).round());
         let within = if self.is_within_ceiling { "yes" } else { "NO" };
-        write!(out, "{name:<18}{idle:>6}{peak:>7}{limits:>8}{ceiling:>9}{within:>8} ")?;
+        write!(
+            out,
+            "{name:<18}{idle:>6}{peak:>7}{limits:>8}{ceiling:>9}{within:>8} "
+        )?;
         write_latency(out, "before", *before)?;
         writeln!(
             out,
@@ -298,13 +369,24 @@ impl Row {
         )?;
         write!(out, "{:<57}", "")?;
         write_latency(out, "during", *during)?;
-        let FloodStats { opened, closed_by_server, connect_failures, refusals, responses, .. } = load;
+        let FloodStats {
+            opened,
+            closed_by_server,
+            connect_failures,
+            refusals,
+            responses,
+            ..
+        } = load;
         writeln!(
             out,
             "  {opened} opened, {closed_by_server} closed by the server, {connect_failures} failed to connect, {refusals} refusals"
         )?;
         let [p50, p99, max] = self.ratios();
-        writeln!(out, "{:<57}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  responses {responses:?}", "", "ratio")?;
+        writeln!(
+            out,
+            "{:<57}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  responses {responses:?}",
+            "", "ratio"
+        )?;
         self.bystanders.write(out)
     }
 
@@ -316,8 +398,16 @@ impl Row {
 }
 
 fn write_latency(out: &mut impl Write, name: &str, latency: Latency) -> Result<()> {
-    let Latency { median_ms, p99_ms, maximum_ms, .. } = latency;
-    Ok(write!(out, "{name:<7}{median_ms:>9.3}{p99_ms:>9.3}{maximum_ms:>9.3}")?)
+    let Latency {
+        median_ms,
+        p99_ms,
+        maximum_ms,
+        ..
+    } = latency;
+    Ok(write!(
+        out,
+        "{name:<7}{median_ms:>9.3}{p99_ms:>9.3}{maximum_ms:>9.3}"
+    )?)
 }
 
 #[cfg(test)]
@@ -325,23 +415,52 @@ mod tests {
     use super::*;
 
     fn visits(connect_ms: u64) -> NewcomerStats {
-        NewcomerStats { connects: vec![Duration::from_millis(connect_ms)], ..NewcomerStats::default() }
+        NewcomerStats {
+            connects: vec![Duration::from_millis(connect_ms)],
+            ..NewcomerStats::default()
+        }
     }
 
     #[test]
     fn an_ended_session_a_failure_or_a_long_wait_misses_the_target() {
-        let steady = Latency { count: 1, median_ms: 1.0, p99_ms: 1.0, maximum_ms: 1.0 };
-        let meets = |ended, visits| Bystanders::new(ended, steady, visits).unwrap().is_within_target;
+        let steady = Latency {
+            count: 1,
+            median_ms: 1.0,
+            p99_ms: 1.0,
+            maximum_ms: 1.0,
+        };
+        let meets = |ended, visits| {
+            Bystanders::new(ended, steady, visits)
+                .unwrap()
+                .is_within_target
+        };
         assert!(meets(None, visits(249)));
         assert!(!meets(None, visits(251)));
         assert!(!meets(Some("1008".to_owned()), visits(1)));
-        assert!(!meets(None, NewcomerStats { failures: vec!["503".to_owned()], ..visits(1) }));
-        assert!(!meets(None, NewcomerStats { publishes: vec![Duration::from_secs(1)], ..visits(1) }));
+        assert!(!meets(
+            None,
+            NewcomerStats {
+                failures: vec!["503".to_owned()],
+                ..visits(1)
+            }
+        ));
+        assert!(!meets(
+            None,
+            NewcomerStats {
+                publishes: vec![Duration::from_secs(1)],
+                ..visits(1)
+            }
+        ));
     }
 
     #[test]
     fn a_row_compares_latency_with_before_and_peak_memory_with_its_limit() {
-        let latency = |median_ms| Latency { count: 1, median_ms, p99_ms: 4.0, maximum_ms: 10.0 };
+        let latency = |median_ms| Latency {
+            count: 1,
+            median_ms,
+            p99_ms: 4.0,
+            maximum_ms: 10.0,
+        };
         let row = Row {
             kind: Kind::SlowBodies,
             limits: Kind::SlowBodies.limits(),
@@ -352,7 +471,11 @@ mod tests {
             before: latency(0.5),
             during: latency(1.0),
             seconds: 2.0,
-            load: FloodStats { parts: 10, bytes: 4_000_000, ..FloodStats::default() },
+            load: FloodStats {
+                parts: 10,
+                bytes: 4_000_000,
+                ..FloodStats::default()
+            },
             bystanders: Bystanders::new(None, latency(1.0), visits(249)).unwrap(),
         };
         assert_eq!(ceiling(row.limits_bytes), 200 << 20);

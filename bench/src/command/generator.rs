@@ -47,8 +47,14 @@ pub fn run(args: &GeneratorArgs) -> Result<()> {
     if let Some(core) = args.core {
         process::pin(core)?;
     }
-    let subject = Subject { endpoint: args.connection_string.clone(), pid: args.server_pid };
-    let window = Window { warmup: args.warmup, measured: args.measured };
+    let subject = Subject {
+        endpoint: args.connection_string.clone(),
+        pid: args.server_pid,
+    };
+    let window = Window {
+        warmup: args.warmup,
+        measured: args.measured,
+    };
     let measurement = fanout::run(&subject, &args.load.plan(args.burst, window))?;
     report::print_json(&json!({
         "deliveries": measurement.operations,

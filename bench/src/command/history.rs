@@ -58,16 +58,34 @@ type Load = (fn(&Subject, Window) -> Result<Measurement>, bool);
 
 /// The loads of a round. Those that are compared are neighbours, so that they run at about the same time.
 const LOADS: [Load; 5] = [
-    (|subject, window| history::deliver(subject, window, true), true),
-    (|subject, window| history::deliver(subject, window, false), false),
-    (|subject, window| history::send(subject, window, false), true),
-    (|subject, window| history::send(subject, window, false), false),
-    (|subject, window| history::send(subject, window, true), false),
+    (
+        |subject, window| history::deliver(subject, window, true),
+        true,
+    ),
+    (
+        |subject, window| history::deliver(subject, window, false),
+        false,
+    ),
+    (
+        |subject, window| history::send(subject, window, false),
+        true,
+    ),
+    (
+        |subject, window| history::send(subject, window, false),
+        false,
+    ),
+    (
+        |subject, window| history::send(subject, window, true),
+        false,
+    ),
 ];
 /// The name and unit of each ratio, and the indexes of the loads whose CPU times are its numerator and
 /// denominator.
-const RATIOS: [(&str, &str, usize, usize); 3] =
-    [("rewound", "cost", 0, 1), ("with history", "rate", 3, 2), ("stream parts", "rate", 3, 4)];
+const RATIOS: [(&str, &str, usize, usize); 3] = [
+    ("rewound", "cost", 0, 1),
+    ("with history", "rate", 3, 2),
+    ("stream parts", "rate", 3, 4),
+];
 
 #[derive(Serialize)]
 struct Report {
@@ -90,15 +108,21 @@ struct Bench<'a> {
 pub fn run(args: &HistoryArgs) -> Result<()> {
     process::allow_descriptors(2_048)?;
     let (machine, window) = (Machine::describe()?, args.schedule.set_up_generator()?);
-    let bench = Bench { args, scratch: ScratchDirectory::for_run(&std::env::temp_dir(), "history") };
+    let bench = Bench {
+        args,
+        scratch: ScratchDirectory::for_run(&std::env::temp_dir(), "history"),
+    };
     fs::create_dir_all(bench.scratch.path())?;
 
     let (mut order, mut rounds) = (Vec::from_iter(LOADS.into_iter().enumerate()), Vec::new());
     for number in 1..=args.schedule.rounds {
         let mut round = [0.0; LOADS.len()];
         for &(index, (load, has_history)) in &order {
-            let measurement = bench.with_gateway(&settings(has_history), |subject| load(subject, window));
-            round[index] = measurement.with_context(|| format!("load {index}"))?.cpu_ns_per_operation();
+            let measurement =
+                bench.with_gateway(&settings(has_history), |subject| load(subject, window));
+            round[index] = measurement
+                .with_context(|| format!("load {index}"))?
+                .cpu_ns_per_operation();
         }
         rounds.push(round);
         // Alternate the order, so that a drift in the machine's speed favours neither side.
@@ -109,10 +133,18 @@ pub fn run(args: &HistoryArgs) -> Result<()> {
     let mut figures = Vec::new();
     for (name, unit, above, below) in RATIOS {
         let summary = Summary::of(rounds.iter().map(|round| round[above] / round[below]))?;
-        figures.push(Figure { name, unit, summary });
+        figures.push(Figure {
+            name,
+            unit,
+            summary,
+        });
     }
     let mut add = |name, unit, value: Result<f64>| {
-        figures.push(Figure { name, unit, summary: Summary::of([value.context(name)?])? });
+        figures.push(Figure {
+            name,
+            unit,
+            summary: Summary::of([value.context(name)?])?,
+        });
         anyhow::Ok(())
     };
     add("kept message", "B", bench.bytes_per_message())?;
@@ -126,7 +158,11 @@ pub fn run(args: &HistoryArgs) -> Result<()> {
     }
     report::write_figures("history: history, presence and streams", &machine, &figures)?;
     let header = args.schedule.header("history", "message", machine);
-    report::print_json(&Report { header, figures, cpu_ns_per_operation: rounds })
+    report::print_json(&Report {
+        header,
+        figures,
+        cpu_ns_per_operation: rounds,
+    })
 }
 
 /// Returns the configuration of a gateway with one shard, and memory for the largest history.
@@ -159,7 +195,11 @@ impl Bench<'_> {
     /// Counts all records from the watcher's join on, and divides by the number of joins.
     fn records_per_join(&self) -> Result<f64> {
         let data = self.scratch.path().join("data");
-        let on_disk = ["--store=disk", "--durability=os", &format!("--data-dir={}", data.display())];
+        let on_disk = [
+            "--store=disk",
+            "--durability=os",
+            &format!("--data-dir={}", data.display()),
+        ];
         let settings = format!("[[hubs.{HUB}.presence]]\ngroups = \"**\"\n");
         let file = self.scratch.path().join("gateway.toml");
         let started = self.args.gateway.start_with(
@@ -179,9 +219,16 @@ impl Bench<'_> {
         Ok(f64::from(records) / (WATCHED_JOINS + 1) as f64)
     }
 
-    fn with_gateway<T>(&self, settings: &str, load: impl FnOnce(&Subject) -> Result<T>) -> Result<T> {
+    fn with_gateway<T>(
+        &self,
+        settings: &str,
+        load: impl FnOnce(&Subject) -> Result<T>,
+    ) -> Result<T> {
         let file = self.scratch.path().join("gateway.toml");
-        let (_running, subject) = self.args.gateway.start_with(&file, settings, &[], &self.args.schedule)?;
+        let (_running, subject) =
+            self.args
+                .gateway
+                .start_with(&file, settings, &[], &self.args.schedule)?;
         load(&subject)
     }
 }

@@ -59,13 +59,21 @@ pub fn run(args: &IdleMemoryArgs) -> Result<()> {
     let before_bytes = resident_bytes(running.pid())?;
 
     let mut clients = Clients::new()?;
-    clients.open_all(args.sessions as usize, &running.endpoint, &target, RELIABLE_JSON)?;
+    clients.open_all(
+        args.sessions as usize,
+        &running.endpoint,
+        &target,
+        RELIABLE_JSON,
+    )?;
     let opened_bytes = resident_bytes(running.pid())?;
 
     let opened_at = Instant::now();
     while opened_at.elapsed() < args.hold {
         clients.poll(Duration::from_millis(500), |key, message| {
-            anyhow::ensure!(message == Downstream::Other, "client {key} got {message:?} while all are idle");
+            anyhow::ensure!(
+                message == Downstream::Other,
+                "client {key} got {message:?} while all are idle"
+            );
             Ok(())
         })?;
     }

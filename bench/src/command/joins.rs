@@ -63,16 +63,29 @@ pub fn run(args: &JoinsArgs) -> Result<()> {
             order.reverse();
         }
         for cell in order {
-            let running = args.gateway.server(&[]).start(Some(args.schedule.server_core))?;
-            let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
-            let plan = JoinsPlan { groups: args.groups[cell], burst: args.burst, window };
+            let running = args
+                .gateway
+                .server(&[])
+                .start(Some(args.schedule.server_core))?;
+            let subject = Subject {
+                endpoint: running.endpoint.clone(),
+                pid: running.pid(),
+            };
+            let plan = JoinsPlan {
+                groups: args.groups[cell],
+                burst: args.burst,
+                window,
+            };
             rounds[cell].push(joins::run(&subject, &plan)?);
         }
         writeln!(io::stderr(), "round {}/{}", index + 1, args.schedule.rounds)?;
     }
     let first = rounds.first().context("no number of groups")?.clone();
-    let cells =
-        args.groups.iter().zip(rounds).map(|(groups, rounds)| Cell::from_rounds(*groups, &first, rounds));
+    let cells = args
+        .groups
+        .iter()
+        .zip(rounds)
+        .map(|(groups, rounds)| Cell::from_rounds(*groups, &first, rounds));
     let report = Report {
         header: args.schedule.header("joins", "join and leave", machine),
         burst: args.burst,
@@ -82,7 +95,13 @@ pub fn run(args: &JoinsArgs) -> Result<()> {
     let about = "joins: server CPU ns per join and leave; ratio to the first number of groups";
     report::write_titles(&mut out, about, &report.header.machine)?;
     for cell in &report.cells {
-        report::write_row(&mut out, &format!("{} groups", cell.groups), "ns", &cell.cpu_ns_per_pair, 0)?;
+        report::write_row(
+            &mut out,
+            &format!("{} groups", cell.groups),
+            "ns",
+            &cell.cpu_ns_per_pair,
+            0,
+        )?;
         report::write_row(&mut out, "", "ratio", &cell.ratio, 3)?;
     }
     report::print_json(&report)
@@ -93,7 +112,12 @@ impl Cell {
         let cost = Measurement::cpu_ns_per_operation;
         Ok(Self {
             groups,
-            ratio: Summary::of(rounds.iter().zip(first).map(|(one, first)| cost(one) / cost(first)))?,
+            ratio: Summary::of(
+                rounds
+                    .iter()
+                    .zip(first)
+                    .map(|(one, first)| cost(one) / cost(first)),
+            )?,
             cpu_ns_per_pair: Summary::of(rounds.iter().map(cost))?,
             rounds,
         })
@@ -106,7 +130,11 @@ mod tests {
 
     #[test]
     fn the_ratio_is_computed_per_round() {
-        let from_rounds = |cpu_ns| Measurement { operations: 10, cpu_ns, wall_ns: 1 };
+        let from_rounds = |cpu_ns| Measurement {
+            operations: 10,
+            cpu_ns,
+            wall_ns: 1,
+        };
         let cell = Cell::from_rounds(
             100,
             &[from_rounds(100), from_rounds(200)],
@@ -114,6 +142,9 @@ mod tests {
         )
         .unwrap();
         assert_eq!((cell.ratio.minimum, cell.ratio.maximum), (1.5, 1.5));
-        assert_eq!((cell.cpu_ns_per_pair.minimum, cell.cpu_ns_per_pair.maximum), (15.0, 30.0));
+        assert_eq!(
+            (cell.cpu_ns_per_pair.minimum, cell.cpu_ns_per_pair.maximum),
+            (15.0, 30.0)
+        );
     }
 }

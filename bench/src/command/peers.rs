@@ -73,7 +73,11 @@ pub fn run(args: &PeersArgs) -> Result<()> {
     if args.write_docs {
         page::write(&results, ".".as_ref())?;
     }
-    ensure!(failures.is_empty(), "the results are incomplete:\n{}", failures.join("\n"));
+    ensure!(
+        failures.is_empty(),
+        "the results are incomplete:\n{}",
+        failures.join("\n")
+    );
     Ok(())
 }
 
@@ -96,27 +100,39 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
         }
     }
     let window = args.schedule.set_up_generator()?;
-    let plan =
-        Plan { server_core: args.schedule.server_core, window, subscribers_max: args.subscribers_max.into() };
-    let commit = output_of(Command::new("git").args(["describe", "--always", "--dirty", "--exclude=*"]));
+    let plan = Plan {
+        server_core: args.schedule.server_core,
+        window,
+        subscribers_max: args.subscribers_max.into(),
+    };
+    let commit =
+        output_of(Command::new("git").args(["describe", "--always", "--dirty", "--exclude=*"]));
     let mut results = Results {
         machine,
         commit: commit.unwrap_or_else(|_| "unknown".to_owned()),
         warmup_seconds: window.warmup.as_secs_f64(),
         measured_seconds: window.measured.as_secs_f64(),
         subscribers_max: plan.subscribers_max,
-        versions: servers.iter().map(|installed| (installed.server, installed.version.clone())).collect(),
+        versions: servers
+            .iter()
+            .map(|installed| (installed.server, installed.version.clone()))
+            .collect(),
         outcomes: BTreeMap::new(),
     };
 
     let started_at = Instant::now();
     for round in 1..=args.schedule.rounds {
         for scenario in chosen(&args.scenarios) {
-            for installed in servers.iter().filter(|installed| scenario.suits(installed.server)) {
+            for installed in servers
+                .iter()
+                .filter(|installed| scenario.suits(installed.server))
+            {
                 let outcome = scenario.run(installed, plan);
                 let seconds = started_at.elapsed().as_secs_f64();
-                let label =
-                    format!("{seconds:.1} s, round {round}, {scenario:?}, {}", installed.server.name());
+                let label = format!(
+                    "{seconds:.1} s, round {round}, {scenario:?}, {}",
+                    installed.server.name()
+                );
                 match &outcome.error {
                     Some(error) => fail(format!("{label}: {error}"))?,
                     None => writeln!(io::stderr(), "{label}: {:.2?}", outcome.figures)?,
@@ -128,12 +144,18 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
                     .entry(installed.server)
                     .or_default()
                     .push(outcome);
-                fs::write(directory.join("results.json"), serde_json::to_vec(&results)?)?;
+                fs::write(
+                    directory.join("results.json"),
+                    serde_json::to_vec(&results)?,
+                )?;
             }
         }
         // Alternate the order, so that a drift in the machine's speed favours no server.
         servers.reverse();
-        if args.time_limit.is_some_and(|limit| started_at.elapsed() / round * (round + 1) > limit) {
+        if args
+            .time_limit
+            .is_some_and(|limit| started_at.elapsed() / round * (round + 1) > limit)
+        {
             break;
         }
     }
@@ -142,5 +164,8 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
 
 /// Returns the listed values in their usual order, or all values if none is listed.
 fn chosen<T: ValueEnum + PartialEq>(listed: &[T]) -> impl Iterator<Item = T> {
-    T::value_variants().iter().filter(|value| listed.is_empty() || listed.contains(value)).cloned()
+    T::value_variants()
+        .iter()
+        .filter(|value| listed.is_empty() || listed.contains(value))
+        .cloned()
 }

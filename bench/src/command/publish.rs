@@ -33,7 +33,11 @@ pub struct PublishArgs {
 /// # Errors
 /// See [`Comparison::run`] and [`inbound::run`].
 pub fn run(args: &PublishArgs) -> Result<()> {
-    let PublishArgs { publishers, payload_bytes, .. } = *args;
+    let PublishArgs {
+        publishers,
+        payload_bytes,
+        ..
+    } = *args;
     let comparison = Comparison {
         benchmark: "publish",
         operation: "publish",
@@ -42,6 +46,14 @@ pub fn run(args: &PublishArgs) -> Result<()> {
     };
     comparison.run(&args.compare, |subject, window, burst| {
         let payload_bytes = payload_bytes as usize;
-        inbound::run(subject, &InboundPlan { publishers, burst, payload_bytes, window })
+        inbound::run(
+            subject,
+            &InboundPlan {
+                publishers,
+                burst,
+                payload_bytes,
+                window,
+            },
+        )
     })
 }

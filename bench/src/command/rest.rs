@@ -91,7 +91,11 @@ pub fn run(args: &RestArgs) -> Result<()> {
     let window = args.schedule.set_up_generator()?;
     let mut rounds = Rounds::new();
     for index in 0..args.schedule.rounds {
-        let member = |method, status| Request { method, status, ..to_user() };
+        let member = |method, status| Request {
+            method,
+            status,
+            ..to_user()
+        };
         let (add, remove) = (member("PUT", 200), member("DELETE", 204));
         let membership = [add, remove].map(|request| Request {
             path: "users/one/groups/room",
@@ -99,17 +103,47 @@ pub fn run(args: &RestArgs) -> Result<()> {
             deliveries: 0,
             ..request
         });
-        measure(args, window, 1, &mut rounds, &[(USER, vec![to_user()]), (MEMBERSHIP, membership.to_vec())])?;
+        measure(
+            args,
+            window,
+            1,
+            &mut rounds,
+            &[(USER, vec![to_user()]), (MEMBERSHIP, membership.to_vec())],
+        )?;
 
         let deliveries = u64::from(args.broadcast_connections);
-        let broadcast = Request { path: ":send", deliveries, ..to_user() };
-        measure(args, window, args.broadcast_connections, &mut rounds, &[(BROADCAST, vec![broadcast])])?;
+        let broadcast = Request {
+            path: ":send",
+            deliveries,
+            ..to_user()
+        };
+        measure(
+            args,
+            window,
+            args.broadcast_connections,
+            &mut rounds,
+            &[(BROADCAST, vec![broadcast])],
+        )?;
 
-        let filtered = |query, deliveries| vec![Request { path: ":send", query, deliveries, ..to_user() }];
-        let unfiltered = Request { path: "groups/nobody/:send", deliveries: 0, ..to_user() };
+        let filtered = |query, deliveries| {
+            vec![Request {
+                path: ":send",
+                query,
+                deliveries,
+                ..to_user()
+            }]
+        };
+        let unfiltered = Request {
+            path: "groups/nobody/:send",
+            deliveries: 0,
+            ..to_user()
+        };
         let kinds = [
             (NO_FILTER, vec![unfiltered]),
-            (FILTER_NONE, filtered("filter=userId%20eq%20%27nobody%27", 0)),
+            (
+                FILTER_NONE,
+                filtered("filter=userId%20eq%20%27nobody%27", 0),
+            ),
             (FILTER_ONE, filtered("filter=userId%20eq%20%27one%27", 1)),
         ];
         measure(args, window, args.filter_connections, &mut rounds, &kinds)?;
@@ -137,20 +171,36 @@ fn measure(
     rounds: &mut Rounds,
     kinds: &[(&'static str, Vec<Request>)],
 ) -> Result<()> {
-    let running = args.gateway.server(&[]).start(Some(args.schedule.server_core))?;
-    let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
+    let running = args
+        .gateway
+        .server(&[])
+        .start(Some(args.schedule.server_core))?;
+    let subject = Subject {
+        endpoint: running.endpoint.clone(),
+        pid: running.pid(),
+    };
     let mut clients = Clients::new()?;
     for (user, count) in [(TARGET_USER, 1), (OTHER_USER, count as usize - 1)] {
-        let target = subject.endpoint.client_target_in(HUB, ClientRole::Subscribe, Some(user))?;
+        let target = subject
+            .endpoint
+            .client_target_in(HUB, ClientRole::Subscribe, Some(user))?;
         clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
     }
     for (name, requests) in kinds {
         let mut requests = requests.clone();
-        for body in requests.iter_mut().filter_map(|request| request.body.as_mut()) {
+        for body in requests
+            .iter_mut()
+            .filter_map(|request| request.body.as_mut())
+        {
             body.push_str(&"0".repeat(STAMP_BYTES));
             body.push_str(&"x".repeat(args.payload_bytes as usize - STAMP_BYTES));
         }
-        let plan = RequestPlan { hub: HUB, requests: &requests, connections: args.http_connections, window };
+        let plan = RequestPlan {
+            hub: HUB,
+            requests: &requests,
+            connections: args.http_connections,
+            window,
+        };
         let measurement = requests::run(&subject, &mut clients, count as usize, &plan)?;
         rounds.entry(name).or_default().push(measurement);
     }
@@ -160,10 +210,13 @@ fn measure(
 fn report(args: &RestArgs, machine: Machine, rounds: Rounds) -> Result<()> {
     let pairs = rounds[NO_FILTER].iter().zip(&rounds[FILTER_NONE]);
     let connections = f64::from(args.filter_connections);
-    let filtering = pairs
-        .map(|(without, with)| (with.cpu_ns_per_operation() - without.cpu_ns_per_operation()) / connections);
+    let filtering = pairs.map(|(without, with)| {
+        (with.cpu_ns_per_operation() - without.cpu_ns_per_operation()) / connections
+    });
     let filter_cpu_ns_per_connection = Summary::of(filtering)?;
-    let cells = rounds.into_iter().map(|(name, rounds)| Ok((name, Cell::from_rounds(rounds)?)));
+    let cells = rounds
+        .into_iter()
+        .map(|(name, rounds)| Ok((name, Cell::from_rounds(rounds)?)));
     let report = Report {
         header: args.schedule.header("rest", "request", machine),
         broadcast_connections: args.broadcast_connections,
@@ -183,7 +236,13 @@ fn report(args: &RestArgs, machine: Machine, rounds: Rounds) -> Result<()> {
         report::write_row(&mut out, name, "CPU-s", &cell.requests_per_cpu_second, 1)?;
         report::write_row(&mut out, "", "second", &cell.requests_per_second, 1)?;
     }
-    report::write_row(&mut out, "filter", "ns/conn.", &report.filter_cpu_ns_per_connection, 1)?;
+    report::write_row(
+        &mut out,
+        "filter",
+        "ns/conn.",
+        &report.filter_cpu_ns_per_connection,
+        1,
+    )?;
     report::print_json(&report)
 }
 
@@ -191,7 +250,9 @@ impl Cell {
     fn from_rounds(rounds: Vec<Measurement>) -> Result<Self> {
         let per_second = |one: &Measurement| one.operations as f64 * 1e9 / one.wall_ns as f64;
         Ok(Self {
-            requests_per_cpu_second: Summary::of(rounds.iter().map(Measurement::operations_per_cpu_second))?,
+            requests_per_cpu_second: Summary::of(
+                rounds.iter().map(Measurement::operations_per_cpu_second),
+            )?,
             cpu_ns_per_request: Summary::of(rounds.iter().map(Measurement::cpu_ns_per_operation))?,
             requests_per_second: Summary::of(rounds.iter().map(per_second))?,
             rounds,

@@ -165,7 +165,10 @@ pub fn run(args: &RestartArgs) -> Result<()> {
         if retained_bytes == 0 {
             String::new()
         } else {
-            format!(", {:.2} times the retained data", report.idle_disk_to_retained)
+            format!(
+                ", {:.2} times the retained data",
+                report.idle_disk_to_retained
+            )
         }
     )?;
     report::print_json(&report)
@@ -174,7 +177,10 @@ pub fn run(args: &RestartArgs) -> Result<()> {
 /// Starts a child process, and waits until it has filled the directory or opened the hub.
 fn start(directory: &Path, load: Load, fill: bool) -> Result<Process> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("restart-process").arg("--directory").arg(directory);
+    command
+        .arg("restart-process")
+        .arg("--directory")
+        .arg(directory);
     for (flag, value) in [
         ("--sessions", load.sessions),
         ("--groups", load.groups),
@@ -187,7 +193,12 @@ fn start(directory: &Path, load: Load, fill: bool) -> Result<Process> {
     if fill {
         command.arg("--fill");
     }
-    let mut process = Process(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?);
+    let mut process = Process(
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()?,
+    );
     let stdout = process.0.stdout.take().context("no standard output")?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line)?;
@@ -227,20 +238,33 @@ async fn fill(engine: &Engine, load: Load) -> Result<Vec<AttachedSocket>> {
     let publisher = hub.open(session("publisher", None)).await?;
     let opening = (0..load.sessions).map(|n| {
         let hub = hub.clone();
-        async move { anyhow::Ok(hub.open(session(&name(n), Some(group(n % load.groups)?))).await?) }
+        async move {
+            anyhow::Ok(
+                hub.open(session(&name(n), Some(group(n % load.groups)?)))
+                    .await?,
+            )
+        }
     });
-    let sockets: Vec<AttachedSocket> =
-        futures_util::stream::iter(opening).buffered(OPENS_IN_FLIGHT).try_collect().await?;
+    let sockets: Vec<AttachedSocket> = futures_util::stream::iter(opening)
+        .buffered(OPENS_IN_FLIGHT)
+        .try_collect()
+        .await?;
     for round in 0..load.messages {
         // Periodically acknowledge everything, timed so that the last `load.unacknowledged` rounds remain.
         if (load.messages - round).is_multiple_of(load.unacknowledged) {
             wait_until_published(&publisher).await;
-            let everything = || Upstream::SequenceAck { sequence_id: u64::MAX };
-            sockets.iter().for_each(|socket| drop(socket.attachment().receive(everything())));
+            let everything = || Upstream::SequenceAck {
+                sequence_id: u64::MAX,
+            };
+            sockets
+                .iter()
+                .for_each(|socket| drop(socket.attachment().receive(everything())));
         }
         for first in (0..load.groups).step_by(OPENS_IN_FLIGHT) {
             let groups = first..load.groups.min(first + OPENS_IN_FLIGHT as u32);
-            publisher.submit(groups.map(|n| message(n, load)).collect::<Result<_>>()?).await;
+            publisher
+                .submit(groups.map(|n| message(n, load)).collect::<Result<_>>()?)
+                .await;
             publisher.ready_to_read().await;
         }
     }
@@ -270,15 +294,28 @@ async fn wait_for_hub(engine: &Engine) -> Result<HubHandle> {
 /// Attaches all sessions. Each acknowledges again all but its last messages.
 async fn resume_all(hub: &HubHandle, load: Load) -> Result<Vec<AttachedSocket>> {
     let resume = |n: u32| resume(hub.clone(), name(n), load.unacknowledged as usize);
-    futures_util::stream::iter((0..load.sessions).map(resume)).buffered(OPENS_IN_FLIGHT).try_collect().await
+    futures_util::stream::iter((0..load.sessions).map(resume))
+        .buffered(OPENS_IN_FLIGHT)
+        .try_collect()
+        .await
 }
 
 async fn resume(hub: HubHandle, name: String, unacknowledged: usize) -> Result<AttachedSocket> {
-    let socket = hub.resume(ConnectionId::new(&name), Subprotocol::JsonReliable).await?;
-    let ids: Vec<u64> = socket.attachment().outbox.lock().unacknowledged().map(|(id, _)| id).collect();
+    let socket = hub
+        .resume(ConnectionId::new(&name), Subprotocol::JsonReliable)
+        .await?;
+    let ids: Vec<u64> = socket
+        .attachment()
+        .outbox
+        .lock()
+        .unacknowledged()
+        .map(|(id, _)| id)
+        .collect();
     let acknowledged = ids.len().saturating_sub(unacknowledged);
     if let Some(sequence_id) = acknowledged.checked_sub(1).map(|last| ids[last]) {
-        socket.attachment().receive(Upstream::SequenceAck { sequence_id });
+        socket
+            .attachment()
+            .receive(Upstream::SequenceAck { sequence_id });
     }
     Ok(socket)
 }
@@ -312,7 +349,10 @@ fn message(group_number: u32, load: Load) -> Result<Request> {
     let bytes = load.payload_bytes as usize;
     let message = Upstream::SendToGroup {
         group: group(group_number)?,
-        payload: Payload { kind: PayloadKind::Text, bytes: vec![b'x'; bytes].into() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: vec![b'x'; bytes].into(),
+        },
         metadata: Metadata::default(),
         ack_id: None,
         no_echo: false,
@@ -323,10 +363,15 @@ fn message(group_number: u32, load: Load) -> Result<Request> {
 
 /// Returns the size of the sessions' checkpoints in bytes, and the number of distinct messages they refer to.
 fn checkpoint_usage(directory: &Path) -> Result<(u64, u64)> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let store = EmbeddedStore::open(directory, |_| Durability::Os)?;
-        let mut chunks = store.open(&HubName::new(HUB)?).await?.load_checkpoints("chunk/");
+        let mut chunks = store
+            .open(&HubName::new(HUB)?)
+            .await?
+            .load_checkpoints("chunk/");
         let (mut bytes, mut messages) = (0, BTreeSet::new());
         while let Some(portion) = chunks.next().await {
             for (_, chunk) in portion? {
@@ -346,7 +391,11 @@ fn disk_bytes(directory: &Path) -> Result<u64> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let about = entry.metadata()?;
-        bytes += if about.is_dir() { disk_bytes(&entry.path())? } else { about.len() };
+        bytes += if about.is_dir() {
+            disk_bytes(&entry.path())?
+        } else {
+            about.len()
+        };
     }
     Ok(bytes)
 }

@@ -61,7 +61,9 @@ pub fn run(args: &SendsArgs) -> Result<()> {
         for way in (0..FANOUTS_PER_ROUND).flat_map(|_| [0, 1]) {
             let started_ns = thread_cpu_ns()?;
             if way == 0 {
-                senders.iter().try_for_each(|mut socket| socket.write_all(message))?;
+                senders
+                    .iter()
+                    .try_for_each(|mut socket| socket.write_all(message))?;
             } else {
                 senders
                     .chunks(BATCH_SENDS as usize)
@@ -73,7 +75,11 @@ pub fn run(args: &SendsArgs) -> Result<()> {
         rounds.push(cpu_ns.map(|total| total / f64::from(FANOUTS_PER_ROUND) / SOCKETS as f64));
     }
     let figure = |name, unit, value: fn(&[f64; 2]) -> f64| {
-        Summary::of(rounds.iter().map(value)).map(|summary| Figure { name, unit, summary })
+        Summary::of(rounds.iter().map(value)).map(|summary| Figure {
+            name,
+            unit,
+            summary,
+        })
     };
     let figures = [
         figure("send", "ns", |[single, _]| *single)?,
@@ -107,7 +113,10 @@ fn receive(
 ) -> Result<()> {
     process::pin(1)?;
     let mut poller = Poller::new()?;
-    sockets.iter().enumerate().try_for_each(|(token, socket)| poller.add(socket, token))?;
+    sockets
+        .iter()
+        .enumerate()
+        .try_for_each(|(token, socket)| poller.add(socket, token))?;
     let (mut ready, mut buffer) = (Vec::new(), vec![0; message_bytes]);
     loop {
         let mut missing_bytes = sockets.len() * message_bytes;
@@ -129,10 +138,16 @@ fn receive(
 
 /// Sends `message` to all `sockets` in a single system call.
 fn send_batch(ring: &mut IoUring, sockets: &[TcpStream], message: &'static [u8]) -> Result<()> {
-    let flags = (SendFlags::DONTWAIT | SendFlags::NOSIGNAL).bits().cast_signed();
+    let flags = (SendFlags::DONTWAIT | SendFlags::NOSIGNAL)
+        .bits()
+        .cast_signed();
     let mut queue = ring.submission();
     for socket in sockets {
-        let send = opcode::Send::new(types::Fd(socket.as_raw_fd()), message.as_ptr(), message.len() as u32);
+        let send = opcode::Send::new(
+            types::Fd(socket.as_raw_fd()),
+            message.as_ptr(),
+            message.len() as u32,
+        );
         #[expect(unsafe_code, reason = "io_uring has no safe way to submit a request")]
         // SAFETY: The request's only pointer is to `message`, which is never changed or freed.
         let outcome = unsafe { queue.push(&send.flags(flags).build()) };
@@ -140,8 +155,15 @@ fn send_batch(ring: &mut IoUring, sockets: &[TcpStream], message: &'static [u8])
     }
     drop(queue);
     ring.submit_and_wait(sockets.len())?;
-    let sent = ring.completion().filter(|entry| usize::try_from(entry.result()) == Ok(message.len())).count();
-    ensure!(sent == sockets.len(), "only {sent} of {} sends were complete", sockets.len());
+    let sent = ring
+        .completion()
+        .filter(|entry| usize::try_from(entry.result()) == Ok(message.len()))
+        .count();
+    ensure!(
+        sent == sockets.len(),
+        "only {sent} of {} sends were complete",
+        sockets.len()
+    );
     Ok(())
 }
 

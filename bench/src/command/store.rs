@@ -13,7 +13,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use oncewire::config::Durability;
 use oncewire::store::{EmbeddedStore, MemoryStore, Store};
 use oncewire_protocol::log::{Body, BootId, Proposer, Published, Record, Time};
-use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, UserId};
+use oncewire_protocol::wire::{
+    ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, UserId,
+};
 use serde::Serialize;
 
 use crate::procfs::{self, CpuTime, Machine};
@@ -98,21 +100,31 @@ pub fn run(args: &StoreArgs) -> Result<()> {
     for &in_flight in &args.in_flight {
         let (mut raw, mut disk, mut memory) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..args.rounds {
-            writeln!(io::stderr(), "{in_flight} in flight, round {} of {}", round + 1, args.rounds)?;
+            writeln!(
+                io::stderr(),
+                "{in_flight} in flight, round {} of {}",
+                round + 1,
+                args.rounds
+            )?;
             raw.push(measure_raw(args, in_flight)?);
             disk.push(measure_disk(args, in_flight)?);
             memory.push(measure_store(args, in_flight, &MemoryStore::default())?);
         }
         let ratio = |other: &[Measurement]| {
             let rate = |measured: &Measurement| measured.acknowledged_per_second;
-            Summary::of(disk.iter().zip(other).map(|(disk, other)| rate(disk) / rate(other)))
+            Summary::of(
+                disk.iter()
+                    .zip(other)
+                    .map(|(disk, other)| rate(disk) / rate(other)),
+            )
         };
         points.push(Point {
             in_flight,
             disk_to_raw: ratio(&raw)?,
             disk_to_memory: ratio(&memory)?,
             disk_written_per_payload_byte: Summary::of(
-                disk.iter().map(|measured| measured.written_per_payload_byte),
+                disk.iter()
+                    .map(|measured| measured.written_per_payload_byte),
             )?,
             raw,
             disk,
@@ -132,16 +144,31 @@ pub fn run(args: &StoreArgs) -> Result<()> {
 
 fn print_table(points: &[Point]) -> Result<()> {
     let mut out = io::stderr().lock();
-    writeln!(out, "{:<16}{:<9}{:>10}{:>10}{:>10}{:>10}{:>10}", "", "", "min", "q1", "median", "q3", "max")?;
+    writeln!(
+        out,
+        "{:<16}{:<9}{:>10}{:>10}{:>10}{:>10}{:>10}",
+        "", "", "min", "q1", "median", "q3", "max"
+    )?;
     for point in points {
         let name = format!("{} in flight", point.in_flight);
-        let rates = |side: &[Measurement]| Summary::of(side.iter().map(|one| one.acknowledged_per_second));
-        for (side, measured) in [("raw", &point.raw), ("disk", &point.disk), ("memory", &point.memory)] {
+        let rates =
+            |side: &[Measurement]| Summary::of(side.iter().map(|one| one.acknowledged_per_second));
+        for (side, measured) in [
+            ("raw", &point.raw),
+            ("disk", &point.disk),
+            ("memory", &point.memory),
+        ] {
             report::write_row(&mut out, &name, side, &rates(measured)?, 0)?;
         }
         report::write_row(&mut out, &name, "/raw", &point.disk_to_raw, 2)?;
         report::write_row(&mut out, &name, "/memory", &point.disk_to_memory, 3)?;
-        report::write_row(&mut out, &name, "written", &point.disk_written_per_payload_byte, 2)?;
+        report::write_row(
+            &mut out,
+            &name,
+            "written",
+            &point.disk_written_per_payload_byte,
+            2,
+        )?;
     }
     Ok(())
 }
@@ -156,7 +183,11 @@ struct StartReading {
 impl StartReading {
     fn now() -> Result<Self> {
         let cpu = CpuTime::of_process(std::process::id())?;
-        Ok(Self { written_bytes: procfs::written_bytes()?, cpu, at: Instant::now() })
+        Ok(Self {
+            written_bytes: procfs::written_bytes()?,
+            cpu,
+            at: Instant::now(),
+        })
     }
 
     fn measure(self, acknowledged: u64, payload_bytes: u32) -> Result<Measurement> {
@@ -174,10 +205,14 @@ impl StartReading {
 }
 
 fn measure_raw(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
-    let path = args.directory.join(format!("oncewire-bench-raw-{}", std::process::id()));
+    let path = args
+        .directory
+        .join(format!("oncewire-bench-raw-{}", std::process::id()));
     let file = File::create_new(&path).with_context(|| path.display().to_string())?;
     std::fs::remove_file(path)?;
-    let group = record(0, args.payload_bytes)?.encode().repeat(in_flight as usize);
+    let group = record(0, args.payload_bytes)?
+        .encode()
+        .repeat(in_flight as usize);
     let deadline = Duration::from_millis(args.measured_ms);
     let started_at = StartReading::now()?;
     let mut groups = 0;
@@ -192,7 +227,9 @@ fn measure_raw(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
 }
 
 fn measure_disk(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
-    let directory = args.directory.join(format!("oncewire-bench-store-{}", std::process::id()));
+    let directory = args
+        .directory
+        .join(format!("oncewire-bench-store-{}", std::process::id()));
     let durability = match args.durability {
         DurabilityArg::Sync => Durability::Sync,
         DurabilityArg::Os => Durability::Os,
@@ -207,7 +244,9 @@ fn measure_disk(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
 /// Measures a store from a single task, as a shard uses it. The task reads the log, and all publishers that
 /// were acknowledged append again in one call.
 fn measure_store(args: &StoreArgs, in_flight: u32, store: &dyn Store) -> Result<Measurement> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let log = store.open(&HubName::new("bench")?).await?;
         let mut tail = log.tail(log.fetch_end().await?);
@@ -254,7 +293,10 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
             groups: vec![GroupName::new("group")?],
             no_echo: false,
             ttl_seconds: 0,
-            payload: Payload { kind: PayloadKind::Text, bytes: vec![b'x'; payload_bytes as usize].into() },
+            payload: Payload {
+                kind: PayloadKind::Text,
+                bytes: vec![b'x'; payload_bytes as usize].into(),
+            },
             metadata: Metadata::default(),
         }),
         producer: None,

@@ -48,7 +48,12 @@ pub struct SubscriptionsArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
     /// The stores to measure. The backlog is not measured in memory.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "memory,disk,nats")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "memory,disk,nats"
+    )]
     stores: Vec<Store>,
     /// How many times each rate is measured. 0 leaves the rates out.
     #[arg(long, default_value_t = 3)]
@@ -91,12 +96,18 @@ const LOADS: [(Load, &str); 5] = [
     (Load::Publishes, "publishes"),
     (Load::Workers(Transport::WebSocket), "ws"),
     (Load::JetStream(Retention::Limits), "JetStream, limits"),
-    (Load::JetStream(Retention::WorkQueue), "JetStream, workqueue"),
+    (
+        Load::JetStream(Retention::WorkQueue),
+        "JetStream, workqueue",
+    ),
 ];
 
 /// The hubs whose backlog is compared: the label, the subscription's group, and true if messages are published.
-const BACKLOGS: [(&str, &str, bool); 3] =
-    [("waiting", GROUP, true), ("elsewhere", "other", true), ("idle", GROUP, false)];
+const BACKLOGS: [(&str, &str, bool); 3] = [
+    ("waiting", GROUP, true),
+    ("elsewhere", "other", true),
+    ("idle", GROUP, false),
+];
 
 /// Runs the command.
 ///
@@ -108,13 +119,31 @@ pub fn run(args: &SubscriptionsArgs) -> Result<()> {
     fs::create_dir(scratch.path())?;
     let config = scratch.path().join("oncewire.toml");
     fs::write(&config, "metrics = true\ndrain_seconds = 0\n")?;
-    let cluster = args.stores.contains(&Store::Nats).then(|| Nats::start(SERVERS)).transpose()?;
-    let (bench, mut figures) = (Bench { args, scratch, config, cluster }, Figures::default());
+    let cluster = args
+        .stores
+        .contains(&Store::Nats)
+        .then(|| Nats::start(SERVERS))
+        .transpose()?;
+    let (bench, mut figures) = (
+        Bench {
+            args,
+            scratch,
+            config,
+            cluster,
+        },
+        Figures::default(),
+    );
     if args.rounds > 0 {
         bench.completions(&mut figures)?;
     }
-    for &store in args.stores.iter().filter(|store| **store != Store::Memory && args.waiting > 0) {
-        bench.backlog(store, &mut figures).with_context(|| format!("the backlog on {}", store.name()))?;
+    for &store in args
+        .stores
+        .iter()
+        .filter(|store| **store != Store::Memory && args.waiting > 0)
+    {
+        bench
+            .backlog(store, &mut figures)
+            .with_context(|| format!("the backlog on {}", store.name()))?;
     }
     figures.report(&machine)
 }
@@ -147,8 +176,15 @@ struct Contenders<'a> {
 impl Bench<'_> {
     fn completions(&self, figures: &mut Figures) -> Result<()> {
         let args = self.args;
-        let plan = QueuePlan { measured: args.measured, messages_max: args.messages };
-        let single = args.stores.contains(&Store::Disk).then(|| Nats::start(1)).transpose()?;
+        let plan = QueuePlan {
+            measured: args.measured,
+            messages_max: args.messages,
+        };
+        let single = args
+            .stores
+            .contains(&Store::Disk)
+            .then(|| Nats::start(1))
+            .transpose()?;
         let mut all = Vec::new();
         for &store in &args.stores {
             let nats = match store {
@@ -164,7 +200,11 @@ impl Bench<'_> {
                         .map(|stream| (retention, stream)),
                 );
             }
-            all.push(Contenders { store, gateway: self.start(store, "rates")?, streams });
+            all.push(Contenders {
+                store,
+                gateway: self.start(store, "rates")?,
+                streams,
+            });
         }
         let mut loads = LOADS;
         for round in 1..=args.rounds {
@@ -177,7 +217,10 @@ impl Bench<'_> {
             loads.reverse();
             writeln!(io::stderr(), "round {round}/{}", args.rounds)?;
         }
-        for contenders in all.iter().filter(|contenders| contenders.store == Store::Disk) {
+        for contenders in all
+            .iter()
+            .filter(|contenders| contenders.store == Store::Disk)
+        {
             for &outstanding in &args.outstanding {
                 contenders.count_syncs(&plan, outstanding, figures)?;
             }
@@ -188,7 +231,11 @@ impl Bench<'_> {
     fn backlog(&self, store: Store, figures: &mut Figures) -> Result<()> {
         let count = self.args.waiting;
         let mut add = |figure: &str, hub: &str, value| {
-            figures.add(&format!("{}, {count} messages: {figure}", store.name()), hub, value);
+            figures.add(
+                &format!("{}, {count} messages: {figure}", store.name()),
+                hub,
+                value,
+            );
         };
         // Starts a hub's gateway, checks that its backlog is intact, and returns it with its start time.
         let restart = |(hub, group, has_messages): (&str, &str, bool)| {
@@ -196,8 +243,15 @@ impl Bench<'_> {
             let gateway = self.start(store, hub)?;
             let waiting = gateway::counts(&gateway.endpoint)?.waiting;
             let milliseconds = started_at.elapsed().as_secs_f64() * 1e3;
-            let expected = if has_messages && group == GROUP { count } else { 0 };
-            ensure!(waiting == expected, "{waiting} messages wait in {hub}, not {expected}");
+            let expected = if has_messages && group == GROUP {
+                count
+            } else {
+                0
+            };
+            ensure!(
+                waiting == expected,
+                "{waiting} messages wait in {hub}, not {expected}"
+            );
             Ok((gateway, milliseconds))
         };
         for backlog @ (hub, group, has_messages) in BACKLOGS {
@@ -231,9 +285,10 @@ impl Bench<'_> {
             "--log=error".to_owned(),
         ];
         match (store, &self.cluster) {
-            (Store::Disk, _) => {
-                arguments.push(format!("--data-dir={}", self.scratch.path().join(name).display()))
-            }
+            (Store::Disk, _) => arguments.push(format!(
+                "--data-dir={}",
+                self.scratch.path().join(name).display()
+            )),
             (Store::Nats, Some(nats)) => arguments.extend([
                 "--node-name=gateway".to_owned(),
                 format!("--nats-prefix={name}"),
@@ -258,7 +313,9 @@ impl Contenders<'_> {
         let title = format!("{}, {outstanding} outstanding", self.store.name());
         let (mut websocket, mut baselines) = (0.0, Vec::new());
         for &(load, name) in loads {
-            let rate = self.measure(plan, load, outstanding).with_context(|| format!("{title}: {name}"))?;
+            let rate = self
+                .measure(plan, load, outstanding)
+                .with_context(|| format!("{title}: {name}"))?;
             let Some(rate) = rate else { continue };
             figures.add(&format!("{title}: per second"), name, rate);
             match load {
@@ -277,16 +334,35 @@ impl Contenders<'_> {
     fn measure(&mut self, plan: &QueuePlan, load: Load, outstanding: u16) -> Result<Option<f64>> {
         let endpoint = &self.gateway.endpoint;
         match load {
-            Load::Publishes => plan.measure(&mut Publishes { endpoint, outstanding }, outstanding).map(Some),
+            Load::Publishes => plan
+                .measure(
+                    &mut Publishes {
+                        endpoint,
+                        outstanding,
+                    },
+                    outstanding,
+                )
+                .map(Some),
             Load::Workers(transport) => {
                 let mut subscription = Subscription::create(endpoint, transport, outstanding)?;
                 let rate = plan.measure(&mut subscription, outstanding)?;
                 subscription.delete().map(|()| Some(rate))
             }
             Load::JetStream(retention) => {
-                let stream = self.streams.iter_mut().find(|(other, _)| *other == retention);
+                let stream = self
+                    .streams
+                    .iter_mut()
+                    .find(|(other, _)| *other == retention);
                 stream
-                    .map(|(_, stream)| plan.measure(&mut Consumer { stream, outstanding }, outstanding))
+                    .map(|(_, stream)| {
+                        plan.measure(
+                            &mut Consumer {
+                                stream,
+                                outstanding,
+                            },
+                            outstanding,
+                        )
+                    })
                     .transpose()
             }
         }
@@ -297,13 +373,19 @@ impl Contenders<'_> {
         let endpoint = &self.gateway.endpoint;
         let count = (u64::from(outstanding) * 200).min(plan.messages_max);
         for (load, name) in LOADS {
-            let Load::Workers(transport) = load else { continue };
+            let Load::Workers(transport) = load else {
+                continue;
+            };
             let mut subscription = Subscription::create(endpoint, transport, outstanding)?;
             subscription.fill(count)?;
             let before = gateway::syncs(endpoint)?;
             subscription.drain(count)?;
             let syncs = (gateway::syncs(endpoint)? - before) as f64 / count as f64;
-            figures.add(&format!("disk, {outstanding} outstanding: syncs per completion"), name, syncs);
+            figures.add(
+                &format!("disk, {outstanding} outstanding: syncs per completion"),
+                name,
+                syncs,
+            );
             subscription.delete()?;
         }
         Ok(())
@@ -349,9 +431,12 @@ impl Figures {
 
 /// Returns the value with this key, which is appended if it is missing.
 fn entry<'a, T: Default>(entries: &'a mut Vec<(String, T)>, key: &str) -> &'a mut T {
-    let index = entries.iter().position(|(other, _)| other == key).unwrap_or_else(|| {
-        entries.push((key.to_owned(), T::default()));
-        entries.len() - 1
-    });
+    let index = entries
+        .iter()
+        .position(|(other, _)| other == key)
+        .unwrap_or_else(|| {
+            entries.push((key.to_owned(), T::default()));
+            entries.len() - 1
+        });
     &mut entries[index].1
 }

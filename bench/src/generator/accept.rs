@@ -40,7 +40,10 @@ pub fn run(subject: &Subject, in_flight: usize, window: Window) -> Result<Measur
         for key in connected.drain(..) {
             clients.reset(key)?;
         }
-        ensure!(progress.elapsed() < STALL_TIMEOUT, "no handshake succeeded for {STALL_TIMEOUT:?}");
+        ensure!(
+            progress.elapsed() < STALL_TIMEOUT,
+            "no handshake succeeded for {STALL_TIMEOUT:?}"
+        );
         if let Some(measurement) = meter.update(operations)? {
             return Ok(measurement);
         }

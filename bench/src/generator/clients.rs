@@ -87,7 +87,12 @@ impl Clients {
     ///
     /// # Errors
     /// Fails if the server is not listening, or if ports or file descriptors run out.
-    pub fn open(&mut self, endpoint: &Endpoint, target: &str, subprotocol: &'static str) -> Result<usize> {
+    pub fn open(
+        &mut self,
+        endpoint: &Endpoint,
+        target: &str,
+        subprotocol: &'static str,
+    ) -> Result<usize> {
         let entry = self.clients.vacant_entry();
         let key = entry.key();
         // A blocking connect is fine, because on loopback the kernel accepts immediately.
@@ -96,8 +101,16 @@ impl Clients {
         socket.set_nonblocking(true)?;
         let tls = self.tls.as_ref().map(tls::Connector::connect).transpose()?;
         let tls = tls.map(|session| Box::new(RefCell::new(session)));
-        let client = Client { socket, remainder: Vec::new(), subprotocol, upgraded: false, tls };
-        client.write(handshake::request(&endpoint.address.to_string(), target, subprotocol).as_bytes())?;
+        let client = Client {
+            socket,
+            remainder: Vec::new(),
+            subprotocol,
+            upgraded: false,
+            tls,
+        };
+        client.write(
+            handshake::request(&endpoint.address.to_string(), target, subprotocol).as_bytes(),
+        )?;
         self.poller.add(&client.socket, key)?;
         entry.insert(client);
         Ok(key)
@@ -129,7 +142,10 @@ impl Clients {
             if connected > before {
                 progress = Instant::now();
             }
-            ensure!(progress.elapsed() < STALL_TIMEOUT, "only {connected} of {count} clients were connected");
+            ensure!(
+                progress.elapsed() < STALL_TIMEOUT,
+                "only {connected} of {count} clients were connected"
+            );
         }
         Ok(())
     }
@@ -176,16 +192,27 @@ impl Clients {
             let key = ready.token;
             let client = &mut self.clients[key];
             // With TLS the remainder is plaintext, so it must not precede the bytes from the socket.
-            let prefix = if client.tls.is_some() { &mut Vec::new() } else { &mut client.remainder };
-            let mut bytes = match self.buffer.receive(&self.poller, ready, &client.socket, prefix)? {
-                Received::Bytes(bytes) => bytes,
-                Received::Nothing => continue,
-                Received::Closed => bail!("the server cut client {key} off"),
+            let prefix = if client.tls.is_some() {
+                &mut Vec::new()
+            } else {
+                &mut client.remainder
             };
+            let mut bytes =
+                match self
+                    .buffer
+                    .receive(&self.poller, ready, &client.socket, prefix)?
+                {
+                    Received::Bytes(bytes) => bytes,
+                    Received::Nothing => continue,
+                    Received::Closed => bail!("the server cut client {key} off"),
+                };
             if let Some(tls) = &client.tls {
                 self.plaintext.clear();
                 self.plaintext.append(&mut client.remainder);
-                write_all(&client.socket, &tls.borrow_mut().decrypt(bytes, &mut self.plaintext)?)?;
+                write_all(
+                    &client.socket,
+                    &tls.borrow_mut().decrypt(bytes, &mut self.plaintext)?,
+                )?;
                 bytes = &mut self.plaintext;
             }
             if !client.upgraded {
@@ -250,7 +277,9 @@ pub fn connect_from(source: usize, server: SocketAddr) -> Result<TcpStream> {
         // The cast is lossless, because there are few source addresses.
         socket.bind(&SocketAddr::from(([127, 0, 0, 1 + source as u8], 0)).into())?;
     }
-    socket.connect(&server.into()).with_context(|| format!("cannot connect to {server}"))?;
+    socket
+        .connect(&server.into())
+        .with_context(|| format!("cannot connect to {server}"))?;
     Ok(socket.into())
 }
 
@@ -261,7 +290,10 @@ fn write_all(mut socket: &TcpStream, mut bytes: &[u8]) -> Result<()> {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let timeout = Timespec::try_from(STALL_TIMEOUT)?;
                 let writable = poll(&mut [PollFd::new(&socket, PollFlags::OUT)], Some(&timeout))?;
-                ensure!(writable > 0, "the server has read nothing for {STALL_TIMEOUT:?}");
+                ensure!(
+                    writable > 0,
+                    "the server has read nothing for {STALL_TIMEOUT:?}"
+                );
             }
             Err(error) => return Err(error.into()),
         }
@@ -272,7 +304,11 @@ fn write_all(mut socket: &TcpStream, mut bytes: &[u8]) -> Result<()> {
 fn close_reason(payload: &[u8]) -> String {
     match payload.split_first_chunk::<2>() {
         Some((code, reason)) => {
-            format!("{} {}", u16::from_be_bytes(*code), String::from_utf8_lossy(reason))
+            format!(
+                "{} {}",
+                u16::from_be_bytes(*code),
+                String::from_utf8_lossy(reason)
+            )
         }
         None => "without a code".to_owned(),
     }

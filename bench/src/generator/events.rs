@@ -41,7 +41,10 @@ pub fn run(subject: &Subject, plan: &EventPlan) -> Result<Measurement> {
 /// # Errors
 /// See [`run`].
 pub fn run_with(subject: &Subject, plan: &EventPlan, write: WriteRequest) -> Result<Measurement> {
-    let mut sessions = Sessions { write, ..Sessions::open(subject, plan.sessions, plan.payload_bytes)? };
+    let mut sessions = Sessions {
+        write,
+        ..Sessions::open(subject, plan.sessions, plan.payload_bytes)?
+    };
     let mut meter = Meter::new(subject, plan.window);
     (0..plan.sessions).try_for_each(|session| sessions.send(session))?;
     let mut progress = Instant::now();
@@ -53,7 +56,10 @@ pub fn run_with(subject: &Subject, plan: &EventPlan, write: WriteRequest) -> Res
         if sessions.handled > before {
             progress = Instant::now();
         }
-        ensure!(progress.elapsed() < STALL_TIMEOUT, "no event was acknowledged for {STALL_TIMEOUT:?}");
+        ensure!(
+            progress.elapsed() < STALL_TIMEOUT,
+            "no event was acknowledged for {STALL_TIMEOUT:?}"
+        );
         if let Some(measurement) = meter.update(sessions.handled)? {
             return Ok(measurement);
         }
@@ -109,7 +115,12 @@ impl Sessions {
     fn open(subject: &Subject, count: u16, payload_bytes: usize) -> Result<Self> {
         let mut clients = Clients::new()?;
         let target = subject.endpoint.client_target(ClientRole::Publish)?;
-        clients.open_all(usize::from(count), &subject.endpoint, &target, RELIABLE_JSON)?;
+        clients.open_all(
+            usize::from(count),
+            &subject.endpoint,
+            &target,
+            RELIABLE_JSON,
+        )?;
         let (sent, has_reply) = (vec![0; usize::from(count)], vec![false; usize::from(count)]);
         let write = message::write_event;
         Ok(Self {
@@ -126,7 +137,10 @@ impl Sessions {
 
     fn send(&mut self, session: u16) -> Result<()> {
         let sent = &mut self.sent[usize::from(session)];
-        let stamp = Stamp { publisher: session, number: *sent };
+        let stamp = Stamp {
+            publisher: session,
+            number: *sent,
+        };
         *sent += 1;
         (self.write)(*sent, stamp, self.payload_bytes, &mut self.text);
         self.frames.clear();
@@ -137,11 +151,20 @@ impl Sessions {
     /// Reads and acknowledges the available messages. Returns the sessions whose event is complete.
     fn poll(&mut self) -> Result<Vec<u16>> {
         let (mut done, mut due) = (Vec::new(), Vec::new());
-        let Self { clients, sent, has_reply, handled, .. } = self;
+        let Self {
+            clients,
+            sent,
+            has_reply,
+            handled,
+            ..
+        } = self;
         clients.poll(Duration::from_millis(100), |key, message| {
             match message {
                 Downstream::Delivery { sequence_id, stamp } => {
-                    let expected = Stamp { publisher: u16::try_from(key)?, number: sent[key] - 1 };
+                    let expected = Stamp {
+                        publisher: u16::try_from(key)?,
+                        number: sent[key] - 1,
+                    };
                     ensure!(
                         stamp == expected && !has_reply[key],
                         "client {key} got an unexpected reply: {stamp:?}"
@@ -150,14 +173,23 @@ impl Sessions {
                     due.push((key, sequence_id));
                 }
                 Downstream::Ack { ack_id } => {
-                    ensure!(ack_id == sent[key] && has_reply[key], "client {key} got ack {ack_id} too early");
+                    ensure!(
+                        ack_id == sent[key] && has_reply[key],
+                        "client {key} got ack {ack_id} too early"
+                    );
                     has_reply[key] = false;
                     *handled += 1;
                     done.push(u16::try_from(key)?);
                 }
                 Downstream::Response { stamp } => {
-                    let expected = Stamp { publisher: u16::try_from(key)?, number: sent[key] - 1 };
-                    ensure!(stamp == expected, "client {key} got an unexpected response: {stamp:?}");
+                    let expected = Stamp {
+                        publisher: u16::try_from(key)?,
+                        number: sent[key] - 1,
+                    };
+                    ensure!(
+                        stamp == expected,
+                        "client {key} got an unexpected response: {stamp:?}"
+                    );
                     *handled += 1;
                     done.push(expected.publisher);
                 }
@@ -218,7 +250,10 @@ fn read_request(socket: &mut TcpStream, received: &mut Vec<u8>) -> Result<Option
         {
             return Ok(Some((head_bytes, body_bytes)));
         }
-        ensure!(received.len() <= REQUEST_BYTES_MAX, "a request of more than {REQUEST_BYTES_MAX} bytes");
+        ensure!(
+            received.len() <= REQUEST_BYTES_MAX,
+            "a request of more than {REQUEST_BYTES_MAX} bytes"
+        );
         match socket.read(&mut buffer)? {
             0 => return Ok(None),
             bytes => received.extend_from_slice(&buffer[..bytes]),
@@ -230,12 +265,17 @@ fn read_request(socket: &mut TcpStream, received: &mut Vec<u8>) -> Result<Option
 fn parse_request(bytes: &[u8]) -> Result<Option<(usize, usize)>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
-    let httparse::Status::Complete(head_bytes) = request.parse(bytes)? else { return Ok(None) };
+    let httparse::Status::Complete(head_bytes) = request.parse(bytes)? else {
+        return Ok(None);
+    };
     Ok(Some((head_bytes, content_length(request.headers)?)))
 }
 
 fn content_length(headers: &[httparse::Header<'_>]) -> Result<usize> {
-    match headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length")) {
+    match headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case("content-length"))
+    {
         Some(header) => Ok(std::str::from_utf8(header.value)?.parse()?),
         None => Ok(0),
     }
@@ -257,7 +297,11 @@ impl BareCalls {
             "POST /echo HTTP/1.1\r\nHost: {handler}\r\nContent-Type: text/plain\r\nContent-Length: {payload_bytes}\r\n\r\n"
         );
         let request = [head.as_bytes(), &vec![b'x'; payload_bytes]].concat();
-        Ok(Self { socket, request, received: Vec::new() })
+        Ok(Self {
+            socket,
+            request,
+            received: Vec::new(),
+        })
     }
 
     fn call(&mut self) -> Result<()> {

@@ -32,9 +32,10 @@ pub struct FanoutPlan {
 /// The server refuses, closes, stalls, or delivers anything but each publish once and in order.
 pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
     let mut clients = Clients::new()?;
-    for (purpose, count) in
-        [(ClientRole::Subscribe, plan.subscribers), (ClientRole::Publish, usize::from(plan.publishers))]
-    {
+    for (purpose, count) in [
+        (ClientRole::Subscribe, plan.subscribers),
+        (ClientRole::Publish, usize::from(plan.publishers)),
+    ] {
         let target = subject.endpoint.client_target(purpose)?;
         clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
     }
@@ -46,7 +47,9 @@ pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
         publish_burst(&clients, &mut ledger, plan)?;
         let sent_at = Instant::now();
         while !ledger.is_complete() {
-            clients.poll(Duration::from_millis(100), |key, message| ledger.on_message(key, message))?;
+            clients.poll(Duration::from_millis(100), |key, message| {
+                ledger.on_message(key, message)
+            })?;
             acks.send_due(&clients, &ledger)?;
             ensure!(
                 sent_at.elapsed() < STALL_TIMEOUT,
@@ -60,7 +63,9 @@ pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
     };
     let settled_at = Instant::now();
     while settled_at.elapsed() < DUPLICATE_WAIT {
-        clients.poll(DUPLICATE_WAIT, |key, message| ledger.on_message(key, message))?;
+        clients.poll(DUPLICATE_WAIT, |key, message| {
+            ledger.on_message(key, message)
+        })?;
     }
     Ok(measurement)
 }
@@ -71,7 +76,12 @@ fn publish_burst(clients: &Clients, ledger: &mut Ledger, plan: &FanoutPlan) -> R
         frames.clear();
         for _ in 0..plan.burst {
             let number = ledger.publish(publisher);
-            message::write_publish(number + 1, Stamp { publisher, number }, plan.payload_bytes, &mut text);
+            message::write_publish(
+                number + 1,
+                Stamp { publisher, number },
+                plan.payload_bytes,
+                &mut text,
+            );
             frame::push_client_frame(Opcode::Text, &text, &mut frames);
         }
         clients.send(plan.subscribers + usize::from(publisher), &frames)?;
@@ -134,10 +144,19 @@ impl Ledger {
 
     fn deliver(&mut self, key: usize, sequence_id: u64, stamp: Stamp) -> Result<()> {
         let publisher = usize::from(stamp.publisher);
-        ensure!(key < self.subscribers, "client {key} got a delivery, but is in no group");
-        ensure!(publisher < self.publishers, "client {key} got a delivery of an unknown publisher");
+        ensure!(
+            key < self.subscribers,
+            "client {key} got a delivery, but is in no group"
+        );
+        ensure!(
+            publisher < self.publishers,
+            "client {key} got a delivery of an unknown publisher"
+        );
         let largest = &mut self.sequence_ids[key];
-        ensure!(sequence_id > *largest, "client {key} got sequence id {sequence_id} after {largest}");
+        ensure!(
+            sequence_id > *largest,
+            "client {key} got sequence id {sequence_id} after {largest}"
+        );
         *largest = sequence_id;
         let delivered = &mut self.delivered[key * self.publishers + publisher];
         ensure!(
@@ -152,8 +171,12 @@ impl Ledger {
     }
 
     fn acknowledge(&mut self, key: usize, ack_id: u64) -> Result<()> {
-        let publisher = key.checked_sub(self.subscribers).filter(|publisher| *publisher < self.publishers);
-        let Some(publisher) = publisher else { bail!("client {key} got an ack, but sent nothing") };
+        let publisher = key
+            .checked_sub(self.subscribers)
+            .filter(|publisher| *publisher < self.publishers);
+        let Some(publisher) = publisher else {
+            bail!("client {key} got an ack, but sent nothing")
+        };
         let acknowledged = &mut self.acknowledged[publisher];
         ensure!(
             ack_id == *acknowledged + 1 && *acknowledged < self.published[publisher],
@@ -178,7 +201,12 @@ struct SequenceAcks {
 
 impl SequenceAcks {
     fn new(subscribers: usize) -> Self {
-        Self { started_at: Instant::now(), subscribers, turns: 0, acknowledged: vec![0; subscribers] }
+        Self {
+            started_at: Instant::now(),
+            subscribers,
+            turns: 0,
+            acknowledged: vec![0; subscribers],
+        }
     }
 
     fn send_due(&mut self, clients: &Clients, ledger: &Ledger) -> Result<()> {
@@ -206,8 +234,17 @@ mod tests {
     use super::*;
 
     fn ledger() -> Ledger {
-        let window = Window { warmup: Duration::ZERO, measured: Duration::ZERO };
-        Ledger::new(&FanoutPlan { subscribers: 2, publishers: 2, burst: 1, payload_bytes: 128, window })
+        let window = Window {
+            warmup: Duration::ZERO,
+            measured: Duration::ZERO,
+        };
+        Ledger::new(&FanoutPlan {
+            subscribers: 2,
+            publishers: 2,
+            burst: 1,
+            payload_bytes: 128,
+            window,
+        })
     }
 
     fn stamp(publisher: u16, number: u64) -> Stamp {
@@ -217,7 +254,10 @@ mod tests {
     #[test]
     fn is_complete_when_every_delivery_and_ack_has_arrived() {
         let mut ledger = ledger();
-        assert_eq!((ledger.publish(0), ledger.publish(0), ledger.publish(1)), (0, 1, 0));
+        assert_eq!(
+            (ledger.publish(0), ledger.publish(0), ledger.publish(1)),
+            (0, 1, 0)
+        );
         for key in 0..2 {
             ledger.deliver(key, 1, stamp(0, 0)).unwrap();
             ledger.deliver(key, 2, stamp(1, 0)).unwrap();
@@ -237,11 +277,23 @@ mod tests {
         ledger.publish(0);
         ledger.publish(0);
         ledger.deliver(0, 5, stamp(0, 0)).unwrap();
-        assert!(ledger.deliver(0, 6, stamp(0, 0)).is_err(), "repeated under another id");
+        assert!(
+            ledger.deliver(0, 6, stamp(0, 0)).is_err(),
+            "repeated under another id"
+        );
         assert!(ledger.deliver(0, 5, stamp(0, 1)).is_err(), "id repeated");
-        assert!(ledger.deliver(1, 1, stamp(0, 1)).is_err(), "the first was lost");
-        assert!(ledger.deliver(1, 2, stamp(1, 0)).is_err(), "never published");
-        assert!(ledger.deliver(1, 3, stamp(2, 0)).is_err(), "no such publisher");
+        assert!(
+            ledger.deliver(1, 1, stamp(0, 1)).is_err(),
+            "the first was lost"
+        );
+        assert!(
+            ledger.deliver(1, 2, stamp(1, 0)).is_err(),
+            "never published"
+        );
+        assert!(
+            ledger.deliver(1, 3, stamp(2, 0)).is_err(),
+            "no such publisher"
+        );
         assert!(ledger.deliver(2, 1, stamp(0, 0)).is_err(), "to a publisher");
     }
 

@@ -35,9 +35,13 @@ pub struct GroupsPlan {
 /// The server refuses, closes, stalls, or delivers anything but each publish once and in order.
 pub fn run(subject: &Subject, plan: &GroupsPlan) -> Result<Measurement> {
     let (mut clients, publisher) = (Clients::new()?, plan.members);
-    let target = subject.endpoint.target_with(&["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"], &[])?;
+    let target = subject
+        .endpoint
+        .target_with(&["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"], &[])?;
     clients.open_all(plan.members + 1, &subject.endpoint, &target, RELIABLE_JSON)?;
-    let names: Vec<_> = (0..plan.groups).map(|group| format!("group-{group:06}")).collect();
+    let names: Vec<_> = (0..plan.groups)
+        .map(|group| format!("group-{group:06}"))
+        .collect();
     for first in (0..plan.groups).step_by(JOINS_IN_FLIGHT_MAX) {
         let groups = first..plan.groups.min(first + JOINS_IN_FLIGHT_MAX);
         for group in groups.clone() {
@@ -53,8 +57,20 @@ pub fn run(subject: &Subject, plan: &GroupsPlan) -> Result<Measurement> {
     loop {
         frames.clear();
         for number in published..published + plan.burst {
-            let (group, stamp) = ((number * STRIDE) as usize % plan.groups, Stamp { publisher: 0, number });
-            message::write_publish_to(&names[group], number + 1, stamp, plan.payload_bytes, &mut text);
+            let (group, stamp) = (
+                (number * STRIDE) as usize % plan.groups,
+                Stamp {
+                    publisher: 0,
+                    number,
+                },
+            );
+            message::write_publish_to(
+                &names[group],
+                number + 1,
+                stamp,
+                plan.payload_bytes,
+                &mut text,
+            );
             frame::push_client_frame(Opcode::Text, &text, &mut frames);
             owed[group % plan.members].push_back(number);
             owed[publisher].push_back(number);
@@ -71,7 +87,10 @@ pub fn run(subject: &Subject, plan: &GroupsPlan) -> Result<Measurement> {
                 }
                 _ => bail!("client {key} got {message:?}"),
             };
-            ensure!(owed[key].pop_front() == Some(number), "client {key} got publish {number} out of turn");
+            ensure!(
+                owed[key].pop_front() == Some(number),
+                "client {key} got publish {number} out of turn"
+            );
             Ok(())
         })?;
         for (key, sequence_id) in sequence_ids {
@@ -101,7 +120,10 @@ fn receive(
 ) -> Result<()> {
     let (started_at, mut received) = (Instant::now(), 0);
     while received < count {
-        ensure!(started_at.elapsed() < STALL_TIMEOUT, "only {received} of {count} messages arrived");
+        ensure!(
+            started_at.elapsed() < STALL_TIMEOUT,
+            "only {received} of {count} messages arrived"
+        );
         clients.poll(Duration::from_millis(100), |key, message| {
             received += 1;
             each(key, message)

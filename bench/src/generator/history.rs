@@ -43,11 +43,15 @@ struct Crowd {
 
 impl Crowd {
     fn open(subject: &Subject, count: usize) -> Result<Self> {
-        let target =
-            subject.endpoint.target_with(&["webpubsub.sendToGroup", "webpubsub.joinLeaveGroup"], &[])?;
+        let target = subject
+            .endpoint
+            .target_with(&["webpubsub.sendToGroup", "webpubsub.joinLeaveGroup"], &[])?;
         let mut clients = Clients::new()?;
         clients.open_all(count, &subject.endpoint, &target, RELIABLE_JSON)?;
-        Ok(Self { clients, progress: vec![Progress::default(); count] })
+        Ok(Self {
+            clients,
+            progress: vec![Progress::default(); count],
+        })
     }
 
     fn send(&self, key: usize, texts: impl IntoIterator<Item = String>) -> Result<()> {
@@ -62,20 +66,30 @@ impl Crowd {
     fn wait(&mut self, keys: Range<usize>, is_done: impl Fn(&Progress) -> bool) -> Result<()> {
         let started_at = Instant::now();
         while !self.progress[keys.clone()].iter().all(&is_done) {
-            ensure!(started_at.elapsed() < STALL_TIMEOUT, "acks or deliveries are missing");
-            self.clients.poll(Duration::from_millis(100), |key, message| {
-                let progress = &mut self.progress[key];
-                match message {
-                    Downstream::Ack { ack_id } => progress.acknowledged = Some(ack_id),
-                    Downstream::Delivery { sequence_id, stamp: Stamp { number, .. } } => {
-                        let next = progress.received;
-                        ensure!(number == next, "client {key} got message {number} instead of {next}");
-                        (progress.received, progress.sequence_id) = (next + 1, sequence_id);
+            ensure!(
+                started_at.elapsed() < STALL_TIMEOUT,
+                "acks or deliveries are missing"
+            );
+            self.clients
+                .poll(Duration::from_millis(100), |key, message| {
+                    let progress = &mut self.progress[key];
+                    match message {
+                        Downstream::Ack { ack_id } => progress.acknowledged = Some(ack_id),
+                        Downstream::Delivery {
+                            sequence_id,
+                            stamp: Stamp { number, .. },
+                        } => {
+                            let next = progress.received;
+                            ensure!(
+                                number == next,
+                                "client {key} got message {number} instead of {next}"
+                            );
+                            (progress.received, progress.sequence_id) = (next + 1, sequence_id);
+                        }
+                        _ => progress.presence_messages += 1,
                     }
-                    _ => progress.presence_messages += 1,
-                }
-                Ok(())
-            })?;
+                    Ok(())
+                })?;
         }
         Ok(())
     }
@@ -87,12 +101,15 @@ impl Crowd {
         last: u64,
         requests: impl Fn(usize) -> T,
     ) -> Result<()> {
-        keys.clone().try_for_each(|key| self.send(key, requests(key)))?;
+        keys.clone()
+            .try_for_each(|key| self.send(key, requests(key)))?;
         self.wait(keys, |progress| progress.acknowledged == Some(last))
     }
 
     fn acknowledge(&self, mut keys: Range<usize>) -> Result<()> {
-        keys.try_for_each(|key| self.send(key, [message::sequence_ack(self.progress[key].sequence_id)]))
+        keys.try_for_each(|key| {
+            self.send(key, [message::sequence_ack(self.progress[key].sequence_id)])
+        })
     }
 }
 
@@ -115,19 +132,35 @@ fn measure(
 
 /// Returns the publish of message `number`, whose ack id is one higher.
 fn publish(group: &str, number: u64, payload_bytes: usize) -> String {
-    let (ack_id, data) = (number + 1, Stamp { publisher: 0, number }.to_payload(payload_bytes));
+    let (ack_id, data) = (
+        number + 1,
+        Stamp {
+            publisher: 0,
+            number,
+        }
+        .to_payload(payload_bytes),
+    );
     format!(
         r#"{{"type":"sendToGroup","group":"{group}","ackId":{ack_id},"dataType":"text","data":"{data}"}}"#
     )
 }
 
 fn stream_start(group: &str) -> String {
-    format!(r#"{{"type":"sendToGroup","group":"{group}","noEcho":false,"stream":{{"streamId":"s"}}}}"#)
+    format!(
+        r#"{{"type":"sendToGroup","group":"{group}","noEcho":false,"stream":{{"streamId":"s"}}}}"#
+    )
 }
 
 /// Returns the stream part that holds message `number`.
 fn stream_part(number: u64) -> String {
-    let (part, data) = (number + 1, Stamp { publisher: 0, number }.to_payload(PAYLOAD_BYTES));
+    let (part, data) = (
+        number + 1,
+        Stamp {
+            publisher: 0,
+            number,
+        }
+        .to_payload(PAYLOAD_BYTES),
+    );
     let head = r#""type":"streamData","streamId":"s","dataType":"text""#;
     format!(r#"{{{head},"streamSequenceId":{part},"data":"{data}"}}"#)
 }
@@ -141,27 +174,41 @@ pub fn deliver(subject: &Subject, window: Window, rewinds: bool) -> Result<Measu
     let mut crowd = Crowd::open(subject, RECEIVERS + 1)?;
     let publish_turn = |crowd: &mut Crowd, turn: u64| {
         let numbers = turn * REWOUND..(turn + 1) * REWOUND;
-        let requests = |_| numbers.clone().map(|number| publish(GROUP, number, PAYLOAD_BYTES));
+        let requests = |_| {
+            numbers
+                .clone()
+                .map(|number| publish(GROUP, number, PAYLOAD_BYTES))
+        };
         crowd.request(RECEIVERS..RECEIVERS + 1, numbers.end, requests)
     };
     if rewinds {
         publish_turn(&mut crowd, 0)?;
     } else {
-        crowd.request(0..RECEIVERS, 1, |_| [message::membership("joinGroup", GROUP, 1)])?;
+        crowd.request(0..RECEIVERS, 1, |_| {
+            [message::membership("joinGroup", GROUP, 1)]
+        })?;
     }
     measure(subject, window, RECEIVERS as u64 * REWOUND, |turn| {
         if rewinds {
-            crowd.progress.iter_mut().for_each(|progress| progress.received = 0);
+            crowd
+                .progress
+                .iter_mut()
+                .for_each(|progress| progress.received = 0);
             let (first, last) = (2 * turn + 1, 2 * turn + 2);
-            let join =
-                format!(r#"{{"type":"joinGroup","group":"{GROUP}","ackId":{first},"rewind":"{REWOUND}"}}"#);
+            let join = format!(
+                r#"{{"type":"joinGroup","group":"{GROUP}","ackId":{first},"rewind":"{REWOUND}"}}"#
+            );
             crowd.request(0..RECEIVERS, last, |_| {
                 [join.clone(), message::membership("leaveGroup", GROUP, last)]
             })?;
         } else {
             publish_turn(&mut crowd, turn)?;
         }
-        let expected = if rewinds { REWOUND } else { (turn + 1) * REWOUND };
+        let expected = if rewinds {
+            REWOUND
+        } else {
+            (turn + 1) * REWOUND
+        };
         crowd.wait(0..RECEIVERS, |progress| progress.received == expected)?;
         crowd.acknowledge(0..RECEIVERS)
     })
@@ -176,9 +223,17 @@ pub fn send(subject: &Subject, window: Window, streams: bool) -> Result<Measurem
     if streams {
         crowd.request(0..SENDERS, 0, |_| [stream_start(GROUP)])?;
     }
-    let write = |number| if streams { stream_part(number) } else { publish(GROUP, number, PAYLOAD_BYTES) };
+    let write = |number| {
+        if streams {
+            stream_part(number)
+        } else {
+            publish(GROUP, number, PAYLOAD_BYTES)
+        }
+    };
     measure(subject, window, SENDERS as u64 * BURST, |turn| {
-        crowd.request(0..SENDERS, (turn + 1) * BURST, |_| (turn * BURST..(turn + 1) * BURST).map(write))
+        crowd.request(0..SENDERS, (turn + 1) * BURST, |_| {
+            (turn * BURST..(turn + 1) * BURST).map(write)
+        })
     })
 }
 
@@ -189,9 +244,14 @@ pub fn send(subject: &Subject, window: Window, streams: bool) -> Result<Measurem
 pub fn fill(subject: &Subject, groups: u64, messages: u64, payload_bytes: usize) -> Result<()> {
     let mut crowd = Crowd::open(subject, 1)?;
     (0..groups).try_for_each(|group| {
-        let (name, numbers) = (format!("room.{group}"), group * messages..(group + 1) * messages);
+        let (name, numbers) = (
+            format!("room.{group}"),
+            group * messages..(group + 1) * messages,
+        );
         crowd.request(0..1, numbers.end, |_| {
-            numbers.clone().map(|number| publish(&name, number, payload_bytes))
+            numbers
+                .clone()
+                .map(|number| publish(&name, number, payload_bytes))
         })
     })
 }
@@ -203,8 +263,14 @@ pub fn fill(subject: &Subject, groups: u64, messages: u64, payload_bytes: usize)
 pub fn join_watched(subject: &Subject, count: usize) -> Result<()> {
     let mut crowd = Crowd::open(subject, count + 1)?;
     for key in 0..=count {
-        let group = if key == 0 { &format!("{GROUP}!presence") } else { GROUP };
-        crowd.request(key..key + 1, 1, |_| [message::membership("joinGroup", group, 1)])?;
+        let group = if key == 0 {
+            &format!("{GROUP}!presence")
+        } else {
+            GROUP
+        };
+        crowd.request(key..key + 1, 1, |_| {
+            [message::membership("joinGroup", group, 1)]
+        })?;
         crowd.wait(0..1, |watcher| watcher.presence_messages > key as u64)?;
     }
     Ok(())
@@ -217,12 +283,17 @@ pub fn join_watched(subject: &Subject, count: usize) -> Result<()> {
 /// The server refuses, stalls, or delivers anything but each part once and in order.
 pub fn stream_steadily(subject: &Subject, duration: Duration) -> Result<f64> {
     let (mut crowd, all) = (Crowd::open(subject, STEADY_STREAMS)?, 0..STEADY_STREAMS);
-    crowd.request(all.clone(), 1, |key| [message::membership("joinGroup", &format!("g{key}"), 1)])?;
+    crowd.request(all.clone(), 1, |key| {
+        [message::membership("joinGroup", &format!("g{key}"), 1)]
+    })?;
     crowd.request(all.clone(), 0, |key| [stream_start(&format!("g{key}"))])?;
-    let parts = u32::try_from(duration.as_millis() / PART_INTERVAL.as_millis()).context("too long")?;
+    let parts =
+        u32::try_from(duration.as_millis() / PART_INTERVAL.as_millis()).context("too long")?;
     let started_at = Instant::now();
     for part in 1..=parts {
-        crowd.request(all.clone(), part.into(), |_| [stream_part(u64::from(part) - 1)])?;
+        crowd.request(all.clone(), part.into(), |_| {
+            [stream_part(u64::from(part) - 1)]
+        })?;
         crowd.wait(all.clone(), |progress| progress.received == u64::from(part))?;
         if part % 20 == 0 {
             crowd.acknowledge(all.clone())?;

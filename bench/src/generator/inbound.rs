@@ -35,7 +35,12 @@ pub fn run(subject: &Subject, plan: &InboundPlan) -> Result<Measurement> {
 pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> Result<Measurement> {
     let mut clients = Clients::new()?;
     let target = subject.endpoint.client_target(ClientRole::Publish)?;
-    clients.open_all(usize::from(plan.publishers), &subject.endpoint, &target, RELIABLE_JSON)?;
+    clients.open_all(
+        usize::from(plan.publishers),
+        &subject.endpoint,
+        &target,
+        RELIABLE_JSON,
+    )?;
 
     let mut acknowledged = vec![0_u64; usize::from(plan.publishers)];
     let mut idle: Vec<u16> = (0..plan.publishers).collect();
@@ -56,9 +61,14 @@ pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> R
         }
         let before = operations;
         clients.poll(Duration::from_millis(100), |key, message| {
-            let Downstream::Ack { ack_id } = message else { bail!("client {key} got {message:?}") };
+            let Downstream::Ack { ack_id } = message else {
+                bail!("client {key} got {message:?}")
+            };
             let acknowledged = &mut acknowledged[key];
-            ensure!(ack_id == *acknowledged + 1, "client {key} got ack {ack_id} after {acknowledged}");
+            ensure!(
+                ack_id == *acknowledged + 1,
+                "client {key} got ack {ack_id} after {acknowledged}"
+            );
             *acknowledged = ack_id;
             operations += 1;
             if ack_id % u64::from(plan.burst) == 0 {
@@ -69,7 +79,10 @@ pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> R
         if operations > before {
             progress = Instant::now();
         }
-        ensure!(progress.elapsed() < STALL_TIMEOUT, "no publish was acknowledged for {STALL_TIMEOUT:?}");
+        ensure!(
+            progress.elapsed() < STALL_TIMEOUT,
+            "no publish was acknowledged for {STALL_TIMEOUT:?}"
+        );
         if let Some(measurement) = meter.update(operations)? {
             return Ok(measurement);
         }

@@ -29,8 +29,15 @@ pub struct JoinsPlan {
 pub fn run(subject: &Subject, plan: &JoinsPlan) -> Result<Measurement> {
     let endpoint = &subject.endpoint;
     let target = endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[])?;
-    let mut client = Client { clients: Clients::new()?, sent: 0, acknowledged: 0, frames: Vec::new() };
-    client.clients.open_all(1, endpoint, &target, RELIABLE_JSON)?;
+    let mut client = Client {
+        clients: Clients::new()?,
+        sent: 0,
+        acknowledged: 0,
+        frames: Vec::new(),
+    };
+    client
+        .clients
+        .open_all(1, endpoint, &target, RELIABLE_JSON)?;
     for n in 0..u64::from(plan.groups.saturating_sub(1)) {
         client.request("joinGroup", &format!("room-{n}"));
         if (n + 1) % JOINS_AT_ONCE == 0 {
@@ -76,12 +83,18 @@ impl Client {
         let started_at = Instant::now();
         while self.acknowledged < self.sent {
             let acknowledged = &mut self.acknowledged;
-            self.clients.poll(Duration::from_millis(100), |_, message| {
-                let Downstream::Ack { ack_id } = message else { bail!("the client got {message:?}") };
-                ensure!(ack_id == *acknowledged + 1, "ack {ack_id} after {acknowledged}");
-                *acknowledged = ack_id;
-                Ok(())
-            })?;
+            self.clients
+                .poll(Duration::from_millis(100), |_, message| {
+                    let Downstream::Ack { ack_id } = message else {
+                        bail!("the client got {message:?}")
+                    };
+                    ensure!(
+                        ack_id == *acknowledged + 1,
+                        "ack {ack_id} after {acknowledged}"
+                    );
+                    *acknowledged = ack_id;
+                    Ok(())
+                })?;
             ensure!(
                 started_at.elapsed() < STALL_TIMEOUT,
                 "{} of {} requests are acknowledged",

@@ -82,7 +82,12 @@ struct Reading {
 impl<'a> Meter<'a> {
     /// Starts the warm-up.
     pub fn new(subject: &'a Subject, window: Window) -> Self {
-        Self { subject, window, started_at: Instant::now(), start: None }
+        Self {
+            subject,
+            window,
+            started_at: Instant::now(),
+            start: None,
+        }
     }
 
     /// Reports the operations completed so far, and returns the measurement once the window is over. Call it
@@ -110,7 +115,11 @@ impl<'a> Meter<'a> {
     }
 
     fn read(&self, operations: u64) -> Result<Reading> {
-        Ok(Reading { operations, cpu: CpuTime::of_process(self.subject.pid)?, at: Instant::now() })
+        Ok(Reading {
+            operations,
+            cpu: CpuTime::of_process(self.subject.pid)?,
+            at: Instant::now(),
+        })
     }
 }
 

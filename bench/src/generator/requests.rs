@@ -58,15 +58,21 @@ pub fn run(
 ) -> Result<Measurement> {
     let endpoint = &subject.endpoint;
     let connect = |_| Connection::open(endpoint);
-    let mut connections = (0..plan.connections).map(connect).collect::<Result<Vec<_>>>()?;
-    let prepared = plan.requests.iter().map(|request| PreparedRequest::new(request, plan.hub, endpoint));
+    let mut connections = (0..plan.connections)
+        .map(connect)
+        .collect::<Result<Vec<_>>>()?;
+    let prepared = plan
+        .requests
+        .iter()
+        .map(|request| PreparedRequest::new(request, plan.hub, endpoint));
     let prepared = prepared.collect::<Result<Vec<_>>>()?;
     let mut meter = Meter::new(subject, plan.window);
     let mut inboxes = vec![Inbox::default(); count];
     let (mut operations, mut owed) = (0_u64, 0_u64);
     loop {
         // All requests of a turn are of one kind, because the next kind may depend on their effect.
-        let prepared = &prepared[(operations / u64::from(plan.connections)) as usize % prepared.len()];
+        let prepared =
+            &prepared[(operations / u64::from(plan.connections)) as usize % prepared.len()];
         for connection in &mut connections {
             connection.send(prepared, operations)?;
             operations += 1;
@@ -82,7 +88,9 @@ pub fn run(
                 let Downstream::Delivery { sequence_id, .. } = message else {
                     bail!("client {key} got {message:?}")
                 };
-                owed = owed.checked_sub(1).context("a client got an unexpected delivery")?;
+                owed = owed
+                    .checked_sub(1)
+                    .context("a client got an unexpected delivery")?;
                 if inboxes[key].count_delivery() {
                     due.push((key, sequence_id));
                 }
@@ -97,7 +105,10 @@ pub fn run(
                 );
                 clients.send(key, &frames)?;
             }
-            ensure!(started_at.elapsed() < STALL_TIMEOUT, "{owed} deliveries are missing");
+            ensure!(
+                started_at.elapsed() < STALL_TIMEOUT,
+                "{owed} deliveries are missing"
+            );
         }
         if let Some(measurement) = meter.update(operations)? {
             return Ok(measurement);
@@ -129,7 +140,14 @@ struct PreparedRequest {
 
 impl PreparedRequest {
     fn new(request: &Request, hub: &str, endpoint: &Endpoint) -> Result<Self> {
-        let Request { method, path, query, body, status, deliveries } = request;
+        let Request {
+            method,
+            path,
+            query,
+            body,
+            status,
+            deliveries,
+        } = request;
         let path = format!("/api/hubs/{hub}/{path}");
         let token = endpoint.rest_token(&path)?;
         let head = format!(
@@ -139,11 +157,19 @@ impl PreparedRequest {
         );
         let tail = match body {
             Some(body) => {
-                format!("\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+                format!(
+                    "\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}",
+                    body.len()
+                )
             }
             None => "\r\nContent-Length: 0\r\n\r\n".to_owned(),
         };
-        Ok(Self { head, tail, status: *status, deliveries: *deliveries })
+        Ok(Self {
+            head,
+            tail,
+            status: *status,
+            deliveries: *deliveries,
+        })
     }
 }
 
@@ -159,7 +185,11 @@ impl Connection {
         let socket = TcpStream::connect(endpoint.address)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(STALL_TIMEOUT))?;
-        Ok(Self { socket, sent: Vec::new(), received: Vec::new() })
+        Ok(Self {
+            socket,
+            sent: Vec::new(),
+            received: Vec::new(),
+        })
     }
 
     fn send(&mut self, request: &PreparedRequest, number: u64) -> Result<()> {
@@ -176,9 +206,16 @@ impl Connection {
             let read = self.socket.read(&mut buffer)?;
             ensure!(read > 0, "the server closed an HTTP connection");
             self.received.extend_from_slice(&buffer[..read]);
-            ensure!(self.received.len() <= HEAD_BYTES_MAX, "an answer of more than {HEAD_BYTES_MAX} bytes");
+            ensure!(
+                self.received.len() <= HEAD_BYTES_MAX,
+                "an answer of more than {HEAD_BYTES_MAX} bytes"
+            );
             if let Some(status) = parse_status(&self.received)? {
-                ensure!(status == expected, "{}", String::from_utf8_lossy(&self.received));
+                ensure!(
+                    status == expected,
+                    "{}",
+                    String::from_utf8_lossy(&self.received)
+                );
                 return Ok(());
             }
         }
@@ -192,7 +229,10 @@ fn parse_status(bytes: &[u8]) -> Result<Option<u16>> {
     if response.parse(bytes)?.is_partial() {
         return Ok(None);
     }
-    response.code.context("an answer without a status").map(Some)
+    response
+        .code
+        .context("an answer without a status")
+        .map(Some)
 }
 
 #[cfg(test)]
@@ -212,7 +252,9 @@ mod tests {
     #[test]
     fn a_client_acknowledges_periodically() {
         let mut inbox = Inbox::default();
-        let acks = (0..3 * ACKNOWLEDGE_EVERY).filter(|_| inbox.count_delivery()).count();
+        let acks = (0..3 * ACKNOWLEDGE_EVERY)
+            .filter(|_| inbox.count_delivery())
+            .count();
         assert_eq!(acks, 3);
     }
 }

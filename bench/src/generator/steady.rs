@@ -50,12 +50,17 @@ impl AckLatencies {
 
     fn acknowledged(&mut self, now: Instant) {
         let sent_at = self.pending.pop_front();
-        self.times.extend(sent_at.map(|at| now.saturating_duration_since(at)));
+        self.times
+            .extend(sent_at.map(|at| now.saturating_duration_since(at)));
     }
 
     fn take(&mut self, now: Instant) -> Vec<Duration> {
         let mut times = std::mem::take(&mut self.times);
-        times.extend(self.pending.iter().map(|at| now.saturating_duration_since(*at)));
+        times.extend(
+            self.pending
+                .iter()
+                .map(|at| now.saturating_duration_since(*at)),
+        );
         times
     }
 }
@@ -78,14 +83,23 @@ impl SteadyLoad {
         let acknowledged = Arc::new(AtomicU64::new(0));
         let is_stopped = Arc::new(AtomicBool::new(false));
         let waits: Arc<Mutex<AckLatencies>> = Arc::default();
-        let (endpoint, counter, flag, noted) =
-            (endpoint.clone(), Arc::clone(&acknowledged), Arc::clone(&is_stopped), Arc::clone(&waits));
+        let (endpoint, counter, flag, noted) = (
+            endpoint.clone(),
+            Arc::clone(&acknowledged),
+            Arc::clone(&is_stopped),
+            Arc::clone(&waits),
+        );
         let thread = thread::spawn(move || {
             let mut clients = Clients::new()?;
             clients.open_all(1, &endpoint, &target, RELIABLE_JSON)?;
             publish(&mut clients, plan, &counter, &noted, &flag)
         });
-        Ok(Self { acknowledged, waits, is_stopped, thread })
+        Ok(Self {
+            acknowledged,
+            waits,
+            is_stopped,
+            thread,
+        })
     }
 
     /// Publishes that were acknowledged so far.
@@ -96,7 +110,10 @@ impl SteadyLoad {
     /// Returns the latencies of the publishes acknowledged since the last call. Unacknowledged publishes are
     /// included with their age so far, so that a missing ack shows in the figures.
     pub fn take_latencies(&self) -> Vec<Duration> {
-        self.waits.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now())
+        self.waits
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take(Instant::now())
     }
 
     /// Stops the load.
@@ -105,7 +122,9 @@ impl SteadyLoad {
     /// Returns the error that ended the load early, if any.
     pub fn stop(self) -> Result<()> {
         self.is_stopped.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the steady load panicked"))?
+        self.thread
+            .join()
+            .map_err(|_| anyhow!("the steady load panicked"))?
     }
 }
 
@@ -124,30 +143,51 @@ fn publish(
         // A slightly late timer is not the server's fault. A delay of more than a tick means that the server
         // did not read the earlier publishes, so it counts as latency.
         let now = Instant::now();
-        let from = if now.saturating_duration_since(due) > TICK { due } else { now };
+        let from = if now.saturating_duration_since(due) > TICK {
+            due
+        } else {
+            now
+        };
         for _ in 0..plan.rate / 100 {
-            let stamp = Stamp { publisher: 0, number };
+            let stamp = Stamp {
+                publisher: 0,
+                number,
+            };
             message::write_publish(number + 1, stamp, plan.payload_bytes, &mut text);
             frame::push_client_frame(Opcode::Text, &text, &mut frames);
             number += 1;
-            waits.lock().unwrap_or_else(PoisonError::into_inner).sent(from);
+            waits
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .sent(from);
         }
         clients.send(0, &frames)?;
         due += TICK;
         loop {
-            clients.poll(due.saturating_duration_since(Instant::now()), |_, message| {
-                let Downstream::Ack { ack_id } = message else { bail!("the publisher got {message:?}") };
-                let before = acknowledged.swap(ack_id, Ordering::Relaxed);
-                ensure!(ack_id == before + 1, "ack {ack_id} after {before}");
-                progress = Instant::now();
-                waits.lock().unwrap_or_else(PoisonError::into_inner).acknowledged(progress);
-                Ok(())
-            })?;
+            clients.poll(
+                due.saturating_duration_since(Instant::now()),
+                |_, message| {
+                    let Downstream::Ack { ack_id } = message else {
+                        bail!("the publisher got {message:?}")
+                    };
+                    let before = acknowledged.swap(ack_id, Ordering::Relaxed);
+                    ensure!(ack_id == before + 1, "ack {ack_id} after {before}");
+                    progress = Instant::now();
+                    waits
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .acknowledged(progress);
+                    Ok(())
+                },
+            )?;
             if Instant::now() >= due {
                 break;
             }
         }
-        ensure!(progress.elapsed() < STALL_TIMEOUT, "no publish was acknowledged for {STALL_TIMEOUT:?}");
+        ensure!(
+            progress.elapsed() < STALL_TIMEOUT,
+            "no publish was acknowledged for {STALL_TIMEOUT:?}"
+        );
     }
     Ok(())
 }

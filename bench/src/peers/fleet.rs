@@ -53,11 +53,20 @@ impl Fleet {
     ///
     /// # Errors
     /// Fails if file descriptors run out.
-    pub fn new(server: Server, endpoint: &Endpoint, shape: Shape, tls: Option<Connector>) -> Result<Self> {
+    pub fn new(
+        server: Server,
+        endpoint: &Endpoint,
+        shape: Shape,
+        tls: Option<Connector>,
+    ) -> Result<Self> {
         let groups = usize::from(shape.groups);
-        let subscribers = (0..groups * shape.group_size).map(|index| (index / shape.group_size, true));
+        let subscribers =
+            (0..groups * shape.group_size).map(|index| (index / shape.group_size, true));
         let roles = subscribers.chain((0..groups).map(|group| (group, false)));
-        let roles = roles.map(|(group, is_subscriber)| Role { group: format!("g{group}"), is_subscriber });
+        let roles = roles.map(|(group, is_subscriber)| Role {
+            group: format!("g{group}"),
+            is_subscriber,
+        });
         let adapters: Vec<_> = roles
             .enumerate()
             .map(|(index, role)| server.adapter(endpoint, role, index))
@@ -104,7 +113,9 @@ impl Fleet {
                 (fleet.connecting + 1).saturating_sub(HANDSHAKES_IN_FLIGHT_MAX) as u64
             })?;
             let adapter = &self.adapters[index];
-            let key = self.sockets.open(&self.endpoint, &adapter.target(), adapter.subprotocol())?;
+            let key =
+                self.sockets
+                    .open(&self.endpoint, &adapter.target(), adapter.subprotocol())?;
             (self.keys[index], self.owners[key]) = (Some(key), index);
             self.connecting += 1;
         }
@@ -152,7 +163,10 @@ impl Fleet {
     pub fn run_until(&mut self, deadline: Instant) -> Result<()> {
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             // Poll timeouts are rounded up to milliseconds, so busy-poll during the last one.
-            self.poll(left.saturating_sub(Duration::from_millis(1)).min(POLL_TIMEOUT))?;
+            self.poll(
+                left.saturating_sub(Duration::from_millis(1))
+                    .min(POLL_TIMEOUT),
+            )?;
         }
         Ok(())
     }
@@ -164,7 +178,10 @@ impl Fleet {
             if missing(self) < left {
                 (left, progress) = (missing(self), Instant::now());
             }
-            ensure!(progress.elapsed() < STALL_TIMEOUT, "{left} {what} are missing after {STALL_TIMEOUT:?}");
+            ensure!(
+                progress.elapsed() < STALL_TIMEOUT,
+                "{left} {what} are missing after {STALL_TIMEOUT:?}"
+            );
         }
         Ok(())
     }
@@ -177,7 +194,11 @@ impl Fleet {
             match incoming {
                 Incoming::Upgrade => self.adapters[index].on_open(&mut out),
                 Incoming::Message(message) => {
-                    self.received_bytes += if index < subscribers { message.len() as u64 } else { 0 };
+                    self.received_bytes += if index < subscribers {
+                        message.len() as u64
+                    } else {
+                        0
+                    };
                     self.adapters[index].on_message(std::str::from_utf8(message)?, &mut out)?;
                 }
             }
@@ -198,7 +219,9 @@ impl Fleet {
             }
             Ok(())
         })?;
-        replies.iter().try_for_each(|(index, frames)| self.send(*index, frames))?;
+        replies
+            .iter()
+            .try_for_each(|(index, frames)| self.send(*index, frames))?;
         self.run_timers()
     }
 

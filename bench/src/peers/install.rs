@@ -31,21 +31,30 @@ pub fn centrifugo(directory: &Path) -> Result<PathBuf> {
 /// Installs the version of nats-server that the tests use with pip, and returns its path.
 pub fn nats(directory: &Path) -> Result<PathBuf> {
     let environment = directory.join("nats");
-    let (mut venv, mut pip) = (Command::new("python3"), Command::new(environment.join("bin/python")));
+    let (mut venv, mut pip) = (
+        Command::new("python3"),
+        Command::new(environment.join("bin/python")),
+    );
     venv.args(["-m", "venv"]).arg(&environment);
-    pip.args(["-m", "pip", "install", "--quiet"]).args(NATS.lines());
+    pip.args(["-m", "pip", "install", "--quiet"])
+        .args(NATS.lines());
     install_once(directory, "nats", NATS, &mut [&mut venv, &mut pip])?;
     Ok(environment.join("bin/nats-server"))
 }
 
 /// Installs Bun, Socket.IO and the scripts in `bench/peers` with npm, and returns the path of Bun.
 pub fn npm_packages(directory: &Path) -> Result<PathBuf> {
-    NPM_FILES.iter().try_for_each(|(name, text)| fs::write(directory.join(name), text))?;
+    NPM_FILES
+        .iter()
+        .try_for_each(|(name, text)| fs::write(directory.join(name), text))?;
     let mut npm = Command::new("npm");
-    npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(directory);
+    npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+        .current_dir(directory);
     install_once(directory, "npm", NPM_LOCK, &mut [&mut npm])?;
     let architecture = std::env::consts::ARCH.replace("x86_64", "x64");
-    Ok(directory.join(format!("node_modules/@oven/bun-linux-{architecture}/bin/bun")))
+    Ok(directory.join(format!(
+        "node_modules/@oven/bun-linux-{architecture}/bin/bun"
+    )))
 }
 
 /// Returns the version of Centrifugo. A binary built by `go install` does not report it.
@@ -58,18 +67,31 @@ pub fn centrifugo_version() -> &'static str {
 /// # Errors
 /// Fails if the command fails.
 pub fn output_of(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {:?}", command.get_program()))?;
-    ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {:?}", command.get_program()))?;
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
 /// Runs `commands`, unless they have succeeded before with the same `pin` (a version or a lock file).
-fn install_once(directory: &Path, name: &str, pin: &str, commands: &mut [&mut Command]) -> Result<()> {
+fn install_once(
+    directory: &Path,
+    name: &str,
+    pin: &str,
+    commands: &mut [&mut Command],
+) -> Result<()> {
     let record = directory.join(format!("{name}.installed"));
     if fs::read_to_string(&record).is_ok_and(|installed| installed == pin) {
         return Ok(());
     }
     writeln!(io::stderr(), "installing {name} in {}", directory.display())?;
-    commands.iter_mut().try_for_each(|command| output_of(command).map(drop))?;
+    commands
+        .iter_mut()
+        .try_for_each(|command| output_of(command).map(drop))?;
     Ok(fs::write(record, pin)?)
 }

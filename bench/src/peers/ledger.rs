@@ -41,7 +41,12 @@ impl Ledger {
     /// Creates a ledger in which nothing is published.
     pub fn new(groups: u16, group_size: usize) -> Self {
         let subscribers = vec![Progress::default(); usize::from(groups) * group_size];
-        Self { group_size, published: vec![0; groups.into()], subscribers, counts: Counts::default() }
+        Self {
+            group_size,
+            published: vec![0; groups.into()],
+            subscribers,
+            counts: Counts::default(),
+        }
     }
 
     /// Records a publish, and returns the stamp for its payload.
@@ -50,7 +55,10 @@ impl Ledger {
         *published += 1;
         self.counts.expected += self.group_size as u64;
         self.counts.lost += self.group_size as u64;
-        Stamp { publisher: group, number: *published - 1 }
+        Stamp {
+            publisher: group,
+            number: *published - 1,
+        }
     }
 
     /// Records a delivery.
@@ -59,8 +67,14 @@ impl Ledger {
     /// Fails if the message was not published to this client's group.
     pub fn deliver(&mut self, subscriber: usize, stamp: Stamp) -> Result<()> {
         let group = subscriber / self.group_size;
-        let is_published = self.published.get(group).is_some_and(|published| stamp.number < *published);
-        ensure!(is_published && group == usize::from(stamp.publisher), "client {subscriber} got {stamp:?}");
+        let is_published = self
+            .published
+            .get(group)
+            .is_some_and(|published| stamp.number < *published);
+        ensure!(
+            is_published && group == usize::from(stamp.publisher),
+            "client {subscriber} got {stamp:?}"
+        );
         let progress = &mut self.subscribers[subscriber];
         if stamp.number >= progress.next {
             progress.skipped.extend(progress.next..stamp.number);
@@ -93,9 +107,22 @@ mod tests {
             ledger.deliver(0, stamp).unwrap();
         }
         for &number in numbers {
-            ledger.deliver(1, Stamp { publisher: 0, number }).unwrap();
+            ledger
+                .deliver(
+                    1,
+                    Stamp {
+                        publisher: 0,
+                        number,
+                    },
+                )
+                .unwrap();
         }
-        let Counts { expected, lost, duplicated, reordered } = ledger.counts();
+        let Counts {
+            expected,
+            lost,
+            duplicated,
+            reordered,
+        } = ledger.counts();
         assert_eq!(expected, 8);
         (lost, duplicated, reordered)
     }
@@ -121,6 +148,17 @@ mod tests {
         let stamps = [ledger.publish(0), ledger.publish(1)];
         assert!(ledger.deliver(1, stamps[0]).is_err(), "another group");
         assert!(ledger.deliver(2, stamps[1]).is_err(), "not a subscriber");
-        assert!(ledger.deliver(0, Stamp { publisher: 0, number: 1 }).is_err(), "not yet published");
+        assert!(
+            ledger
+                .deliver(
+                    0,
+                    Stamp {
+                        publisher: 0,
+                        number: 1
+                    }
+                )
+                .is_err(),
+            "not yet published"
+        );
     }
 }

@@ -42,14 +42,25 @@ const SECTIONS: [(&str, &str, &[Column]); 4] = [
     (
         "Latency, at 200 messages a second to 200 subscribers",
         "latency",
-        &[("p50, ms", Scenario::Latency, Figure::P50Ms), ("p99, ms", Scenario::Latency, Figure::P99Ms)],
+        &[
+            ("p50, ms", Scenario::Latency, Figure::P50Ms),
+            ("p99, ms", Scenario::Latency, Figure::P99Ms),
+        ],
     ),
     (
         "Connections",
         "connections",
         &[
-            ("Memory per connection, KiB", Scenario::Memory, Figure::ConnectionKib),
-            ("Resume of 1,000 subscribers, ms", Scenario::Resume, Figure::ResumeMs),
+            (
+                "Memory per connection, KiB",
+                Scenario::Memory,
+                Figure::ConnectionKib,
+            ),
+            (
+                "Resume of 1,000 subscribers, ms",
+                Scenario::Resume,
+                Figure::ResumeMs,
+            ),
         ],
     ),
 ];
@@ -59,7 +70,11 @@ const README_COLUMNS: [Column; 5] = [
     ("In bursts of 64, µs", Scenario::Burst64, Figure::CpuUs),
     ("One to one, µs", Scenario::Pairs, Figure::CpuUs),
     ("Latency p50, ms", Scenario::Latency, Figure::P50Ms),
-    ("KiB per connection", Scenario::Memory, Figure::ConnectionKib),
+    (
+        "KiB per connection",
+        Scenario::Memory,
+        Figure::ConnectionKib,
+    ),
 ];
 
 /// Writes the tables of `README.md` and `docs/benchmarks.md`, the plots and the raw results below `repository`.
@@ -68,19 +83,34 @@ const README_COLUMNS: [Column; 5] = [
 /// Fails if a file can't be written, or a page lacks its markers.
 pub fn write(results: &Results, repository: &Path) -> Result<()> {
     replace_section(&repository.join("README.md"), NAME, &readme(results))?;
-    replace_section(&repository.join("docs/benchmarks.md"), NAME, &markdown(results))?;
+    replace_section(
+        &repository.join("docs/benchmarks.md"),
+        NAME,
+        &markdown(results),
+    )?;
     let directory = repository.join("docs").join(NAME);
     fs::create_dir_all(&directory)?;
     for (title, file, columns) in SECTIONS {
-        let charts: Vec<_> = columns.iter().map(|column| chart(results, title, *column)).collect();
+        let charts: Vec<_> = columns
+            .iter()
+            .map(|column| chart(results, title, *column))
+            .collect();
         fs::write(directory.join(format!("{file}.svg")), plot::bars(&charts))?;
     }
-    Ok(fs::write(directory.join("results.json"), serde_json::to_string(results)? + "\n")?)
+    Ok(fs::write(
+        directory.join("results.json"),
+        serde_json::to_string(results)? + "\n",
+    )?)
 }
 
 /// Returns the full comparison.
 pub fn markdown(results: &Results) -> String {
-    let Results { machine, warmup_seconds, measured_seconds, .. } = results;
+    let Results {
+        machine,
+        warmup_seconds,
+        measured_seconds,
+        ..
+    } = results;
     let mut text = format!(
         "{} The machine ran Linux {}, with a load average of {} at the start. CPU time was counted for \
          {measured_seconds} s after a warm-up of {warmup_seconds} s. [Raw results]({NAME}/results.json).\n\n",
@@ -99,8 +129,15 @@ pub fn markdown(results: &Results) -> String {
     ];
     text += &table(results, &headings, |server| {
         let sum = |count: fn(&Counts) -> u64| {
-            let sum: u64 = results.outcomes_of(server).map(|outcome| count(&outcome.counts)).sum();
-            if sum < 100 { sum.to_string() } else { number(sum as f64) }
+            let sum: u64 = results
+                .outcomes_of(server)
+                .map(|outcome| count(&outcome.counts))
+                .sum();
+            if sum < 100 {
+                sum.to_string()
+            } else {
+                number(sum as f64)
+            }
         };
         let bytes = results.summary(Scenario::Burst8, Figure::DeliveryBytes, server);
         vec![
@@ -119,20 +156,32 @@ pub fn markdown(results: &Results) -> String {
              A median ratio can differ from the ratio of two medians. A thin line in a plot shows the range.\n";
     for (title, file, columns) in SECTIONS {
         let headings: Vec<_> = columns.iter().map(|column| column.0).collect();
-        text += &format!("\n### {title}\n\n![Bar charts of the table below]({NAME}/{file}.svg)\n\n");
+        text +=
+            &format!("\n### {title}\n\n![Bar charts of the table below]({NAME}/{file}.svg)\n\n");
         text += &table(results, &headings, |server| {
-            columns.iter().map(|column| cell(results, *column, server)).collect()
+            columns
+                .iter()
+                .map(|column| cell(results, *column, server))
+                .collect()
         });
     }
     text
 }
 
 fn readme(results: &Results) -> String {
-    let headings = [&["Delivery, as configured"], &README_COLUMNS.map(|column| column.0)[..]].concat();
+    let headings = [
+        &["Delivery, as configured"],
+        &README_COLUMNS.map(|column| column.0)[..],
+    ]
+    .concat();
     let beats_a_store = |column: Column, server: Server, own: Summary| {
-        let stores =
-            [Server::OncewireMemory, Server::OncewireDisk].map(|store| value(results, column, store));
-        !server.is_oncewire() && stores.iter().flatten().any(|store| own.median < store.median)
+        let stores = [Server::OncewireMemory, Server::OncewireDisk]
+            .map(|store| value(results, column, store));
+        !server.is_oncewire()
+            && stores
+                .iter()
+                .flatten()
+                .any(|store| own.median < store.median)
     };
     let table = table(results, &headings, |server| {
         let cells = README_COLUMNS.map(|column| match value(results, column, server) {
@@ -140,10 +189,16 @@ fn readme(results: &Results) -> String {
             Ok(value) => number(value.median),
             Err(reason) => reason.to_owned(),
         });
-        let has_faults = results.outcomes_of(server).any(|Outcome { error, counts, .. }| {
-            error.is_some() || counts.lost + counts.duplicated + counts.reordered > 0
-        });
-        let note = if has_faults { " ([faults in this run](docs/benchmarks.md))" } else { "" };
+        let has_faults = results
+            .outcomes_of(server)
+            .any(|Outcome { error, counts, .. }| {
+                error.is_some() || counts.lost + counts.duplicated + counts.reordered > 0
+            });
+        let note = if has_faults {
+            " ([faults in this run](docs/benchmarks.md))"
+        } else {
+            ""
+        };
         [&[format!("{}{note}", server.guarantee())], &cells[..]].concat()
     });
     format!(
@@ -155,9 +210,19 @@ fn readme(results: &Results) -> String {
 }
 
 fn provenance(results: &Results) -> String {
-    let Results { machine, commit, subscribers_max, .. } = results;
-    let rounds =
-        results.outcomes.values().flat_map(|servers| servers.values()).map(Vec::len).max().unwrap_or(0);
+    let Results {
+        machine,
+        commit,
+        subscribers_max,
+        ..
+    } = results;
+    let rounds = results
+        .outcomes
+        .values()
+        .flat_map(|servers| servers.values())
+        .map(Vec::len)
+        .max()
+        .unwrap_or(0);
     let mut text = format!(
         "Medians of {rounds} interleaved rounds at commit `{commit}`, on {} cores ({}).",
         machine.cores, machine.cpu_model
@@ -170,7 +235,11 @@ fn provenance(results: &Results) -> String {
 
 /// Returns a table with a row for each server.
 fn table(results: &Results, headings: &[&str], row: impl Fn(Server) -> Vec<String>) -> String {
-    let mut text = format!("| Server | {} |\n|---|{}\n", headings.join(" | "), "---|".repeat(headings.len()));
+    let mut text = format!(
+        "| Server | {} |\n|---|{}\n",
+        headings.join(" | "),
+        "---|".repeat(headings.len())
+    );
     for server in results.versions.keys() {
         text += &format!("| {} | {} |\n", server.name(), row(*server).join(" | "));
     }
@@ -192,7 +261,11 @@ fn cell(results: &Results, column: Column, server: Server) -> String {
         Err(reason) => return reason.to_owned(),
     };
     if server != REFERENCE {
-        lines.extend(results.ratio(scenario, figure, server).map(|ratio| with_range(ratio, "×")));
+        lines.extend(
+            results
+                .ratio(scenario, figure, server)
+                .map(|ratio| with_range(ratio, "×")),
+        );
     }
     if beats_oncewire(results, column, server) {
         lines.push("**Oncewire loses**".to_owned());
@@ -208,23 +281,37 @@ fn cell(results: &Results, column: Column, server: Server) -> String {
 fn chart(results: &Results, title: &str, column: Column) -> BarChart {
     let bars = results.versions.keys().map(|&server| Bar {
         label: server.name().to_owned(),
-        value: value(results, column, server).map(Into::into).map_err(str::to_owned),
+        value: value(results, column, server)
+            .map(Into::into)
+            .map_err(str::to_owned),
         is_highlighted: server.is_oncewire(),
     });
-    BarChart { title: format!("{title}: {}", column.0), bars: bars.collect() }
+    BarChart {
+        title: format!("{title}: {}", column.0),
+        bars: bars.collect(),
+    }
 }
 
 /// Returns a server's figure, or the reason why it has none.
-fn value(results: &Results, (_, scenario, figure): Column, server: Server) -> Result<Summary, &'static str> {
-    results.summary(scenario, figure, server).ok_or(match results.rounds(scenario, server) {
-        _ if !scenario.suits(server) => "can't resume",
-        [] => "not measured",
-        _ => "failed",
-    })
+fn value(
+    results: &Results,
+    (_, scenario, figure): Column,
+    server: Server,
+) -> Result<Summary, &'static str> {
+    results
+        .summary(scenario, figure, server)
+        .ok_or(match results.rounds(scenario, server) {
+            _ if !scenario.suits(server) => "can't resume",
+            [] => "not measured",
+            _ => "failed",
+        })
 }
 
 fn beats_oncewire(results: &Results, (_, scenario, figure): Column, server: Server) -> bool {
-    !server.is_oncewire() && results.ratio(scenario, figure, server).is_some_and(|ratio| ratio.median < 1.0)
+    !server.is_oncewire()
+        && results
+            .ratio(scenario, figure, server)
+            .is_some_and(|ratio| ratio.median < 1.0)
 }
 
 #[cfg(test)]
@@ -235,7 +322,8 @@ mod tests {
     use crate::process::ScratchDirectory;
 
     fn results() -> Results {
-        let counts = |lost: u64| json!({ "expected": 1000, "lost": lost, "duplicated": 0, "reordered": 0 });
+        let counts =
+            |lost: u64| json!({ "expected": 1000, "lost": lost, "duplicated": 0, "reordered": 0 });
         let round = |cpu: f64| json!({ "figures": { "cpu_us": cpu }, "counts": counts(0) });
         let failed = json!({ "figures": {}, "counts": counts(7), "error": "stalled" });
         let results = json!({
@@ -273,12 +361,22 @@ mod tests {
         fs::create_dir_all(scratch.path().join("docs")).unwrap();
         let original = include_str!("../../../README.md");
         fs::write(scratch.path().join("README.md"), original).unwrap();
-        fs::write(scratch.path().join("docs/benchmarks.md"), include_str!("../../../docs/benchmarks.md"))
-            .unwrap();
+        fs::write(
+            scratch.path().join("docs/benchmarks.md"),
+            include_str!("../../../docs/benchmarks.md"),
+        )
+        .unwrap();
         write(&results(), scratch.path()).unwrap();
         let written = fs::read_to_string(scratch.path().join("README.md")).unwrap();
-        assert!(written.contains("| uWebSockets, bare | at most once, no resume | **2.00** |"), "{written}");
-        assert_eq!(written.matches("faults in this run").count(), 2, "{written}");
+        assert!(
+            written.contains("| uWebSockets, bare | at most once, no resume | **2.00** |"),
+            "{written}"
+        );
+        assert_eq!(
+            written.matches("faults in this run").count(),
+            2,
+            "{written}"
+        );
         assert!(written.starts_with(original.split_once("<!-- peers: begin -->").unwrap().0));
         assert!(written.ends_with(original.split_once("<!-- peers: end -->").unwrap().1));
     }

@@ -55,30 +55,38 @@ pub struct Results {
 impl Results {
     /// Returns the outcome of each round, or nothing if the scenario was not run on this server.
     pub fn rounds(&self, scenario: Scenario, server: Server) -> &[Outcome] {
-        self.outcomes.get(&scenario).and_then(|servers| servers.get(&server)).map_or(&[], Vec::as_slice)
+        self.outcomes
+            .get(&scenario)
+            .and_then(|servers| servers.get(&server))
+            .map_or(&[], Vec::as_slice)
     }
 
     /// Summarizes a figure over the rounds that did not fail.
     pub fn summary(&self, scenario: Scenario, figure: Figure, server: Server) -> Option<Summary> {
         Summary::of(
-            self.rounds(scenario, server).iter().filter_map(|round| round.figures.get(&figure).copied()),
+            self.rounds(scenario, server)
+                .iter()
+                .filter_map(|round| round.figures.get(&figure).copied()),
         )
         .ok()
     }
 
     /// Summarizes a figure divided by that of [`REFERENCE`] in the same round.
     pub fn ratio(&self, scenario: Scenario, figure: Figure, server: Server) -> Option<Summary> {
-        let rounds = self.rounds(scenario, server).iter().zip(self.rounds(scenario, REFERENCE));
-        Summary::of(
-            rounds.filter_map(|(own, reference)| {
-                Some(own.figures.get(&figure)? / reference.figures.get(&figure)?)
-            }),
-        )
+        let rounds = self
+            .rounds(scenario, server)
+            .iter()
+            .zip(self.rounds(scenario, REFERENCE));
+        Summary::of(rounds.filter_map(|(own, reference)| {
+            Some(own.figures.get(&figure)? / reference.figures.get(&figure)?)
+        }))
         .ok()
     }
 
     /// Returns all outcomes of a server.
     pub fn outcomes_of(&self, server: Server) -> impl Iterator<Item = &Outcome> {
-        self.outcomes.keys().flat_map(move |scenario| self.rounds(*scenario, server))
+        self.outcomes
+            .keys()
+            .flat_map(move |scenario| self.rounds(*scenario, server))
     }
 }

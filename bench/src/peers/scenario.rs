@@ -24,7 +24,9 @@ const LIVE_MESSAGES: usize = 10;
 const DUPLICATE_WAIT: Duration = Duration::from_millis(50);
 
 /// A load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scenario {
     /// Fan-out to 1,000 subscribers, one message at a time.
@@ -85,13 +87,22 @@ impl Scenario {
             _ => (1, 1_000),
         };
         let payload_bytes = if self == Self::Large { 2048 } else { 128 };
-        Shape { groups, group_size: group_size.min(subscribers_max), payload_bytes }
+        Shape {
+            groups,
+            group_size: group_size.min(subscribers_max),
+            payload_bytes,
+        }
     }
 
     fn measure(self, installed: &Installed, plan: Plan, outcome: &mut Outcome) -> Result<()> {
         let running = installed.start(plan.server_core, self == Self::Tls)?;
         let (subject, shape) = (&running.subject, self.shape(plan.subscribers_max));
-        let mut fleet = Fleet::new(installed.server, &subject.endpoint, shape, running.tls.clone())?;
+        let mut fleet = Fleet::new(
+            installed.server,
+            &subject.endpoint,
+            shape,
+            running.tls.clone(),
+        )?;
         let subscribers = fleet.subscribers();
         fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
         fleet.settle()?;
@@ -122,7 +133,12 @@ fn subscribe(fleet: &mut Fleet) -> Result<()> {
 }
 
 /// Measures CPU time per delivery. Each burst is sent once the previous one is delivered and acknowledged.
-fn cpu(fleet: &mut Fleet, subject: &Subject, window: Window, burst: u32) -> Result<Vec<(Figure, f64)>> {
+fn cpu(
+    fleet: &mut Fleet,
+    subject: &Subject,
+    window: Window,
+    burst: u32,
+) -> Result<Vec<(Figure, f64)>> {
     subscribe(fleet)?;
     let (bytes_before, deliveries_before) = (fleet.received_bytes, fleet.counts().expected);
     let mut meter = Meter::new(subject, window);
@@ -148,7 +164,10 @@ fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
     // `subscribe` has sent message 0, so the schedule starts with message 1.
     let due = |number: u64| start + PUBLISH_INTERVAL * number as u32;
     // The window is doubled, because the 99th percentile needs a few hundred messages.
-    let (measured_from, end) = (start + window.warmup, start + window.warmup + 2 * window.measured);
+    let (measured_from, end) = (
+        start + window.warmup,
+        start + window.warmup + 2 * window.measured,
+    );
     for time in (1..).map(due).take_while(|time| *time <= end) {
         fleet.run_until(time)?;
         fleet.publish(1)?;
@@ -156,8 +175,15 @@ fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
     fleet.settle()?;
     let arrivals = fleet.arrivals.take().unwrap_or_default().into_iter();
     let measured = arrivals.filter(|(number, _)| due(*number) > measured_from);
-    let latency = Latency::of(measured.map(|(number, arrived_at)| arrived_at - due(number)).collect())?;
-    Ok(vec![(Figure::P50Ms, latency.median_ms), (Figure::P99Ms, latency.p99_ms)])
+    let latency = Latency::of(
+        measured
+            .map(|(number, arrived_at)| arrived_at - due(number))
+            .collect(),
+    )?;
+    Ok(vec![
+        (Figure::P50Ms, latency.median_ms),
+        (Figure::P99Ms, latency.p99_ms),
+    ])
 }
 
 fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
@@ -166,7 +192,10 @@ fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
     // Let every client's one-second timer fire, so that Oncewire's subscribers acknowledge their message.
     fleet.run_until(Instant::now() + Duration::from_millis(1100))?;
     let growth = resident_bytes(subject.pid)?.saturating_sub(before);
-    Ok(vec![(Figure::ConnectionKib, growth as f64 / 1024.0 / fleet.subscribers() as f64)])
+    Ok(vec![(
+        Figure::ConnectionKib,
+        growth as f64 / 1024.0 / fleet.subscribers() as f64,
+    )])
 }
 
 /// Measures the time from the first reconnect until every subscriber has every message.
@@ -179,9 +208,14 @@ fn resume(fleet: &mut Fleet) -> Result<Vec<(Figure, f64)>> {
     fleet.wait_for_acks()?;
     let (subscribers, start) = (fleet.subscribers(), Instant::now());
     for part in 0..LIVE_MESSAGES {
-        fleet.connect(subscribers * part / LIVE_MESSAGES..subscribers * (part + 1) / LIVE_MESSAGES)?;
+        fleet.connect(
+            subscribers * part / LIVE_MESSAGES..subscribers * (part + 1) / LIVE_MESSAGES,
+        )?;
         fleet.publish(1)?;
     }
     fleet.settle()?;
-    Ok(vec![(Figure::ResumeMs, start.elapsed().as_secs_f64() * 1e3)])
+    Ok(vec![(
+        Figure::ResumeMs,
+        start.elapsed().as_secs_f64() * 1e3,
+    )])
 }

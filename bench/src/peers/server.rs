@@ -29,7 +29,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const HISTORY_MESSAGES: u32 = 300;
 
 /// A server under comparison: a program in one configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Server {
     OncewireMemory,
@@ -82,7 +84,9 @@ impl Server {
         match self {
             Self::OncewireMemory => "exactly once, until a restart",
             Self::OncewireDisk => "exactly once, survives a power failure",
-            Self::UwebsocketsBare | Self::UwebsocketsSameBytes | Self::NatsCore => "at most once, no resume",
+            Self::UwebsocketsBare | Self::UwebsocketsSameBytes | Self::NatsCore => {
+                "at most once, no resume"
+            }
             Self::Centrifugo | Self::SocketIo => {
                 "resumes from a history in memory; a retried publish repeats"
             }
@@ -97,7 +101,10 @@ impl Server {
 
     /// Returns true if a client can get the messages that it missed while it had no socket.
     pub fn can_resume(self) -> bool {
-        !matches!(self, Self::UwebsocketsBare | Self::UwebsocketsSameBytes | Self::NatsCore)
+        !matches!(
+            self,
+            Self::UwebsocketsBare | Self::UwebsocketsSameBytes | Self::NatsCore
+        )
     }
 
     /// Creates a client. No two clients may have the same `id`.
@@ -107,10 +114,18 @@ impl Server {
     pub fn adapter(self, endpoint: &Endpoint, role: Role, id: usize) -> Result<Box<dyn Adapter>> {
         Ok(match self {
             Self::OncewireMemory | Self::OncewireDisk => Box::new(Oncewire::new(endpoint, role)?),
-            Self::UwebsocketsBare => Box::new(UWebSockets { role, has_envelope: false }),
-            Self::UwebsocketsSameBytes => Box::new(UWebSockets { role, has_envelope: true }),
+            Self::UwebsocketsBare => Box::new(UWebSockets {
+                role,
+                has_envelope: false,
+            }),
+            Self::UwebsocketsSameBytes => Box::new(UWebSockets {
+                role,
+                has_envelope: true,
+            }),
             Self::Centrifugo => Box::new(Centrifugo::new(endpoint, role)?),
-            Self::NatsCore | Self::Jetstream => Box::new(Nats::new(role, self == Self::Jetstream, id)),
+            Self::NatsCore | Self::Jetstream => {
+                Box::new(Nats::new(role, self == Self::Jetstream, id))
+            }
             Self::SocketIo => Box::new(SocketIo::new(role)),
         })
     }
@@ -132,20 +147,35 @@ impl Server {
                 let bun = install::npm_packages(directory)?;
                 (format!("Bun {}", version_of(&bun)?), bun)
             }
-            Self::Centrifugo => (install::centrifugo_version().to_owned(), install::centrifugo(directory)?),
+            Self::Centrifugo => (
+                install::centrifugo_version().to_owned(),
+                install::centrifugo(directory)?,
+            ),
             Self::NatsCore | Self::Jetstream => {
                 let nats = install::nats(directory)?;
                 (version_of(&nats)?.replace(": v", " "), nats)
             }
             Self::SocketIo => {
                 install::npm_packages(directory)?;
-                let script =
-                    "`${require('socket.io/package.json').version} on Node.js ${process.versions.node}`";
-                (output_of(Command::new("node").args(["-p", script]).current_dir(directory))?, "node".into())
+                let script = "`${require('socket.io/package.json').version} on Node.js ${process.versions.node}`";
+                (
+                    output_of(
+                        Command::new("node")
+                            .args(["-p", script])
+                            .current_dir(directory),
+                    )?,
+                    "node".into(),
+                )
             }
         };
         let arguments = gateway.gateway_arguments.clone();
-        Ok(Installed { server: self, version, program, arguments, directory: directory.to_owned() })
+        Ok(Installed {
+            server: self,
+            version,
+            program,
+            arguments,
+            directory: directory.to_owned(),
+        })
     }
 }
 
@@ -157,7 +187,9 @@ impl Installed {
     pub fn start(&self, core: usize, uses_tls: bool) -> Result<Running> {
         let scratch = ScratchDirectory::for_run(&self.directory, "peers");
         fs::create_dir_all(scratch.path())?;
-        let identity = uses_tls.then(|| Identity::create(scratch.path())).transpose()?;
+        let identity = uses_tls
+            .then(|| Identity::create(scratch.path()))
+            .transpose()?;
         let ports = [Port::free()?, Port::free()?];
         let (address, nats_address) = (ports[0].address, ports[1].address);
         let mut command = self.command(address, nats_address, scratch.path(), identity.as_ref())?;
@@ -170,7 +202,10 @@ impl Installed {
         let listens = |address| TcpStream::connect(address).is_ok();
         while !listens(address) || (self.server == Server::Jetstream && !listens(nats_address)) {
             if process.child().try_wait()?.is_some() || started_at.elapsed() > START_TIMEOUT {
-                bail!("the server did not start: {}", fs::read_to_string(log_file)?);
+                bail!(
+                    "the server did not start: {}",
+                    fs::read_to_string(log_file)?
+                );
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -179,7 +214,10 @@ impl Installed {
         }
         let endpoint = format!("Endpoint=http://{address};AccessKey={ACCESS_KEY};").parse()?;
         Ok(Running {
-            subject: Subject { endpoint, pid: process.child().id() },
+            subject: Subject {
+                endpoint,
+                pid: process.child().id(),
+            },
             tls: identity.map(|identity| identity.connector),
             _process: process,
             _ports: ports,
@@ -199,23 +237,51 @@ impl Installed {
         let tls_files = tls.iter().flat_map(|tls| [&tls.certificate, &tls.key]);
         match self.server {
             Server::OncewireMemory | Server::OncewireDisk => {
-                let store = if self.server == Server::OncewireDisk { "disk" } else { "memory" };
-                command.args(["serve", "--log=error", "--access-key", ACCESS_KEY, "--store", store]);
-                command.arg("--data-dir").arg(scratch.join("data")).args(&self.arguments);
+                let store = if self.server == Server::OncewireDisk {
+                    "disk"
+                } else {
+                    "memory"
+                };
+                command.args([
+                    "serve",
+                    "--log=error",
+                    "--access-key",
+                    ACCESS_KEY,
+                    "--store",
+                    store,
+                ]);
+                command
+                    .arg("--data-dir")
+                    .arg(scratch.join("data"))
+                    .args(&self.arguments);
                 match tls {
                     Some(tls) => {
-                        command.arg("--tls-cert").arg(&tls.certificate).arg("--tls-key").arg(&tls.key);
+                        command
+                            .arg("--tls-cert")
+                            .arg(&tls.certificate)
+                            .arg("--tls-key")
+                            .arg(&tls.key);
                         command.arg(format!("--tls-listen={address}"))
                     }
                     None => command.arg(format!("--listen={address}")),
                 };
             }
             Server::UwebsocketsBare | Server::UwebsocketsSameBytes => {
-                let ack = if self.server == Server::UwebsocketsBare { "" } else { ACK };
-                command.arg(self.directory.join("uwebsockets.js")).args([&port, ack]).args(tls_files);
+                let ack = if self.server == Server::UwebsocketsBare {
+                    ""
+                } else {
+                    ACK
+                };
+                command
+                    .arg(self.directory.join("uwebsockets.js"))
+                    .args([&port, ack])
+                    .args(tls_files);
             }
             Server::SocketIo => {
-                command.arg(self.directory.join("socket-io.js")).arg(port).args(tls_files);
+                command
+                    .arg(self.directory.join("socket-io.js"))
+                    .arg(port)
+                    .args(tls_files);
             }
             Server::Centrifugo => {
                 fs::write(&config_file, centrifugo_config(address, tls).to_string())?;
@@ -239,7 +305,8 @@ impl Installed {
 }
 
 fn centrifugo_config(address: SocketAddr, tls: Option<&Identity>) -> serde_json::Value {
-    let tls = tls.map(|tls| json!({ "enabled": true, "cert_pem": tls.certificate, "key_pem": tls.key }));
+    let tls =
+        tls.map(|tls| json!({ "enabled": true, "cert_pem": tls.certificate, "key_pem": tls.key }));
     json!({
         "http_server": { "address": address.ip(), "port": address.port(), "tls": tls.unwrap_or(json!({})) },
         "log": { "level": "error" },
@@ -259,7 +326,13 @@ fn create_stream(address: SocketAddr) -> Result<()> {
         "max_consumers": 100_000,
     });
     let mut client = Client::connect(address, START_TIMEOUT)?;
-    let reply = client.request(&format!("$JS.API.STREAM.CREATE.{STREAM}"), config.to_string().as_bytes())?;
-    ensure!(reply.get("error").is_none(), "cannot create the stream: {reply}");
+    let reply = client.request(
+        &format!("$JS.API.STREAM.CREATE.{STREAM}"),
+        config.to_string().as_bytes(),
+    )?;
+    ensure!(
+        reply.get("error").is_none(),
+        "cannot create the stream: {reply}"
+    );
     Ok(())
 }

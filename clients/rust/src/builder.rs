@@ -24,7 +24,9 @@ impl Client {
     /// [`Client::builder_with`].
     pub fn builder(url: impl Into<String>) -> Builder {
         let url = url.into();
-        Self::builder_with(move || std::future::ready(Ok::<_, std::convert::Infallible>(url.clone())))
+        Self::builder_with(move || {
+            std::future::ready(Ok::<_, std::convert::Infallible>(url.clone()))
+        })
     }
 
     /// Like [`Client::builder`], but calls `get_url` before each attempt to connect. If `get_url` fails and
@@ -193,17 +195,35 @@ impl Builder {
     /// # Errors
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
     pub async fn connect(self) -> Result<Client, Error> {
-        let Self { get_url, mut settings, store, watermark, uses_watermark, tls, on_event, on_frame } = self;
+        let Self {
+            get_url,
+            mut settings,
+            store,
+            watermark,
+            uses_watermark,
+            tls,
+            on_event,
+            on_frame,
+        } = self;
         if uses_watermark && settings.acknowledge != Acknowledge::Processed {
             // With `Acknowledge::Received`, a message would be acknowledged before the application has saved
             // the message's effect and watermark.
-            return Err(Error::invalid("watermark", "it needs Acknowledge::Processed"));
+            return Err(Error::invalid(
+                "watermark",
+                "it needs Acknowledge::Processed",
+            ));
         }
         if !(1..=OUTSTANDING_MAX).contains(&settings.max_outstanding) {
-            return Err(Error::invalid("max_outstanding", format!("it must be 1 to {OUTSTANDING_MAX}")));
+            return Err(Error::invalid(
+                "max_outstanding",
+                format!("it must be 1 to {OUTSTANDING_MAX}"),
+            ));
         }
         if settings.response_timeout.as_millis() == 0 {
-            return Err(Error::invalid("response_timeout", "it must be at least 1 ms"));
+            return Err(Error::invalid(
+                "response_timeout",
+                "it must be at least 1 ms",
+            ));
         }
         let store = store.map(StoreWriter::new);
         let mut snapshot = match &store {
@@ -216,7 +236,8 @@ impl Builder {
         if let Some((recovery, watermark)) = snapshot.session.recovery.as_ref().zip(watermark)
             && recovery.connection_id == watermark.connection_id
         {
-            snapshot.session.acknowledged = snapshot.session.acknowledged.max(watermark.sequence_id);
+            snapshot.session.acknowledged =
+                snapshot.session.acknowledged.max(watermark.sequence_id);
         }
 
         let (command_sender, commands) = mpsc::unbounded_channel();
@@ -226,11 +247,26 @@ impl Builder {
         let handle = Handle::new(settings.clone(), command_sender, Arc::clone(&stop_reason));
         let restored_state = snapshot.state.clone();
         let dialer = Dialer::new(get_url, tls, settings.protocol);
-        let setup =
-            Setup { settings, dialer, store, commands, messages, stop_reason, ready, on_event, on_frame };
-        let capacity_for = |request: &_| handle.try_capacity(handle.check(request).unwrap_or_default()).ok();
+        let setup = Setup {
+            settings,
+            dialer,
+            store,
+            commands,
+            messages,
+            stop_reason,
+            ready,
+            on_event,
+            on_frame,
+        };
+        let capacity_for = |request: &_| {
+            handle
+                .try_capacity(handle.check(request).unwrap_or_default())
+                .ok()
+        };
         tokio::spawn(Driver::new(setup, snapshot, capacity_for).run());
-        let is_resumed = is_resumed.await.unwrap_or_else(|_| Err(handle.stop_error()))?;
+        let is_resumed = is_resumed
+            .await
+            .unwrap_or_else(|_| Err(handle.stop_error()))?;
         Ok(Client {
             handle: Arc::new(handle),
             inbox: Arc::new(Mutex::new(inbox)),
@@ -242,6 +278,8 @@ impl Builder {
 
 impl std::fmt::Debug for Builder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Builder").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("Builder")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
     }
 }

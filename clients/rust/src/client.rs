@@ -60,8 +60,12 @@ impl Client {
     /// Fails if `group` is not a valid group name. Fails with the name `Forbidden` if the session lacks the
     /// permission to join or leave the group.
     pub async fn join(&self, group: &str) -> Result<Ack, Error> {
-        self.request(Upstream::JoinGroup { group: group_name(group)?, ack_id: UNASSIGNED, rewind: None })
-            .await
+        self.request(Upstream::JoinGroup {
+            group: group_name(group)?,
+            ack_id: UNASSIGNED,
+            rewind: None,
+        })
+        .await
     }
 
     /// Joins a group that keeps history, and first gets earlier messages: the newest ones (`"20"`), those of
@@ -74,7 +78,12 @@ impl Client {
     /// session has then not joined.
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
         let (group, rewind) = (group_name(group)?, Some(rewind.into()));
-        self.request(Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind }).await
+        self.request(Upstream::JoinGroup {
+            group,
+            ack_id: UNASSIGNED,
+            rewind,
+        })
+        .await
     }
 
     /// Leaves a group.
@@ -82,7 +91,11 @@ impl Client {
     /// # Errors
     /// Fails as [`Client::join`] does.
     pub async fn leave(&self, group: &str) -> Result<Ack, Error> {
-        self.request(Upstream::LeaveGroup { group: group_name(group)?, ack_id: UNASSIGNED }).await
+        self.request(Upstream::LeaveGroup {
+            group: group_name(group)?,
+            ack_id: UNASSIGNED,
+        })
+        .await
     }
 
     /// Publishes a message, and waits until the gateway has stored it.
@@ -104,9 +117,15 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the content is invalid or too large.
-    pub async fn enqueue(&self, group: &str, content: impl Into<Content>) -> Result<PendingAck, Error> {
+    pub async fn enqueue(
+        &self,
+        group: &str,
+        content: impl Into<Content>,
+    ) -> Result<PendingAck, Error> {
         let (request, state) = self.publish_request(group, content.into())?;
-        self.handle.enqueue(request, AckIdSource::Counter, state).await
+        self.handle
+            .enqueue(request, AckIdSource::Counter, state)
+            .await
     }
 
     /// Like [`Client::enqueue`], but fails instead of waiting.
@@ -114,10 +133,16 @@ impl Client {
     /// # Errors
     /// Fails if the content is invalid or too large, and with [`Error::OutstandingLimit`] if the request does
     /// not fit within the limits on outstanding requests and bytes.
-    pub fn try_publish(&self, group: &str, content: impl Into<Content>) -> Result<PendingAck, Error> {
+    pub fn try_publish(
+        &self,
+        group: &str,
+        content: impl Into<Content>,
+    ) -> Result<PendingAck, Error> {
         let (request, state) = self.publish_request(group, content.into())?;
         let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
-        Ok(self.handle.submit(request, AckIdSource::Counter, state, Some(capacity)))
+        Ok(self
+            .handle
+            .submit(request, AckIdSource::Counter, state, Some(capacity)))
     }
 
     /// Sends an event to the hub's event handler, and waits until it is handled. The handler's response, if
@@ -130,8 +155,16 @@ impl Client {
         let mut content = content.into();
         let state = content.state.take();
         let (event, payload, metadata) = self.event_parts(event, content)?;
-        let request = Upstream::Event { event, payload, metadata, ack_id: UNASSIGNED };
-        self.handle.enqueue(request, AckIdSource::Counter, state).await?.await
+        let request = Upstream::Event {
+            event,
+            payload,
+            metadata,
+            ack_id: UNASSIGNED,
+        };
+        self.handle
+            .enqueue(request, AckIdSource::Counter, state)
+            .await?
+            .await
     }
 
     /// Calls the hub's event handler and returns its response. Dropping the future asks the gateway to cancel
@@ -146,21 +179,44 @@ impl Client {
     /// Fails as [`Client::publish`] does, but is not retried. If it fails with the name
     /// `InternalServerError`, the handler may have been called. If it fails with `NotKept`, the handler was
     /// called, but the gateway has not kept the response. Content with a [state](Content::state) is invalid.
-    pub async fn invoke(&self, event: &str, content: impl Into<Content>) -> Result<InvokeResponse, Error> {
+    pub async fn invoke(
+        &self,
+        event: &str,
+        content: impl Into<Content>,
+    ) -> Result<InvokeResponse, Error> {
         let mut content = content.into();
         if content.state.is_some() {
-            return Err(Error::invalid("invocation", "it is not saved, so it can't have a state"));
+            return Err(Error::invalid(
+                "invocation",
+                "it is not saved, so it can't have a state",
+            ));
         }
-        let id = content.id.take().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        let id = content
+            .id
+            .take()
+            .unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         let (event, payload, metadata) = self.event_parts(event, content)?;
-        let request = Upstream::Invoke { invocation_id: id.clone(), event, payload: Some(payload), metadata };
+        let request = Upstream::Invoke {
+            invocation_id: id.clone(),
+            event,
+            payload: Some(payload),
+            metadata,
+        };
         let bytes = self.handle.check(&request)?;
         let _drop_notifier = DropNotifier(Arc::clone(&self.handle));
         let (reply, response) = oneshot::channel();
-        let submit =
-            |capacity| self.handle.send(Command::Invoke { id, request: Box::new(request), capacity, reply });
+        let submit = |capacity| {
+            self.handle.send(Command::Invoke {
+                id,
+                request: Box::new(request),
+                capacity,
+                reply,
+            })
+        };
         self.handle.with_capacity(bytes, submit).await?;
-        response.await.unwrap_or_else(|_| Err(self.handle.stop_error()))
+        response
+            .await
+            .unwrap_or_else(|_| Err(self.handle.stop_error()))
     }
 
     /// Starts a transaction.
@@ -173,7 +229,8 @@ impl Client {
     /// # Errors
     /// Fails if `group` is not a valid group name, or the gateway refuses the stream.
     pub async fn open_stream(&self, group: &str) -> Result<StreamWriter, Error> {
-        self.open_stream_with(StreamOptions::new(group_name(group)?)).await
+        self.open_stream_with(StreamOptions::new(group_name(group)?))
+            .await
     }
 
     /// Opens a stream with metadata, another idle timeout, or other options.
@@ -222,20 +279,29 @@ impl Client {
     pub async fn next_message(&self) -> Result<Message, Error> {
         let entry = self.inbox.lock().await.recv().await;
         let is_closed = matches!(self.handle.stop_reason(), Some(Error::Closed));
-        let (received, _) = entry.filter(|_| !is_closed).ok_or_else(|| self.handle.stop_error())?;
+        let (received, _) = entry
+            .filter(|_| !is_closed)
+            .ok_or_else(|| self.handle.stop_error())?;
         if self.handle.settings.acknowledge == Acknowledge::Received {
-            self.handle.send(Command::Processed(received.watermark.clone(), None));
+            self.handle
+                .send(Command::Processed(received.watermark.clone(), None));
         }
-        Ok(Message { received, handle: Arc::clone(&self.handle) })
+        Ok(Message {
+            received,
+            handle: Arc::clone(&self.handle),
+        })
     }
 
     /// Returns the results of [`Client::next_message`] as a stream, which ends after the first error.
     pub fn messages(&self) -> impl Stream<Item = Result<Message, Error>> + Send + Unpin + use<> {
-        Box::pin(futures_util::stream::unfold(Some(self.clone()), |client| async move {
-            let result = client.as_ref()?.next_message().await;
-            let client = client.filter(|_| result.is_ok());
-            Some((result, client))
-        }))
+        Box::pin(futures_util::stream::unfold(
+            Some(self.clone()),
+            |client| async move {
+                let result = client.as_ref()?.next_message().await;
+                let client = client.filter(|_| result.is_ok());
+                Some((result, client))
+            },
+        ))
     }
 
     /// Sends a request of the wire protocol as it is, for tools and for debugging.
@@ -252,8 +318,13 @@ impl Client {
     pub fn try_request(&self, request: Upstream) -> Result<PendingAck, Error> {
         let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
         Ok(match request.ack_id() {
-            Some(ack_id) => self.handle.submit(request, AckIdSource::Given(ack_id), None, Some(capacity)),
-            None => self.handle.pending_ack(|reply| Command::SendOnce(Box::new(request), reply)),
+            Some(ack_id) => {
+                self.handle
+                    .submit(request, AckIdSource::Given(ack_id), None, Some(capacity))
+            }
+            None => self
+                .handle
+                .pending_ack(|reply| Command::SendOnce(Box::new(request), reply)),
         })
     }
 
@@ -292,7 +363,12 @@ impl Client {
     /// # Errors
     /// Fails if the store can't be written, or the client had stopped already.
     pub async fn suspend(&self) -> Result<(), Error> {
-        self.handle.call(|reply| Command::Stop { should_keep_session: true, reply }).await
+        self.handle
+            .call(|reply| Command::Stop {
+                should_keep_session: true,
+                reply,
+            })
+            .await
     }
 
     /// Stops the client and ends its session. Outstanding requests fail, so call [`Client::flush`] first.
@@ -301,27 +377,55 @@ impl Client {
     /// # Errors
     /// Fails if the store can't be written, or the client had stopped already.
     pub async fn close(&self) -> Result<(), Error> {
-        self.handle.call(|reply| Command::Stop { should_keep_session: false, reply }).await
+        self.handle
+            .call(|reply| Command::Stop {
+                should_keep_session: false,
+                reply,
+            })
+            .await
     }
 
     /// Submits a request under the next ack id, and waits for its outcome.
     async fn request(&self, request: Upstream) -> Result<Ack, Error> {
-        self.handle.enqueue(request, AckIdSource::Counter, None).await?.await
+        self.handle
+            .enqueue(request, AckIdSource::Counter, None)
+            .await?
+            .await
     }
 
     /// Returns the request that publishes `content`, and the application's state to save with it.
-    fn publish_request(&self, group: &str, mut content: Content) -> Result<(Upstream, Option<Bytes>), Error> {
+    fn publish_request(
+        &self,
+        group: &str,
+        mut content: Content,
+    ) -> Result<(Upstream, Option<Bytes>), Error> {
         let state = content.state.take();
-        let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } =
-            content.into_message(group, &self.handle.settings.message_id_key)?;
+        let TransactionMessage {
+            group,
+            payload,
+            metadata,
+            no_echo,
+            ttl_seconds,
+        } = content.into_message(group, &self.handle.settings.message_id_key)?;
         Ok((
-            Upstream::SendToGroup { group, payload, metadata, ack_id: UNASSIGNED, no_echo, ttl_seconds },
+            Upstream::SendToGroup {
+                group,
+                payload,
+                metadata,
+                ack_id: UNASSIGNED,
+                no_echo,
+                ttl_seconds,
+            },
             state,
         ))
     }
 
     /// Validates and returns the name, payload and metadata of an event or invocation.
-    fn event_parts(&self, event: &str, content: Content) -> Result<(EventName, Payload, Metadata), Error> {
+    fn event_parts(
+        &self,
+        event: &str,
+        content: Content,
+    ) -> Result<(EventName, Payload, Metadata), Error> {
         let event = EventName::new(event).map_err(|error| Error::invalid("event", error))?;
         let (payload, metadata) = content.into_parts(&self.handle.settings.message_id_key)?;
         Ok((event, payload, metadata))

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use oncewire_protocol::wire::{
-    self, AckId, Delivery, GroupName, InvokeResponse, Payload, RewindOutcome, StreamError, StreamId,
-    StreamOptions, Upstream,
+    self, AckId, Delivery, GroupName, InvokeResponse, Payload, RewindOutcome, StreamError,
+    StreamId, StreamOptions, Upstream,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
@@ -107,7 +107,11 @@ pub(crate) enum AckIdSource {
 
 pub(crate) enum StreamCommand {
     /// Opens the stream. `failure` gets the reason if the stream ends unexpectedly.
-    Open { options: Box<StreamOptions>, failure: Arc<std::sync::OnceLock<Error>>, reply: Reply<()> },
+    Open {
+        options: Box<StreamOptions>,
+        failure: Arc<std::sync::OnceLock<Error>>,
+        reply: Reply<()>,
+    },
     /// Sends the next part, which holds its permits until the gateway has stored it.
     Write(Payload, Capacity),
     /// Restarts the stream's idle timeout.
@@ -144,7 +148,10 @@ pub(crate) struct UnreadBytes {
 impl UnreadBytes {
     pub fn add(total: &Arc<AtomicUsize>, bytes: usize) -> Self {
         total.fetch_add(bytes, Ordering::Relaxed);
-        Self { total: Arc::clone(total), bytes }
+        Self {
+            total: Arc::clone(total),
+            bytes,
+        }
     }
 }
 

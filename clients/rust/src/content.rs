@@ -26,12 +26,20 @@ pub struct Content {
 impl Content {
     /// Creates text.
     pub fn text(text: impl Into<String>) -> Self {
-        Payload { kind: PayloadKind::Text, bytes: text.into().into() }.into()
+        Payload {
+            kind: PayloadKind::Text,
+            bytes: text.into().into(),
+        }
+        .into()
     }
 
     /// Creates binary data.
     pub fn binary(bytes: impl Into<Bytes>) -> Self {
-        Payload { kind: PayloadKind::Binary, bytes: bytes.into() }.into()
+        Payload {
+            kind: PayloadKind::Binary,
+            bytes: bytes.into(),
+        }
+        .into()
     }
 
     /// Serializes `value` as JSON. A client can't send a bare `null`.
@@ -40,7 +48,11 @@ impl Content {
     /// Fails with [`Error::Invalid`] if `value` has no JSON form.
     pub fn json(value: &impl serde::Serialize) -> Result<Self, Error> {
         let bytes = serde_json::to_vec(value).map_err(|error| Error::invalid("JSON", error))?;
-        Ok(Payload { kind: PayloadKind::Json, bytes: bytes.into() }.into())
+        Ok(Payload {
+            kind: PayloadKind::Json,
+            bytes: bytes.into(),
+        }
+        .into())
     }
 
     /// Sets the message id, or the id of an invocation.
@@ -90,7 +102,10 @@ impl Content {
             PayloadKind::Binary | PayloadKind::Any => true,
         };
         if !is_valid {
-            return Err(Error::invalid("data", "it does not have its data type, or is nested too deeply"));
+            return Err(Error::invalid(
+                "data",
+                "it does not have its data type, or is nested too deeply",
+            ));
         }
         let mut entries = self.metadata;
         if let Some(id) = self.id {
@@ -99,23 +114,40 @@ impl Content {
             entries.retain(|(key, _)| !key.eq_ignore_ascii_case(id_key));
             entries.push((id_key.to_owned(), id));
         }
-        Ok((self.payload, Metadata::new(entries).map_err(|error| Error::invalid("metadata", error))?))
+        Ok((
+            self.payload,
+            Metadata::new(entries).map_err(|error| Error::invalid("metadata", error))?,
+        ))
     }
 
     /// Validates the content and converts it to a message for `group`. `id_key` is the metadata key of the
     /// id.
-    pub(crate) fn into_message(self, group: &str, id_key: &str) -> Result<TransactionMessage, Error> {
+    pub(crate) fn into_message(
+        self,
+        group: &str,
+        id_key: &str,
+    ) -> Result<TransactionMessage, Error> {
         let (group, no_echo, ttl_seconds) = (group_name(group)?, self.no_echo, self.ttl_seconds);
         let (payload, metadata) = self.into_parts(id_key)?;
-        Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds })
+        Ok(TransactionMessage {
+            group,
+            payload,
+            metadata,
+            no_echo,
+            ttl_seconds,
+        })
     }
 
     /// Returns the payload, for use as a part of a stream. Fails if the payload is invalid, or if the content
     /// has options or metadata.
     pub(crate) fn into_part(self) -> Result<Payload, Error> {
-        let has_options = self.no_echo || self.ttl_seconds != 0 || self.id.is_some() || self.state.is_some();
+        let has_options =
+            self.no_echo || self.ttl_seconds != 0 || self.id.is_some() || self.state.is_some();
         if has_options || !self.metadata.is_empty() {
-            return Err(Error::invalid("part", "options and metadata belong to the whole stream"));
+            return Err(Error::invalid(
+                "part",
+                "options and metadata belong to the whole stream",
+            ));
         }
         Ok(self.into_parts("")?.0)
     }
@@ -127,7 +159,14 @@ pub(crate) fn group_name(name: &str) -> Result<GroupName, Error> {
 
 impl From<Payload> for Content {
     fn from(payload: Payload) -> Self {
-        Self { payload, metadata: Vec::new(), id: None, no_echo: false, ttl_seconds: 0, state: None }
+        Self {
+            payload,
+            metadata: Vec::new(),
+            id: None,
+            no_echo: false,
+            ttl_seconds: 0,
+            state: None,
+        }
     }
 }
 
@@ -151,6 +190,10 @@ impl From<Vec<u8>> for Content {
 
 impl From<serde_json::Value> for Content {
     fn from(value: serde_json::Value) -> Self {
-        Payload { kind: PayloadKind::Json, bytes: value.to_string().into() }.into()
+        Payload {
+            kind: PayloadKind::Json,
+            bytes: value.to_string().into(),
+        }
+        .into()
     }
 }

@@ -78,7 +78,11 @@ impl Error {
     }
 
     pub(crate) fn refused(AckError { name, message }: AckError) -> Self {
-        Self::Refused { name, message, position: None }
+        Self::Refused {
+            name,
+            message,
+            position: None,
+        }
     }
 
     pub(crate) fn store(error: io::Error) -> Self {
@@ -88,7 +92,11 @@ impl Error {
     /// Wraps this error in [`Error::Unknown`] if `may_have_happened`, that is, if the request may have been
     /// executed. Otherwise returns it unchanged.
     pub(crate) fn unknown_if(self, may_have_happened: bool) -> Self {
-        if may_have_happened { Self::Unknown(Box::new(self)) } else { self }
+        if may_have_happened {
+            Self::Unknown(Box::new(self))
+        } else {
+            self
+        }
     }
 }
 
@@ -130,11 +138,24 @@ impl ConnectError {
     /// Returns true if the gateway seems unable to take the client for now: it responded with status 429 or
     /// 503, closed the socket before the session started, or did not respond in time.
     pub fn is_busy(&self) -> bool {
-        matches!(self, Self::Refused { status: 429 | 503, .. } | Self::Closed(_) | Self::Timeout)
+        matches!(
+            self,
+            Self::Refused {
+                status: 429 | 503,
+                ..
+            } | Self::Closed(_)
+                | Self::Timeout
+        )
     }
 
     /// Returns true if the gateway has rejected the URL or its token, so that waiting does not help.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Self::Refused { status: 400 | 401 | 403 | 410, .. })
+        matches!(
+            self,
+            Self::Refused {
+                status: 400 | 401 | 403 | 410,
+                ..
+            }
+        )
     }
 }

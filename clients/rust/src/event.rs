@@ -77,7 +77,10 @@ impl Event {
     pub(crate) fn is_warning(&self) -> bool {
         matches!(
             self,
-            Self::SessionLost { .. } | Self::Failed { .. } | Self::Backlog { .. } | Self::StoreFailed(_)
+            Self::SessionLost { .. }
+                | Self::Failed { .. }
+                | Self::Backlog { .. }
+                | Self::StoreFailed(_)
         )
     }
 }

@@ -40,7 +40,14 @@ impl Handle {
     ) -> Self {
         let requests = Arc::new(Semaphore::new(settings.max_outstanding as usize));
         let bytes = Arc::new(Semaphore::new(OUTSTANDING_BYTES_MAX as usize));
-        Self { settings, commands, stop_reason, requests, bytes, queue: Mutex::new(()) }
+        Self {
+            settings,
+            commands,
+            stop_reason,
+            requests,
+            bytes,
+            queue: Mutex::new(()),
+        }
     }
 
     /// Returns the reason why the driver has stopped, or `None` if it is running.
@@ -68,11 +75,18 @@ impl Handle {
     /// Validates a request, and returns the size of its frame, in bytes. Fails if the frame is too large or
     /// invalid, because the gateway would end the session on receiving such a frame.
     pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
-        let Settings { protocol, message_bytes_max: limit, .. } = self.settings;
+        let Settings {
+            protocol,
+            message_bytes_max: limit,
+            ..
+        } = self.settings;
         let encoding = protocol.subprotocol().encoding();
         let frame = encode_upstream(encoding, request);
         if frame.len() > limit {
-            return Err(Error::TooLarge { bytes: frame.len(), limit });
+            return Err(Error::TooLarge {
+                bytes: frame.len(),
+                limit,
+            });
         }
         decode_upstream(encoding, protocol.frame_kind(), &frame)
             .map_err(|error| Error::invalid("request", error))?;
@@ -87,7 +101,10 @@ impl Handle {
         submit: impl FnOnce(Capacity) -> T,
     ) -> Result<T, Error> {
         let _turn = self.queue.lock().await;
-        let request = Arc::clone(&self.requests).acquire_owned().await.map_err(|_| self.stop_error())?;
+        let request = Arc::clone(&self.requests)
+            .acquire_owned()
+            .await
+            .map_err(|_| self.stop_error())?;
         let bytes = Arc::clone(&self.bytes)
             .acquire_many_owned(permits(bytes))
             .await
@@ -100,14 +117,19 @@ impl Handle {
     pub fn try_capacity(&self, bytes: usize) -> Result<Capacity, Error> {
         let request = Arc::clone(&self.requests).try_acquire_owned();
         let bytes = Arc::clone(&self.bytes).try_acquire_many_owned(permits(bytes));
-        request.and_then(|request| Ok([request, bytes?])).map_err(|_| Error::OutstandingLimit)
+        request
+            .and_then(|request| Ok([request, bytes?]))
+            .map_err(|_| Error::OutstandingLimit)
     }
 
     /// Waits until all requests that hold permits have an outcome. Settlements of jobs and the driver's own
     /// requests hold none.
     pub async fn wait_for_outstanding(&self) {
         let _turn = self.queue.lock().await;
-        let _ = self.requests.acquire_many(self.settings.max_outstanding).await;
+        let _ = self
+            .requests
+            .acquire_many(self.settings.max_outstanding)
+            .await;
     }
 
     /// Checks a request, waits for capacity, and submits it.
@@ -118,7 +140,10 @@ impl Handle {
         state: Option<Bytes>,
     ) -> Result<PendingAck, Error> {
         let bytes = self.check(&request)?;
-        self.with_capacity(bytes, |capacity| self.submit(request, ack_id, state, Some(capacity))).await
+        self.with_capacity(bytes, |capacity| {
+            self.submit(request, ack_id, state, Some(capacity))
+        })
+        .await
     }
 
     /// Passes a request that has been checked to the driver. `Submission` describes the arguments.
@@ -130,7 +155,13 @@ impl Handle {
         capacity: Option<Capacity>,
     ) -> PendingAck {
         self.pending_ack(|reply| {
-            Command::Request(Box::new(Submission { request, ack_id, state, capacity, reply }))
+            Command::Request(Box::new(Submission {
+                request,
+                ack_id,
+                state,
+                capacity,
+                reply,
+            }))
         })
     }
 
@@ -138,14 +169,19 @@ impl Handle {
     pub fn pending_ack(&self, command: impl FnOnce(Reply<Ack>) -> Command) -> PendingAck {
         let (reply, response) = oneshot::channel();
         self.send(command(reply));
-        PendingAck { response, stop_reason: Arc::clone(&self.stop_reason) }
+        PendingAck {
+            response,
+            stop_reason: Arc::clone(&self.stop_reason),
+        }
     }
 }
 
 /// Returns the number of byte permits for a request of this size. A request above `OUTSTANDING_BYTES_MAX`
 /// takes all permits, and so is sent alone.
 fn permits(bytes: usize) -> u32 {
-    u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
+    u32::try_from(bytes)
+        .unwrap_or(u32::MAX)
+        .min(OUTSTANDING_BYTES_MAX)
 }
 
 /// When dropped, tells the driver that the application has dropped the receiver of a channel from the driver,
@@ -179,7 +215,8 @@ impl Future for PendingAck {
         // driver's task was aborted, and the outcome is unknown.
         Pin::new(&mut self.response).poll(context).map(|response| {
             let aborted = || Error::Closed.unknown_if(true);
-            response.unwrap_or_else(|_| Err(self.stop_reason.get().cloned().unwrap_or_else(aborted)))
+            response
+                .unwrap_or_else(|_| Err(self.stop_reason.get().cloned().unwrap_or_else(aborted)))
         })
     }
 }

@@ -44,7 +44,11 @@ impl Message {
 
     /// Returns the data if it is text or JSON.
     pub fn text(&self) -> Option<&str> {
-        let Payload { kind: PayloadKind::Text | PayloadKind::Json, bytes } = self.payload() else {
+        let Payload {
+            kind: PayloadKind::Text | PayloadKind::Json,
+            bytes,
+        } = self.payload()
+        else {
             return None;
         };
         std::str::from_utf8(bytes).ok()
@@ -65,7 +69,8 @@ impl Message {
 
     /// Returns the message id that the publisher put in the metadata, if any.
     pub fn id(&self) -> Option<&str> {
-        self.metadata().get_ignoring_case(&self.handle.settings.message_id_key)
+        self.metadata()
+            .get_ignoring_case(&self.handle.settings.message_id_key)
     }
 
     /// Returns the message's offset in the hub's log, if its group keeps history. The messages of one
@@ -101,7 +106,8 @@ impl Message {
     /// progress in its store, if it has one, and then acknowledges the messages. This call does not wait for
     /// the store; [`Client::save`](crate::Client::save) does.
     pub fn processed(self) {
-        self.handle.send(Command::Processed(self.received.watermark, None));
+        self.handle
+            .send(Command::Processed(self.received.watermark, None));
     }
 
     /// Like [`Message::processed`], and saves the application's own `state` in the same write to the store.
@@ -110,13 +116,21 @@ impl Message {
     /// receives only the messages that this state does not include yet. That guarantee needs
     /// [`Acknowledge::Processed`](crate::Acknowledge::Processed).
     pub fn processed_with_state(self, state: impl Into<Bytes>) {
-        self.handle.send(Command::Processed(self.received.watermark, Some(state.into())));
+        self.handle.send(Command::Processed(
+            self.received.watermark,
+            Some(state.into()),
+        ));
     }
 }
 
 impl std::fmt::Debug for Message {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Received { message, watermark, .. } = &self.received;
-        f.debug_struct("Message").field("watermark", watermark).field("message", message).finish()
+        let Received {
+            message, watermark, ..
+        } = &self.received;
+        f.debug_struct("Message")
+            .field("watermark", watermark)
+            .field("message", message)
+            .finish()
     }
 }

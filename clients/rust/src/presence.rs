@@ -22,13 +22,31 @@ impl Presence {
     /// name of the companion group: the watched group's name plus a suffix.
     pub(crate) async fn start(handle: &Arc<Handle>, group: GroupName) -> Result<Self, Error> {
         let (sender, roster) = watch::channel(Roster::default());
-        let presence = Self { roster, drop_notifier: DropNotifier(Arc::clone(handle)) };
-        handle.call(|reply| Command::Watch(group.clone(), sender, reply)).await?;
+        let presence = Self {
+            roster,
+            drop_notifier: DropNotifier(Arc::clone(handle)),
+        };
+        handle
+            .call(|reply| Command::Watch(group.clone(), sender, reply))
+            .await?;
         // Leave before joining. The gateway sends the full list of members only when a session joins the
         // companion group, and an earlier process may have left this session in that group.
-        let leave = Upstream::LeaveGroup { group: group.clone(), ack_id: UNASSIGNED };
-        for request in [leave, Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind: None }] {
-            handle.enqueue(request, AckIdSource::Counter, None).await?.await?;
+        let leave = Upstream::LeaveGroup {
+            group: group.clone(),
+            ack_id: UNASSIGNED,
+        };
+        for request in [
+            leave,
+            Upstream::JoinGroup {
+                group,
+                ack_id: UNASSIGNED,
+                rewind: None,
+            },
+        ] {
+            handle
+                .enqueue(request, AckIdSource::Counter, None)
+                .await?
+                .await?;
         }
         Ok(presence)
     }
@@ -45,6 +63,9 @@ impl Presence {
     /// # Errors
     /// Fails if the client has stopped.
     pub async fn changed(&mut self) -> Result<(), Error> {
-        self.roster.changed().await.map_err(|_| self.drop_notifier.0.stop_error())
+        self.roster
+            .changed()
+            .await
+            .map_err(|_| self.drop_notifier.0.stop_error())
     }
 }

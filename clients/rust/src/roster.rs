@@ -55,7 +55,12 @@ pub(crate) struct Roster {
 impl Roster {
     /// Returns the members, sorted by connection id, or `None` while there is no valid list.
     pub fn members(&self) -> Option<Vec<Member>> {
-        self.listed_at.map(|_| self.members.values().map(|(_, member)| member.clone()).collect())
+        self.listed_at.map(|_| {
+            self.members
+                .values()
+                .map(|(_, member)| member.clone())
+                .collect()
+        })
     }
 
     /// Applies the data of a presence message, and returns true if the result of `members()` may have
@@ -68,13 +73,20 @@ impl Roster {
                 self.members.retain(|_, (joined_at, _)| *joined_at > at);
                 self.departures.retain(|(left_at, _)| *left_at > at);
                 for member in members {
-                    if !self.departures.iter().any(|(_, id)| *id == member.connection_id) {
-                        self.members.entry(member.connection_id.clone()).or_insert((at, member));
+                    if !self
+                        .departures
+                        .iter()
+                        .any(|(_, id)| *id == member.connection_id)
+                    {
+                        self.members
+                            .entry(member.connection_id.clone())
+                            .or_insert((at, member));
                     }
                 }
             }
             Ok(Notification::Joined { at, member }) if is_news(at) => {
-                self.members.insert(member.connection_id.clone(), (at, member));
+                self.members
+                    .insert(member.connection_id.clone(), (at, member));
             }
             Ok(Notification::Left { at, member }) if is_news(at) => {
                 self.members.remove(&member.connection_id);
@@ -100,17 +112,30 @@ mod tests {
     use super::*;
 
     fn change(roster: &mut Roster, event: &str, at: u64, id: &str) -> bool {
-        let data = json!({"event": event, "at": at, "connectionId": id, "userId": null, "members": 1});
+        let data =
+            json!({"event": event, "at": at, "connectionId": id, "userId": null, "members": 1});
         roster.apply(data.to_string().as_bytes())
     }
 
     fn list(roster: &mut Roster, at: u64, ids: &[&str]) -> bool {
-        let members: Vec<_> = ids.iter().map(|id| json!({"connectionId": id, "userId": "u"})).collect();
-        roster.apply(json!({"event": "present", "at": at, "members": members}).to_string().as_bytes())
+        let members: Vec<_> = ids
+            .iter()
+            .map(|id| json!({"connectionId": id, "userId": "u"}))
+            .collect();
+        roster.apply(
+            json!({"event": "present", "at": at, "members": members})
+                .to_string()
+                .as_bytes(),
+        )
     }
 
     fn ids(roster: &Roster) -> Vec<String> {
-        roster.members().unwrap().into_iter().map(|member| member.connection_id).collect()
+        roster
+            .members()
+            .unwrap()
+            .into_iter()
+            .map(|member| member.connection_id)
+            .collect()
     }
 
     #[test]

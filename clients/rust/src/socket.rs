@@ -38,7 +38,9 @@ const ERROR_BODY_CHARS_MAX: usize = 300;
 
 /// The application's callback that returns the client URL. It is called before each attempt to connect.
 pub(crate) type UrlSource = Box<
-    dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + Sync,
+    dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>>
+        + Send
+        + Sync,
 >;
 
 type Stream = WebSocketStream<Either<WatchedTcp, TlsStream<WatchedTcp>>>;
@@ -65,8 +67,17 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub fn new(get_url: UrlSource, tls: Option<Arc<ClientConfig>>, protocol: Protocol) -> Arc<Self> {
-        Arc::new(Self { get_url, last_url: Mutex::new(None), tls: OnceCell::new_with(tls), protocol })
+    pub fn new(
+        get_url: UrlSource,
+        tls: Option<Arc<ClientConfig>>,
+        protocol: Protocol,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            get_url,
+            last_url: Mutex::new(None),
+            tls: OnceCell::new_with(tls),
+            protocol,
+        })
     }
 
     /// Returns a socket that, when polled, waits for `delay` and then connects. It resumes the session in
@@ -83,20 +94,34 @@ impl Dialer {
     /// Gets the client URL and adds this client's query parameters. For a resume, replaces the access token
     /// with the parameters of the resume.
     async fn url(&self, resume: Option<Resume>) -> Result<Url, ConnectError> {
-        let url = (self.get_url)().await.and_then(|text| match Url::parse(&text)? {
-            url if matches!(url.scheme(), "ws" | "wss") => Ok(url),
-            _ => Err("the scheme must be ws or wss".into()),
-        });
+        let url = (self.get_url)()
+            .await
+            .and_then(|text| match Url::parse(&text)? {
+                url if matches!(url.scheme(), "ws" | "wss") => Ok(url),
+                _ => Err("the scheme must be ws or wss".into()),
+            });
         let mut last_url = self.last_url.lock();
         let mut url = match url {
             Ok(url) => last_url.insert(url).clone(),
-            Err(error) => last_url.clone().filter(|_| resume.is_some()).ok_or(ConnectError::Url(error))?,
+            Err(error) => last_url
+                .clone()
+                .filter(|_| resume.is_some())
+                .ok_or(ConnectError::Url(error))?,
         };
         // Ask the gateway not to let later publishes overtake one that it has refused with `TooManyRequests`.
-        url.query_pairs_mut().append_pair("oncewire_order", "strict");
-        if let Some(Resume { recovery, processed, received }) = resume {
-            let pairs: Vec<_> =
-                url.query_pairs().into_owned().filter(|(key, _)| key != "access_token").collect();
+        url.query_pairs_mut()
+            .append_pair("oncewire_order", "strict");
+        if let Some(Resume {
+            recovery,
+            processed,
+            received,
+        }) = resume
+        {
+            let pairs: Vec<_> = url
+                .query_pairs()
+                .into_owned()
+                .filter(|(key, _)| key != "access_token")
+                .collect();
             url.query_pairs_mut()
                 .clear()
                 .extend_pairs(pairs)
@@ -115,22 +140,40 @@ impl Dialer {
     async fn handshake(&self, url: Url) -> Result<Stream, ConnectError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_or_known_default().unwrap_or_default();
-        let stream = TcpStream::connect((host, port)).await.map_err(ConnectError::Network)?;
+        let stream = TcpStream::connect((host, port))
+            .await
+            .map_err(ConnectError::Network)?;
         stream.set_nodelay(true).map_err(ConnectError::Network)?;
-        let tcp = WatchedTcp { stream, has_traffic: false, is_write_blocked: false };
+        let tcp = WatchedTcp {
+            stream,
+            has_traffic: false,
+            is_write_blocked: false,
+        };
         let transport = match url.scheme() {
             "wss" => Either::Right(self.start_tls(host, tcp).await.map_err(ConnectError::Tls)?),
             _ => Either::Left(tcp),
         };
-        let uri = url.as_str().parse().map_err(|error| ConnectError::Url(Box::new(error)))?;
+        let uri = url
+            .as_str()
+            .parse()
+            .map_err(|error| ConnectError::Url(Box::new(error)))?;
         let subprotocol = self.protocol.subprotocol().name().unwrap_or_default();
-        match client_async(ClientRequestBuilder::new(uri).with_sub_protocol(subprotocol), transport).await {
+        match client_async(
+            ClientRequestBuilder::new(uri).with_sub_protocol(subprotocol),
+            transport,
+        )
+        .await
+        {
             Ok((stream, _)) => Ok(stream),
             Err(tungstenite::Error::Http(response)) => {
                 let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
                 // The error page of a proxy may quote the URL with its tokens, which must not appear in an
                 // error.
-                let body = if quotes_token(&url, &body) { "" } else { body.trim() };
+                let body = if quotes_token(&url, &body) {
+                    ""
+                } else {
+                    body.trim()
+                };
                 Err(ConnectError::Refused {
                     status: response.status().as_u16(),
                     reason: response.status().canonical_reason().unwrap_or_default(),
@@ -145,14 +188,18 @@ impl Dialer {
         let load = || async { tokio::task::spawn_blocking(system_tls_config).await? };
         let config = self.tls.get_or_try_init(load).await?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(config)).connect(name, tcp).await
+        TlsConnector::from(Arc::clone(config))
+            .connect(name, tcp)
+            .await
     }
 }
 
 /// Returns true if `text` contains one of the tokens in the query of `url`. Also returns true if it contains
 /// `_token=`, because a truncated token may follow.
 fn quotes_token(url: &Url, text: &str) -> bool {
-    let mut tokens = url.query_pairs().filter(|(key, token)| key.ends_with("_token") && !token.is_empty());
+    let mut tokens = url
+        .query_pairs()
+        .filter(|(key, token)| key.ends_with("_token") && !token.is_empty());
     text.contains("_token=") || tokens.any(|(_, token)| text.contains(&*token))
 }
 
@@ -160,8 +207,12 @@ fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
+    Ok(Arc::new(
+        builder.with_root_certificates(roots).with_no_client_auth(),
+    ))
 }
 
 /// An event on a socket. The `Socket` must be dropped after `Failed` or `Closed`.
@@ -202,7 +253,10 @@ impl Socket {
         match self {
             Self::Connecting(connect) => Poll::Ready(match ready!(connect.poll_unpin(context)) {
                 Ok(stream) => {
-                    *self = Self::Open { stream: Box::new(stream), send_queue: VecDeque::new() };
+                    *self = Self::Open {
+                        stream: Box::new(stream),
+                        send_queue: VecDeque::new(),
+                    };
                     SocketEvent::Opened
                 }
                 Err(error) => SocketEvent::Failed(error),
@@ -214,7 +268,9 @@ impl Socket {
                 match ready!(stream.poll_next_unpin(context)) {
                     Some(Ok(Message::Text(text))) => return frame(FrameKind::Text, text.into()),
                     Some(Ok(Message::Binary(data))) => return frame(FrameKind::Binary, data),
-                    Some(Ok(Message::Close(frame))) => return Poll::Ready(SocketEvent::Closed(frame)),
+                    Some(Ok(Message::Close(frame))) => {
+                        return Poll::Ready(SocketEvent::Closed(frame));
+                    }
                     Some(Ok(_)) => {}
                     Some(Err(_)) | None => return Poll::Ready(SocketEvent::Closed(None)),
                 }
@@ -224,7 +280,9 @@ impl Socket {
 
     /// Returns true if the peer has sent or accepted bytes since the last call.
     pub fn take_traffic(&mut self) -> bool {
-        let Self::Open { stream, .. } = self else { return false };
+        let Self::Open { stream, .. } = self else {
+            return false;
+        };
         let tcp = match stream.get_mut() {
             Either::Left(tcp) => tcp,
             Either::Right(tls) => tls.get_mut().0,
@@ -235,10 +293,17 @@ impl Socket {
     /// Closes with code 1000, which ends the session, and waits up to `CLOSE_TIMEOUT` for the reply. If the
     /// socket is still connecting, only cancels the attempt.
     pub async fn close(mut self) {
-        let Self::Open { send_queue, .. } = &mut self else { return };
-        send_queue.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
+        let Self::Open { send_queue, .. } = &mut self else {
+            return;
+        };
+        send_queue.push_back(Message::Close(Some(CloseFrame {
+            code: CloseCode::Normal,
+            reason: "".into(),
+        })));
         let close_reply = async {
-            while let SocketEvent::Frame(_) = std::future::poll_fn(|context| self.poll(context)).await {}
+            while let SocketEvent::Frame(_) =
+                std::future::poll_fn(|context| self.poll(context)).await
+            {}
         };
         // If the gateway does not reply, the session expires on its own.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, close_reply).await;

@@ -47,15 +47,25 @@ impl FileStore {
     /// Fails with [`io::ErrorKind::ResourceBusy`] if the store is open elsewhere, and on I/O errors.
     pub fn open(directory: impl AsRef<Path>) -> io::Result<Self> {
         let directory = std::path::absolute(directory)?;
-        let missing_count = directory.ancestors().take_while(|path| !path.exists()).count();
+        let missing_count = directory
+            .ancestors()
+            .take_while(|path| !path.exists())
+            .count();
         DirBuilder::new().recursive(true).create(&directory)?;
-        directory.ancestors().skip(1).take(missing_count).try_for_each(sync_directory)?;
+        directory
+            .ancestors()
+            .skip(1)
+            .take(missing_count)
+            .try_for_each(sync_directory)?;
         let lock = create_private(&directory.join(LOCK_FILE))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, lock }),
             Err(TryLockError::Error(error)) => Err(error),
             Err(TryLockError::WouldBlock) => {
-                let text = format!("another client is using the store in {}", directory.display());
+                let text = format!(
+                    "another client is using the store in {}",
+                    directory.display()
+                );
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
             }
         }
@@ -100,7 +110,11 @@ fn create_private(path: &Path) -> io::Result<File> {
 /// Makes the directory's entries durable. Does nothing on systems other than Unix, which can't open a
 /// directory as a file.
 fn sync_directory(path: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(path)?.sync_all() } else { Ok(()) }
+    if cfg!(unix) {
+        File::open(path)?.sync_all()
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -114,9 +128,15 @@ mod tests {
         let mut first = FileStore::open(&path).unwrap();
         assert_eq!(first.load().unwrap(), None);
         first.save(b"value").unwrap();
-        assert_eq!(FileStore::open(&path).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+        assert_eq!(
+            FileStore::open(&path).unwrap_err().kind(),
+            io::ErrorKind::ResourceBusy
+        );
         drop(first);
-        assert_eq!(FileStore::open(&path).unwrap().load().unwrap().unwrap(), b"value");
+        assert_eq!(
+            FileStore::open(&path).unwrap().load().unwrap().unwrap(),
+            b"value"
+        );
     }
 
     #[test]
@@ -124,7 +144,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut store = FileStore::open(directory.path()).unwrap();
         store.save(b"old").unwrap();
-        fs::write(directory.path().join(NEW_VALUE_FILE), b"half of a long value").unwrap();
+        fs::write(
+            directory.path().join(NEW_VALUE_FILE),
+            b"half of a long value",
+        )
+        .unwrap();
         assert_eq!(store.load().unwrap().unwrap(), b"old");
         store.save(b"new").unwrap();
         assert_eq!(store.load().unwrap().unwrap(), b"new");
@@ -135,8 +159,14 @@ mod tests {
     fn only_the_owner_can_read_the_value() {
         use std::os::unix::fs::PermissionsExt as _;
         let directory = tempfile::tempdir().unwrap();
-        FileStore::open(directory.path()).unwrap().save(b"secret").unwrap();
-        let mode = fs::metadata(directory.path().join(VALUE_FILE)).unwrap().permissions().mode();
+        FileStore::open(directory.path())
+            .unwrap()
+            .save(b"secret")
+            .unwrap();
+        let mode = fs::metadata(directory.path().join(VALUE_FILE))
+            .unwrap()
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o077, 0);
     }
 }

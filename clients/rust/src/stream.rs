@@ -3,7 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use oncewire_protocol::wire::limits::STREAM_ERROR_BYTES_MAX;
-use oncewire_protocol::wire::{ErrorName, StreamAction, StreamError, StreamId, StreamOptions, Upstream};
+use oncewire_protocol::wire::{
+    ErrorName, StreamAction, StreamError, StreamId, StreamOptions, Upstream,
+};
 use tokio::sync::oneshot;
 
 use crate::command::{Command, StreamCommand};
@@ -26,12 +28,34 @@ pub struct StreamWriter {
 
 impl StreamWriter {
     pub(crate) async fn open(handle: &Arc<Handle>, options: StreamOptions) -> Result<Self, Error> {
-        let (id, options) = (StreamId::new(&uuid::Uuid::new_v4().to_string()), Box::new(options));
+        let (id, options) = (
+            StreamId::new(&uuid::Uuid::new_v4().to_string()),
+            Box::new(options),
+        );
         let action = StreamAction::Start(options.clone());
-        handle.check(&Upstream::Stream { stream_id: id.clone(), action, ack_id: None })?;
+        handle.check(&Upstream::Stream {
+            stream_id: id.clone(),
+            action,
+            ack_id: None,
+        })?;
         let failure = Arc::default();
-        let writer = Self { id: id.clone(), handle: Arc::clone(handle), failure: Arc::clone(&failure) };
-        handle.call(|reply| Command::Stream(id, StreamCommand::Open { options, failure, reply })).await?;
+        let writer = Self {
+            id: id.clone(),
+            handle: Arc::clone(handle),
+            failure: Arc::clone(&failure),
+        };
+        handle
+            .call(|reply| {
+                Command::Stream(
+                    id,
+                    StreamCommand::Open {
+                        options,
+                        failure,
+                        reply,
+                    },
+                )
+            })
+            .await?;
         Ok(writer)
     }
 
@@ -49,11 +73,19 @@ impl StreamWriter {
     pub async fn write(&mut self, part: impl Into<Content>) -> Result<(), Error> {
         let payload = part.into().into_part()?;
         // The driver numbers the parts. This large number is a placeholder for checking the frame's size.
-        let action = StreamAction::Part { number: u64::from(u32::MAX), payload: payload.clone() };
-        let bytes =
-            self.handle.check(&Upstream::Stream { stream_id: self.id.clone(), action, ack_id: None })?;
+        let action = StreamAction::Part {
+            number: u64::from(u32::MAX),
+            payload: payload.clone(),
+        };
+        let bytes = self.handle.check(&Upstream::Stream {
+            stream_id: self.id.clone(),
+            action,
+            ack_id: None,
+        })?;
         self.handle
-            .with_capacity(bytes, |capacity| self.send(StreamCommand::Write(payload, capacity)))
+            .with_capacity(bytes, |capacity| {
+                self.send(StreamCommand::Write(payload, capacity))
+            })
             .await?;
         self.check_open()
     }
@@ -91,7 +123,11 @@ impl StreamWriter {
 
     /// Fails if the stream has ended unexpectedly or the client has stopped.
     fn check_open(&self) -> Result<(), Error> {
-        self.failure.get().or(self.handle.stop_reason()).cloned().map_or(Ok(()), Err)
+        self.failure
+            .get()
+            .or(self.handle.stop_reason())
+            .cloned()
+            .map_or(Ok(()), Err)
     }
 
     fn send(&self, command: StreamCommand) {
@@ -102,7 +138,10 @@ impl StreamWriter {
 impl Drop for StreamWriter {
     /// Aborts the stream. The driver ignores the command if the stream is already ending or has ended.
     fn drop(&mut self) {
-        self.send(StreamCommand::End(Some(user_error("The writer was dropped.")), oneshot::channel().0));
+        self.send(StreamCommand::End(
+            Some(user_error("The writer was dropped.")),
+            oneshot::channel().0,
+        ));
     }
 }
 

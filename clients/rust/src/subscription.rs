@@ -22,12 +22,30 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    pub(crate) async fn start(handle: &Arc<Handle>, name: &str, credit: u32) -> Result<Self, Error> {
+    pub(crate) async fn start(
+        handle: &Arc<Handle>,
+        name: &str,
+        credit: u32,
+    ) -> Result<Self, Error> {
         let name = name.to_owned();
-        handle.check(&Upstream::Subscribe { subscription: name.clone(), credit, ack_id: UNASSIGNED })?;
+        handle.check(&Upstream::Subscribe {
+            subscription: name.clone(),
+            credit,
+            ack_id: UNASSIGNED,
+        })?;
         let (jobs, leases) = mpsc::unbounded_channel();
-        let subscription = Self { leases, handle: Arc::clone(handle) };
-        handle.call(|reply| Command::Subscribe { name, credit, jobs, reply }).await?;
+        let subscription = Self {
+            leases,
+            handle: Arc::clone(handle),
+        };
+        handle
+            .call(|reply| Command::Subscribe {
+                name,
+                credit,
+                jobs,
+                reply,
+            })
+            .await?;
         Ok(subscription)
     }
 
@@ -38,7 +56,11 @@ impl Subscription {
     /// subscription was deleted.
     pub async fn next(&mut self) -> Result<Job, Error> {
         loop {
-            let lease = self.leases.recv().await.ok_or_else(|| self.handle.stop_error())??;
+            let lease = self
+                .leases
+                .recv()
+                .await
+                .ok_or_else(|| self.handle.stop_error())??;
             let job = Job::new(lease, &self.handle);
             if !job.is_cancelled() {
                 return Ok(job);
@@ -76,8 +98,22 @@ pub struct Job {
 }
 
 impl Job {
-    fn new(Lease { received, delivery, is_settled }: Lease, handle: &Arc<Handle>) -> Self {
-        Self { message: Message { received, handle: Arc::clone(handle) }, delivery, is_settled }
+    fn new(
+        Lease {
+            received,
+            delivery,
+            is_settled,
+        }: Lease,
+        handle: &Arc<Handle>,
+    ) -> Self {
+        Self {
+            message: Message {
+                received,
+                handle: Arc::clone(handle),
+            },
+            delivery,
+            is_settled,
+        }
     }
 
     /// Returns the message.
@@ -92,7 +128,10 @@ impl Job {
 
     /// Returns the message's idempotency key, which is the same in each attempt.
     pub fn key(&self) -> &str {
-        self.delivery.id.rsplit_once('.').map_or(&self.delivery.id, |(key, _lease)| key)
+        self.delivery
+            .id
+            .rsplit_once('.')
+            .map_or(&self.delivery.id, |(key, _lease)| key)
     }
 
     /// Returns true if the lease was lost, or the client stopped, before the job was settled. Another worker
@@ -104,7 +143,13 @@ impl Job {
     /// Completes when [`Job::is_cancelled`] becomes true. Never completes for a job that was settled. Race it
     /// against the work, as in `tokio::select!`.
     pub async fn cancelled(&self) {
-        if self.is_settled.clone().wait_for(|is_settled| *is_settled).await.is_ok() {
+        if self
+            .is_settled
+            .clone()
+            .wait_for(|is_settled| *is_settled)
+            .await
+            .is_ok()
+        {
             std::future::pending::<()>().await;
         }
     }
@@ -137,22 +182,38 @@ impl Job {
     }
 
     async fn settle(&self, outcome: Outcome, delay: Option<Duration>) -> Result<(), Error> {
-        let request = Upstream::Settle { settle: self.settlement(outcome, delay), ack_id: UNASSIGNED };
-        self.message.handle.submit(request, AckIdSource::Counter, None, None).await.map(drop)
+        let request = Upstream::Settle {
+            settle: self.settlement(outcome, delay),
+            ack_id: UNASSIGNED,
+        };
+        self.message
+            .handle
+            .submit(request, AckIdSource::Counter, None, None)
+            .await
+            .map(drop)
     }
 
     /// Builds the settlement of this job, without sending it. `delay` is rounded up to seconds.
     pub(crate) fn settlement(&self, outcome: Outcome, delay: Option<Duration>) -> Settle {
-        let Delivery { id, subscription, .. } = self.delivery.clone();
+        let Delivery {
+            id, subscription, ..
+        } = self.delivery.clone();
         let to_seconds =
             |delay: Duration| u32::try_from(delay.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
-        Settle { subscription, delivery: id, outcome, delay_seconds: delay.map(to_seconds) }
+        Settle {
+            subscription,
+            delivery: id,
+            outcome,
+            delay_seconds: delay.map(to_seconds),
+        }
     }
 }
 
 impl Drop for Job {
     /// Abandons the job. The driver ignores the command if the job is settled or its lease is lost.
     fn drop(&mut self) {
-        self.message.handle.send(Command::AbandonJob(std::mem::take(&mut self.delivery.id)));
+        self.message
+            .handle
+            .send(Command::AbandonJob(std::mem::take(&mut self.delivery.id)));
     }
 }

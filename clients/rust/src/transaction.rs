@@ -26,7 +26,12 @@ pub struct Transaction<'a> {
 
 impl<'a> Transaction<'a> {
     pub(crate) fn new(handle: &'a Handle) -> Self {
-        Self { handle, messages: Vec::new(), settlements: Vec::new(), inputs: Vec::new() }
+        Self {
+            handle,
+            messages: Vec::new(),
+            settlements: Vec::new(),
+            inputs: Vec::new(),
+        }
     }
 
     /// Adds a message for a group.
@@ -72,17 +77,38 @@ impl<'a> Transaction<'a> {
     /// is already acknowledged, there is more than one input, or a published `Content` carries application
     /// state.
     pub async fn commit(self) -> Result<Ack, Error> {
-        let Self { handle, messages, settlements, inputs } = self;
+        let Self {
+            handle,
+            messages,
+            settlements,
+            inputs,
+        } = self;
         if inputs.len() > 1 || messages.iter().any(|(_, content)| content.state.is_some()) {
-            return Err(Error::invalid("transaction", "it can process only one message, and has no state"));
+            return Err(Error::invalid(
+                "transaction",
+                "it can process only one message, and has no state",
+            ));
         }
         let input = inputs.first().map(|message| message.watermark().clone());
         let id_key = &handle.settings.message_id_key;
-        let messages = messages.into_iter().map(|(group, content)| content.into_message(&group, id_key));
+        let messages = messages
+            .into_iter()
+            .map(|(group, content)| content.into_message(&group, id_key));
         let messages: Vec<_> = messages.collect::<Result<_, _>>()?;
-        let Some(input) = input else { return submit(handle, messages, settlements, None).await };
-        let ack = match submit(handle, messages.clone(), settlements.clone(), Some(input.clone())).await {
-            Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => Ack::default(),
+        let Some(input) = input else {
+            return submit(handle, messages, settlements, None).await;
+        };
+        let ack = match submit(
+            handle,
+            messages.clone(),
+            settlements.clone(),
+            Some(input.clone()),
+        )
+        .await
+        {
+            Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => {
+                Ack::default()
+            }
             // A `SessionLost` that is not wrapped in `Error::Unknown` means that the transaction was not
             // executed. The gateway won't deliver the lost session's input again, so there will be no second
             // chance to process it. Send the transaction in the new session, without an input.
@@ -110,14 +136,26 @@ async fn submit(
 ) -> Result<Ack, Error> {
     let has_settlements = !settlements.is_empty();
     let sequence_id = input.as_ref().map(|input| input.sequence_id);
-    let request = Upstream::Transaction { messages, sequence_id, settlements, ack_id: UNASSIGNED };
+    let request = Upstream::Transaction {
+        messages,
+        sequence_id,
+        settlements,
+        ack_id: UNASSIGNED,
+    };
     let bytes = handle.check(&request)?;
     if let Some(input) = input.clone() {
-        handle.call(|reply| Command::AwaitTurn(input, reply)).await?;
+        handle
+            .call(|reply| Command::AwaitTurn(input, reply))
+            .await?;
     }
     let ack_id = input.map_or(AckIdSource::Counter, AckIdSource::Input);
     if has_settlements {
         return handle.submit(request, ack_id, None, None).await;
     }
-    handle.with_capacity(bytes, |capacity| handle.submit(request, ack_id, None, Some(capacity))).await?.await
+    handle
+        .with_capacity(bytes, |capacity| {
+            handle.submit(request, ack_id, None, Some(capacity))
+        })
+        .await?
+        .await
 }

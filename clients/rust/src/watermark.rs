@@ -30,9 +30,14 @@ impl FromStr for Watermark {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let parts = text.rsplit_once(':').and_then(|(id, number)| Some((id, number.parse().ok()?)));
+        let parts = text
+            .rsplit_once(':')
+            .and_then(|(id, number)| Some((id, number.parse().ok()?)));
         let (connection_id, sequence_id) =
             parts.ok_or_else(|| Error::invalid("watermark", "expected CONNECTIONID:SEQUENCEID"))?;
-        Ok(Self { connection_id: ConnectionId::new(connection_id), sequence_id })
+        Ok(Self {
+            connection_id: ConnectionId::new(connection_id),
+            sequence_id,
+        })
     }
 }

@@ -42,8 +42,16 @@ impl Handlers {
     /// Checks that a new process has sent exactly the `disconnected` events that the log shows as
     /// unconfirmed.
     pub fn check_restored(&self, model: &Model) {
-        let notified: BTreeSet<&str> = self.pending_disconnects.iter().map(ConnectionId::as_str).collect();
-        let untold: BTreeSet<&str> = model.pending_notifications.keys().map(String::as_str).collect();
+        let notified: BTreeSet<&str> = self
+            .pending_disconnects
+            .iter()
+            .map(ConnectionId::as_str)
+            .collect();
+        let untold: BTreeSet<&str> = model
+            .pending_notifications
+            .keys()
+            .map(String::as_str)
+            .collect();
         assert_eq!(notified, untold, "disconnected events after a restart");
     }
 
@@ -51,7 +59,10 @@ impl Handlers {
     pub fn call(&mut self, model: &Model, call: CallId, event: &UserEvent) {
         let name = event.subject.identity.connection_id.as_str();
         let is_event = call.kind == CallKind::Event;
-        let overlaps = self.calls.iter().any(|(other, of)| of == name && other.kind == CallKind::Event);
+        let overlaps = self
+            .calls
+            .iter()
+            .any(|(other, of)| of == name && other.kind == CallKind::Event);
         assert!(!(is_event && overlaps), "{name} has two calls at a time");
         self.calls.push_back((call, name.to_owned()));
         // The log may know that the session is over before the shard does.
@@ -61,9 +72,14 @@ impl Handlers {
         match event.id {
             EventId::FromInvocation(hash) => {
                 let is_stored = session.is_some_and(|session| session.invocations.contains(&hash));
-                assert!(!is_stored, "{name}: an invocation is called after its response was stored");
+                assert!(
+                    !is_stored,
+                    "{name}: an invocation is called after its response was stored"
+                );
             }
-            EventId::FromNotification(..) => unreachable!("a client's event has the id of a presence event"),
+            EventId::FromNotification(..) => {
+                unreachable!("a client's event has the id of a presence event")
+            }
             EventId::FromCounter(_) => self.count(name, event.id),
             EventId::FromAckId(ack_id) => {
                 let is_executed = session.is_some_and(|session| session.has_in_window(ack_id));
@@ -81,25 +97,39 @@ impl Handlers {
 
     /// Checks and records a `disconnected` event.
     pub fn disconnected(&mut self, model: &Model, disconnected: &Disconnected) {
-        let Disconnected { subject, number, .. } = disconnected;
+        let Disconnected {
+            subject, number, ..
+        } = disconnected;
         let name = subject.identity.connection_id.as_str();
         assert!(!model.sessions.contains_key(name), "{name} has not ended");
         let untold = model.pending_notifications.get(name);
-        assert_eq!(untold, Some(&(*number, subject.state.clone())), "the end of {name}");
+        assert_eq!(
+            untold,
+            Some(&(*number, subject.state.clone())),
+            "the end of {name}"
+        );
         match self.disconnect_ids.get(name) {
             Some(known) => {
-                assert_eq!(*known, disconnected.id(), "{name}: the id of the disconnected event changed")
+                assert_eq!(
+                    *known,
+                    disconnected.id(),
+                    "{name}: the id of the disconnected event changed"
+                )
             }
             None => {
                 self.count(name, disconnected.id());
-                self.disconnect_ids.insert(name.to_owned(), disconnected.id());
+                self.disconnect_ids
+                    .insert(name.to_owned(), disconnected.id());
             }
         }
-        self.pending_disconnects.push_back(subject.identity.connection_id.clone());
+        self.pending_disconnects
+            .push_back(subject.identity.connection_id.clone());
     }
 
     fn count(&mut self, name: &str, id: EventId) {
-        let is_new = self.seen_event_ids.insert((name.to_owned(), id.to_string()));
+        let is_new = self
+            .seen_event_ids
+            .insert((name.to_owned(), id.to_string()));
         assert!(is_new, "{name} has two events {id}");
     }
 }
@@ -107,19 +137,44 @@ impl Handlers {
 impl World {
     /// Responds to one of the calls in flight.
     pub fn respond(&mut self, call: u8, form: u8) {
-        let Some(at) = usize::from(call).checked_rem(self.handlers.calls.len()) else { return };
-        let Some((call, _)) = self.handlers.calls.remove(at) else { return };
+        let Some(at) = usize::from(call).checked_rem(self.handlers.calls.len()) else {
+            return;
+        };
+        let Some((call, _)) = self.handlers.calls.remove(at) else {
+            return;
+        };
         let text = self.fresh_text(if form >= 248 { 100 } else { 0 });
         let reply = || {
-            let payload = Payload { kind: PayloadKind::Text, bytes: text.clone().into() };
-            HandlerReply { payload, metadata: Metadata::default() }
+            let payload = Payload {
+                kind: PayloadKind::Text,
+                bytes: text.clone().into(),
+            };
+            HandlerReply {
+                payload,
+                metadata: Metadata::default(),
+            }
         };
-        let state = |is_empty| HandlerState(if is_empty { Bytes::new() } else { text.clone().into() });
+        let state = |is_empty| {
+            HandlerState(if is_empty {
+                Bytes::new()
+            } else {
+                text.clone().into()
+            })
+        };
         let mut answer = match form % 8 {
             0 => Ok(HandlerResponse::default()),
-            1 | 2 => Ok(HandlerResponse { reply: Some(reply()), state: None }),
-            3 => Ok(HandlerResponse { reply: None, state: Some(state(form % 16 == 3)) }),
-            4 => Ok(HandlerResponse { reply: Some(reply()), state: Some(state(false)) }),
+            1 | 2 => Ok(HandlerResponse {
+                reply: Some(reply()),
+                state: None,
+            }),
+            3 => Ok(HandlerResponse {
+                reply: None,
+                state: Some(state(form % 16 == 3)),
+            }),
+            4 => Ok(HandlerResponse {
+                reply: Some(reply()),
+                state: Some(state(false)),
+            }),
             5 => Err(EventError::Busy),
             6 => Err(EventError::NoHandler),
             _ => Err(EventError::Failed),
@@ -128,7 +183,10 @@ impl World {
             // Invocations run beside events, so the state that the next event must have would be uncertain.
             answer.state.take_if(|_| call.kind == CallKind::Invocation);
         }
-        self.handle(Input::CallDone { call, response: answer });
+        self.handle(Input::CallDone {
+            call,
+            response: answer,
+        });
     }
 
     /// Confirms up to `ends` of the oldest `disconnected` events.

@@ -37,7 +37,9 @@ use world::World;
 
 /// Drives one shard with the steps that `data` encodes.
 pub fn hub(data: &[u8]) {
-    let Ok(case) = Case::arbitrary_take_rest(Unstructured::new(data)) else { return };
+    let Ok(case) = Case::arbitrary_take_rest(Unstructured::new(data)) else {
+        return;
+    };
     let mut world = World::new(&case.limits);
     for step in case.steps {
         world.run_step(step);
@@ -52,7 +54,10 @@ pub fn hub(data: &[u8]) {
 /// Returns settings with limits that a small log never reaches.
 pub fn settings() -> ShardConfig {
     ShardConfig {
-        outbox: OutboxLimits { messages_max: usize::MAX, bytes_max: usize::MAX },
+        outbox: OutboxLimits {
+            messages_max: usize::MAX,
+            bytes_max: usize::MAX,
+        },
         ack_window_ids: 1000,
         groups_per_session_max: 100,
         ..ShardConfig::default()

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::log::{
-    Audience, Body, EventId, HandlerState, NotificationsSent, Offset, Record, RewindPlan, RewindStart, Rules,
-    Selection, StreamChange, Streamed, Time, TransactionItem,
+    Audience, Body, EventId, HandlerState, NotificationsSent, Offset, Record, RewindPlan,
+    RewindStart, Rules, Selection, StreamChange, Streamed, Time, TransactionItem,
 };
 use oncewire_protocol::wire::{AckId, GroupName, Payload, PayloadKind, SequenceId, Subprotocol};
 
@@ -64,7 +64,9 @@ pub struct Session {
 impl Session {
     /// Returns the deliveries that its client has not acknowledged.
     pub fn unacknowledged(&self) -> impl Iterator<Item = &Delivery> {
-        self.deliveries.iter().filter(|delivery| delivery.id > self.acknowledged)
+        self.deliveries
+            .iter()
+            .filter(|delivery| delivery.id > self.acknowledged)
     }
 
     /// Returns true if this ack id is in the session's deduplication window.
@@ -79,7 +81,12 @@ impl Session {
 
     fn add_delivery(&mut self, text: String, index: usize, expires_at: Option<Time>) {
         let id = id_of(self.deliveries.len() + 1);
-        self.deliveries.push(Delivery { id, text, index, expires_at });
+        self.deliveries.push(Delivery {
+            id,
+            text,
+            index,
+            expires_at,
+        });
     }
 }
 
@@ -131,12 +138,19 @@ fn id_of(position: usize) -> SequenceId {
 impl Model {
     /// Creates an empty model with a limit on groups per session.
     pub fn new(groups_max: usize) -> Self {
-        Self { groups_max, ..Self::default() }
+        Self {
+            groups_max,
+            ..Self::default()
+        }
     }
 
     /// The latest time in the log.
     pub fn last_time(&self) -> Time {
-        self.log.iter().map(|(_, record)| record.time).max().unwrap_or_default()
+        self.log
+            .iter()
+            .map(|(_, record)| record.time)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Appends a record to the log, sometimes after a gap in the offsets.
@@ -146,7 +160,10 @@ impl Model {
         self.log.push((Offset(next + gap), Arc::clone(record)));
         let key = record.key.append;
         let is_first = self.keys.insert((key.boot.0, key.shard, key.counter));
-        let floor = self.resolved_below.entry((key.boot.0, key.shard)).or_default();
+        let floor = self
+            .resolved_below
+            .entry((key.boot.0, key.shard))
+            .or_default();
         let is_late = key.counter < *floor;
         *floor = (*floor).max(key.resolved_below);
         if is_first && is_late {
@@ -154,8 +171,14 @@ impl Model {
             let name = record.body.connection_id().map(|id| id.as_str());
             let is_of_marks = matches!(record.body, Body::Acked { .. });
             let is_over = name.is_some_and(|name| self.ended.contains(name));
-            assert!(is_of_marks || is_over, "an abandoned append belongs to a live session");
-        } else if is_first && self.admit(record) && self.meets_condition(&record.body, Offset(next + gap)) {
+            assert!(
+                is_of_marks || is_over,
+                "an abandoned append belongs to a live session"
+            );
+        } else if is_first
+            && self.admit(record)
+            && self.meets_condition(&record.body, Offset(next + gap))
+        {
             self.fold(record);
             self.fold_subscriptions(record, Offset(next + gap));
         }
@@ -178,26 +201,40 @@ impl Model {
 
     /// Returns the number of deliveries to all sessions so far.
     pub fn owed(&self) -> usize {
-        self.ended_deliveries + self.sessions.values().map(|session| session.deliveries.len()).sum::<usize>()
+        self.ended_deliveries
+            + self
+                .sessions
+                .values()
+                .map(|session| session.deliveries.len())
+                .sum::<usize>()
     }
 
     /// Returns false if the record's message id is remembered, or its producer is fenced. Otherwise remembers
     /// the id.
     fn admit(&mut self, record: &Record) -> bool {
-        let is_fenced = record.producer.is_some_and(|epoch| Some(epoch.offset) != self.producer_epoch);
+        let is_fenced = record
+            .producer
+            .is_some_and(|epoch| Some(epoch.offset) != self.producer_epoch);
         let (Body::Published(published), Some(rules), false) =
             (&record.body, &self.rules.message_ids, is_fenced)
         else {
             return !is_fenced || matches!(record.body, Body::Opened(_));
         };
-        let Some(id) = published.metadata.get_ignoring_case(&rules.metadata_key) else { return true };
+        let Some(id) = published.metadata.get_ignoring_case(&rules.metadata_key) else {
+            return true;
+        };
         let now = self.last_time();
         let last_use = self.message_ids.iter().rfind(|(known, _)| known == id);
         if last_use.is_some_and(|(_, time)| time.plus_seconds(rules.window_seconds.into()) > now) {
             return false;
         }
         self.message_ids.push_back((id.to_owned(), now));
-        self.message_ids.drain(..self.message_ids.len().saturating_sub(rules.messages_max as usize));
+        self.message_ids.drain(
+            ..self
+                .message_ids
+                .len()
+                .saturating_sub(rules.messages_max as usize),
+        );
         true
     }
 
@@ -205,10 +242,14 @@ impl Model {
     /// resumption that changes nothing. Otherwise notes the step or the suspension.
     fn meets_condition(&mut self, body: &Body, offset: Offset) -> bool {
         match body {
-            Body::Joined { rewind: Some(plan), .. } => {
-                !matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
-            }
-            Body::NotificationsSent(NotificationsSent { changes_suspension: true, messages, .. }) => {
+            Body::Joined {
+                rewind: Some(plan), ..
+            } => !matches!(plan.start, Some(RewindStart::After(after)) if after >= offset),
+            Body::NotificationsSent(NotificationsSent {
+                changes_suspension: true,
+                messages,
+                ..
+            }) => {
                 let (group, suspended) = (&messages[0].group, &mut self.suspended);
                 if messages[0].is_suspended {
                     suspended.insert(group.clone())
@@ -216,7 +257,11 @@ impl Model {
                     suspended.remove(group)
                 }
             }
-            Body::Streamed(Streamed { stream, number, change }) => {
+            Body::Streamed(Streamed {
+                stream,
+                number,
+                change,
+            }) => {
                 let key = (stream.connection_id.to_string(), stream.id.to_string());
                 match (change, self.streams.get_mut(&key)) {
                     (StreamChange::Start, None) => _ = self.streams.insert(key, (offset, 1)),
@@ -238,15 +283,23 @@ impl Model {
 
     /// Checks that no stream has outlived its session. Call it once the shard is idle.
     pub fn check_streams(&self) {
-        let orphan = self.streams.keys().find(|(name, _)| !self.sessions.contains_key(name));
+        let orphan = self
+            .streams
+            .keys()
+            .find(|(name, _)| !self.sessions.contains_key(name));
         assert_eq!(orphan, None, "a stream has outlived its session");
     }
 
     /// Delivers the rewind of the last record, unless the session is in the group already.
     fn rewind(&mut self, name: &str, group: &GroupName, plan: &RewindPlan) {
         let (now, index) = (self.last_time(), self.log.len() - 1);
-        let session = self.sessions.get_mut(name).filter(|session| !session.groups.contains(group.as_str()));
-        let (Some(session), Some(start)) = (session, plan.start) else { return };
+        let session = self
+            .sessions
+            .get_mut(name)
+            .filter(|session| !session.groups.contains(group.as_str()));
+        let (Some(session), Some(start)) = (session, plan.start) else {
+            return;
+        };
         let is_wanted = |kept: &&Kept| {
             kept.time.plus_seconds(HISTORY_SECONDS.into()) > now
                 && kept.expires_at.is_none_or(|expiry| expiry > now)
@@ -256,13 +309,25 @@ impl Model {
                     RewindStart::After(after) => kept.offset > after,
                 }
         };
-        let count = if let RewindStart::Last(count) = start { count } else { u32::MAX };
-        let newest_first = self.history.get(group).into_iter().flatten().rev().filter(is_wanted);
+        let count = if let RewindStart::Last(count) = start {
+            count
+        } else {
+            u32::MAX
+        };
+        let newest_first = self
+            .history
+            .get(group)
+            .into_iter()
+            .flatten()
+            .rev()
+            .filter(is_wanted);
         let mut bytes = 0;
-        let fitting = newest_first.take(count.min(plan.messages_max) as usize).take_while(|kept| {
-            bytes += kept.text.len() as u64;
-            bytes <= plan.bytes_max
-        });
+        let fitting = newest_first
+            .take(count.min(plan.messages_max) as usize)
+            .take_while(|kept| {
+                bytes += kept.text.len() as u64;
+                bytes <= plan.bytes_max
+            });
         for kept in fitting.collect::<Vec<_>>().into_iter().rev() {
             session.add_delivery(kept.text.clone(), index, kept.expires_at);
         }
@@ -270,14 +335,27 @@ impl Model {
 
     /// Shortens the history buffers to their limit.
     fn prune_history(&mut self) {
-        let messages_max = self.rules.history.first().map_or(0, |rule| rule.messages_max as usize);
-        self.history.values_mut().for_each(|kept| _ = kept.drain(..kept.len().saturating_sub(messages_max)));
+        let messages_max = self
+            .rules
+            .history
+            .first()
+            .map_or(0, |rule| rule.messages_max as usize);
+        self.history
+            .values_mut()
+            .for_each(|kept| _ = kept.drain(..kept.len().saturating_sub(messages_max)));
     }
 
     /// Delivers a message of the last record to the members of a group, except `excluded`.
-    fn publish(&mut self, group: &GroupName, payload: &Payload, ttl_seconds: u16, excluded: Option<&str>) {
+    fn publish(
+        &mut self,
+        group: &GroupName,
+        payload: &Payload,
+        ttl_seconds: u16,
+        excluded: Option<&str>,
+    ) {
         let index = self.log.len() - 1;
-        let expires_at = (ttl_seconds > 0).then(|| self.log[index].1.time.plus_seconds(ttl_seconds.into()));
+        let expires_at =
+            (ttl_seconds > 0).then(|| self.log[index].1.time.plus_seconds(ttl_seconds.into()));
         self.published.iter_mut().for_each(|count| *count += 1);
         let text = String::from_utf8_lossy(&payload.bytes).into_owned();
         for (member, session) in &mut self.sessions {
@@ -291,22 +369,41 @@ impl Model {
                 session.add_delivery(text.clone(), index, expires_at);
             }
         }
-        let kept = Kept { offset: self.log[index].0, time: self.last_time(), text, expires_at };
-        self.history.entry(group.clone()).or_default().push_back(kept);
+        let kept = Kept {
+            offset: self.log[index].0,
+            time: self.last_time(),
+            text,
+            expires_at,
+        };
+        self.history
+            .entry(group.clone())
+            .or_default()
+            .push_back(kept);
         self.prune_history();
     }
 
     fn fold(&mut self, record: &Record) {
         let index = self.log.len() - 1;
-        let name = record.body.connection_id().map(|id| id.as_str().to_owned()).unwrap_or_default();
+        let name = record
+            .body
+            .connection_id()
+            .map(|id| id.as_str().to_owned())
+            .unwrap_or_default();
         if let (Some(ack), Some(session)) = (record.key.ack, self.sessions.get_mut(&name)) {
-            assert!(!session.window.contains(&ack.ack_id), "{name} has executed {} twice", ack.ack_id);
+            assert!(
+                !session.window.contains(&ack.ack_id),
+                "{name} has executed {} twice",
+                ack.ack_id
+            );
             session.window.push_back(ack.ack_id);
             let surplus = session.window.len().saturating_sub(session.window_ids);
             session.window.drain(..surplus);
         }
         if let Some(ack) = record.key.ack {
-            self.executed.entry(name.clone()).or_default().insert(ack.ack_id);
+            self.executed
+                .entry(name.clone())
+                .or_default()
+                .insert(ack.ack_id);
         }
         if let (Some(id), Some(session)) = (record.sequence_ack, self.sessions.get_mut(&name)) {
             session.raise_ack_floor(id);
@@ -323,14 +420,20 @@ impl Model {
             Body::Producer(producer) => {
                 self.producer_epoch = (!producer.is_removed).then_some(self.log[index].0.0)
             }
-            Body::Level(_) | Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
+            Body::Level(_)
+            | Body::Configured { .. }
+            | Body::Report(_)
+            | Body::RetrySuppressed { .. } => {}
             Body::LogStart(_)
             | Body::Subscription(_)
             | Body::Worker(_)
             | Body::Assigned(_)
             | Body::Advanced(_) => {}
             Body::Invoked(invoked) => {
-                let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
+                let stored = self
+                    .sessions
+                    .get_mut(&name)
+                    .map(|session| &mut session.invocations);
                 assert!(
                     stored.is_none_or(|stored| stored.insert(invoked.invocation.ack_id)),
                     "a second response"
@@ -341,19 +444,35 @@ impl Model {
                     let Audience::Group(group) = &message.selection.audience else {
                         unreachable!("this target never produces this record")
                     };
-                    self.publish(group, &message.payload, message.ttl_seconds, no_echo.then_some(&name));
+                    self.publish(
+                        group,
+                        &message.payload,
+                        message.ttl_seconds,
+                        no_echo.then_some(&name),
+                    );
                 }
-                if let Some((session, id)) = self.sessions.get_mut(&name).zip(transaction.sequence_id) {
+                if let Some((session, id)) =
+                    self.sessions.get_mut(&name).zip(transaction.sequence_id)
+                {
                     session.raise_ack_floor(id);
                 }
             }
             Body::Acked { ack_floors: marks } => {
                 for mark in marks {
-                    let named = self.sessions.values_mut().find(|session| session.number == mark.session);
-                    named.into_iter().for_each(|session| session.raise_ack_floor(mark.sequence_id));
+                    let named = self
+                        .sessions
+                        .values_mut()
+                        .find(|session| session.number == mark.session);
+                    named
+                        .into_iter()
+                        .for_each(|session| session.raise_ack_floor(mark.sequence_id));
                 }
             }
-            Body::Booted { notify_disconnected: wants_disconnected, ends_all_sessions: ends_all, .. } => {
+            Body::Booted {
+                notify_disconnected: wants_disconnected,
+                ends_all_sessions: ends_all,
+                ..
+            } => {
                 for session in self.sessions.values_mut() {
                     session.boots += 1;
                 }
@@ -379,17 +498,26 @@ impl Model {
                     window: VecDeque::new(),
                     window_ids: opened.ack_window_size as usize,
                 };
-                assert!(self.sessions.insert(name.clone(), session).is_none(), "{name} is opened twice");
+                assert!(
+                    self.sessions.insert(name.clone(), session).is_none(),
+                    "{name} is opened twice"
+                );
             }
             Body::Joined { groups, rewind, .. } => {
-                rewind.iter().for_each(|plan| self.rewind(&name, &groups[0], plan));
+                rewind
+                    .iter()
+                    .for_each(|plan| self.rewind(&name, &groups[0], plan));
                 if let Some(session) = self.sessions.get_mut(&name) {
-                    session.groups.extend(groups.iter().map(ToString::to_string));
+                    session
+                        .groups
+                        .extend(groups.iter().map(ToString::to_string));
                 }
             }
             Body::Left { groups, .. } => {
                 if let Some(session) = self.sessions.get_mut(&name) {
-                    session.groups.retain(|group| !groups.iter().any(|left| left.as_str() == group));
+                    session
+                        .groups
+                        .retain(|group| !groups.iter().any(|left| left.as_str() == group));
                 }
             }
             Body::Published(published) => {
@@ -402,17 +530,20 @@ impl Model {
             Body::Streamed(streamed) => {
                 let (options, terminal) = (
                     &streamed.stream.options,
-                    streamed
-                        .is_end()
-                        .then_some(Payload { kind: PayloadKind::Text, bytes: Default::default() }),
+                    streamed.is_end().then_some(Payload {
+                        kind: PayloadKind::Text,
+                        bytes: Default::default(),
+                    }),
                 );
                 for payload in streamed.parts().iter().chain(&terminal) {
                     self.publish(&options.group, payload, 0, options.no_echo.then_some(&name));
                 }
             }
             Body::NotificationsSent(sent) => {
-                for message in
-                    sent.messages.iter().filter(|it| it.is_suspended == self.suspended.contains(&it.group))
+                for message in sent
+                    .messages
+                    .iter()
+                    .filter(|it| it.is_suspended == self.suspended.contains(&it.group))
                 {
                     for (member, session) in &mut self.sessions {
                         let is_named = message.recipients.iter().any(|id| id.as_str() == member);
@@ -445,7 +576,11 @@ impl Model {
                     self.pending_notifications.remove(id.as_str());
                 }
             }
-            Body::Closed { selection, notify_disconnected: wants_disconnected, .. } => {
+            Body::Closed {
+                selection,
+                notify_disconnected: wants_disconnected,
+                ..
+            } => {
                 let Audience::Connection(closed) = &selection.audience else {
                     unreachable!("this target never produces this record")
                 };
@@ -454,10 +589,14 @@ impl Model {
                     |session| wants_disconnected.then(|| EventId::last_number(session.boots)),
                 );
             }
-            Body::Added { selection, groups, .. } => {
+            Body::Added {
+                selection, groups, ..
+            } => {
                 for session in self.selected(selection) {
                     session.is_added = true;
-                    session.groups.extend(groups.iter().map(ToString::to_string));
+                    session
+                        .groups
+                        .extend(groups.iter().map(ToString::to_string));
                 }
             }
             Body::Removed { selection, groups } => {
@@ -477,9 +616,10 @@ impl Model {
             Body::Sent(_) => {
                 unreachable!("this target never produces this record");
             }
-            Body::Ended { disconnected_number: disconnected, .. } => {
-                self.end(|other, _| other == name, |_| *disconnected)
-            }
+            Body::Ended {
+                disconnected_number: disconnected,
+                ..
+            } => self.end(|other, _| other == name, |_| *disconnected),
         }
         if let Some(session) = self.sessions.get(&name) {
             let is_few = session.groups.len() <= self.groups_max;
@@ -489,15 +629,26 @@ impl Model {
 
     /// Ends the sessions that match `is_over`. `number` returns the number of the `disconnected` event, if
     /// one is sent.
-    fn end(&mut self, is_over: impl Fn(&str, &Session) -> bool, number: impl Fn(&Session) -> Option<u64>) {
-        let Self { sessions, pending_notifications, ended, ended_deliveries, .. } = self;
+    fn end(
+        &mut self,
+        is_over: impl Fn(&str, &Session) -> bool,
+        number: impl Fn(&Session) -> Option<u64>,
+    ) {
+        let Self {
+            sessions,
+            pending_notifications,
+            ended,
+            ended_deliveries,
+            ..
+        } = self;
         sessions.retain(|name, session| {
             let is_over = is_over(name, session);
             if is_over {
                 ended.insert(name.clone());
                 *ended_deliveries += session.deliveries.len();
-                pending_notifications
-                    .extend(number(session).map(|number| (name.clone(), (number, session.state.clone()))));
+                pending_notifications.extend(
+                    number(session).map(|number| (name.clone(), (number, session.state.clone()))),
+                );
             }
             !is_over
         });
@@ -517,20 +668,31 @@ impl Model {
                 Some(filter) => filter == FILTER && session.groups.contains(FILTERED_GROUP),
                 None => true,
             };
-            is_in_audience && is_selected && !selection.excluded.iter().any(|id| id.as_str() == name)
+            is_in_audience
+                && is_selected
+                && !selection.excluded.iter().any(|id| id.as_str() == name)
         };
-        self.sessions.iter_mut().filter_map(move |(name, session)| is_meant(name, session).then_some(session))
+        self.sessions
+            .iter_mut()
+            .filter_map(move |(name, session)| is_meant(name, session).then_some(session))
     }
 
     /// Applies a sequence ack up to `id`, sent when the shard had applied `applied` records.
     pub fn acknowledge(&mut self, name: &str, id: SequenceId, applied: usize) {
-        let Some(session) = self.sessions.get_mut(name).filter(|session| session.subprotocol.is_reliable())
+        let Some(session) = self
+            .sessions
+            .get_mut(name)
+            .filter(|session| session.subprotocol.is_reliable())
         else {
             return;
         };
-        let given =
-            session.deliveries.iter().filter(|delivery| delivery.index < applied && delivery.id <= id);
-        session.acknowledged = session.acknowledged.max(given.map(|delivery| delivery.id).max().unwrap_or(0));
+        let given = session
+            .deliveries
+            .iter()
+            .filter(|delivery| delivery.index < applied && delivery.id <= id);
+        session.acknowledged = session
+            .acknowledged
+            .max(given.map(|delivery| delivery.id).max().unwrap_or(0));
     }
 
     /// Discards the sequence acks that are not in the log, as a restart does.
@@ -547,6 +709,8 @@ impl Model {
 
     /// Returns true if the session's request with this ack id is in the log.
     pub fn has_executed(&self, name: &str, ack_id: AckId) -> bool {
-        self.executed.get(name).is_some_and(|executed| executed.contains(&ack_id))
+        self.executed
+            .get(name)
+            .is_some_and(|executed| executed.contains(&ack_id))
     }
 }

@@ -11,8 +11,8 @@ use oncewire_protocol::log::{
 };
 use oncewire_protocol::session::{MemoryBudget, TransmitStatus};
 use oncewire_protocol::wire::{
-    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, SequenceId, Subprotocol,
-    Upstream,
+    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, SequenceId,
+    Subprotocol, Upstream,
 };
 
 use super::model::{Model, Session};
@@ -33,13 +33,17 @@ pub fn check(model: &Model, cut: u8) {
         .iter()
         .filter(|(_, session)| session.subprotocol.is_reliable())
         .map(|(name, session)| {
-            let owed = session.deliveries.iter().map(|delivery| (delivery.id, delivery.text.clone()));
+            let owed = session
+                .deliveries
+                .iter()
+                .map(|delivery| (delivery.id, delivery.text.clone()));
             (name.clone(), owed.collect())
         })
         .collect();
     // The new boot ends those that are not reliable.
     let is_ended = |session: &&Session| !session.subprotocol.is_reliable();
-    let untold = model.pending_notifications.len() + model.sessions.values().filter(is_ended).count();
+    let untold =
+        model.pending_notifications.len() + model.sessions.values().filter(is_ended).count();
     let mut log = model.log.clone();
     append_probes(&mut log, model, &mut expected);
     for (name, owed) in &mut expected {
@@ -47,18 +51,39 @@ pub fn check(model: &Model, cut: u8) {
     }
     let cut = usize::from(cut) % (log.len() + 1);
     let mut subscriptions = None;
-    for (cuts, shards, now) in
-        [(vec![], 1, Time(0)), (vec![cut, cut / 2], 1, Time(1 << 50)), (vec![cut], 2, Time(0))]
-    {
-        let hubs: Vec<Shard> =
-            (0..shards).map(|index| fold(&log, &cuts, ShardId { index, count: shards }, now)).collect();
+    for (cuts, shards, now) in [
+        (vec![], 1, Time(0)),
+        (vec![cut, cut / 2], 1, Time(1 << 50)),
+        (vec![cut], 2, Time(0)),
+    ] {
+        let hubs: Vec<Shard> = (0..shards)
+            .map(|index| {
+                fold(
+                    &log,
+                    &cuts,
+                    ShardId {
+                        index,
+                        count: shards,
+                    },
+                    now,
+                )
+            })
+            .collect();
         let held: usize = hubs.iter().map(Shard::session_count).sum();
         assert_eq!(held, expected.len(), "{shards} shards");
-        assert_eq!(hubs.iter().map(Shard::pending_notifications).sum::<usize>(), untold, "{shards} shards");
+        assert_eq!(
+            hubs.iter().map(Shard::pending_notifications).sum::<usize>(),
+            untold,
+            "{shards} shards"
+        );
         let mut outcomes = Outcome::new();
         for mut hub in hubs {
             let replayed = hub.subscriptions(None, usize::MAX);
-            assert_eq!(*subscriptions.get_or_insert_with(|| replayed.clone()), replayed, "{shards} shards");
+            assert_eq!(
+                *subscriptions.get_or_insert_with(|| replayed.clone()),
+                replayed,
+                "{shards} shards"
+            );
             outcomes.extend(outcome(&mut hub, &model.names));
         }
         assert_eq!(outcomes, expected, "{shards} shards, cut at {cuts:?}");
@@ -68,22 +93,39 @@ pub fn check(model: &Model, cut: u8) {
 /// Appends a new boot, then one message to each group to reveal its members.
 fn append_probes(log: &mut Vec<(Offset, Arc<Record>)>, model: &Model, expected: &mut Outcome) {
     let last = log.last().map_or(0, |(offset, _)| offset.0);
-    log.push((Offset(last + 1), Arc::new(Shard::booted_record(BOOT, Time(0), true))));
+    log.push((
+        Offset(last + 1),
+        Arc::new(Shard::booted_record(BOOT, Time(0), true)),
+    ));
     for (counter, name) in (1..).zip(GROUPS) {
-        let Ok(group) = GroupName::new(name) else { continue };
+        let Ok(group) = GroupName::new(name) else {
+            continue;
+        };
         let text = format!("probe of {name}");
-        let boot = AppendKey { boot: BOOT, shard: 9, counter, resolved_below: counter };
+        let boot = AppendKey {
+            boot: BOOT,
+            shard: 9,
+            counter,
+            resolved_below: counter,
+        };
         let body = Body::Published(Published {
             publisher: None,
             user_id: None,
             groups: vec![group],
             no_echo: true,
             ttl_seconds: 0,
-            payload: Payload { kind: PayloadKind::Text, bytes: text.clone().into() },
+            payload: Payload {
+                kind: PayloadKind::Text,
+                bytes: text.clone().into(),
+            },
             metadata: Metadata::default(),
         });
         let record = Record {
-            key: Key { append: boot, ack: None, request: None },
+            key: Key {
+                append: boot,
+                ack: None,
+                request: None,
+            },
             time: Time(0),
             sequence_ack: None,
             body,
@@ -100,7 +142,12 @@ fn append_probes(log: &mut Vec<(Offset, Arc<Record>)>, model: &Model, expected: 
 }
 
 fn fold(log: &[(Offset, Arc<Record>)], cuts: &[usize], shard: ShardId, now: Time) -> Shard {
-    let mut hub = Shard::new(settings(), shard, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
+    let mut hub = Shard::new(
+        settings(),
+        shard,
+        BOOT,
+        Arc::new(MemoryBudget::new(usize::MAX)),
+    );
     let mut from = 0;
     let mut ends = cuts.to_vec();
     ends.push(log.len());
@@ -112,7 +159,10 @@ fn fold(log: &[(Offset, Arc<Record>)], cuts: &[usize], shard: ShardId, now: Time
         }
         if !hub.is_live() {
             hub.handle(now, Input::Timeout);
-            assert!(hub.poll_output().is_none(), "a shard produced output before it was live");
+            assert!(
+                hub.poll_output().is_none(),
+                "a shard produced output before it was live"
+            );
         }
         from = end;
     }
@@ -141,7 +191,10 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
                 Output::Append { append, .. } => {
                     hub.handle(
                         Time(0),
-                        Input::AppendFailed { append, certainty: FailureCertainty::Definite },
+                        Input::AppendFailed {
+                            append,
+                            certainty: FailureCertainty::Definite,
+                        },
                     );
                 }
                 Output::CommandDone { .. }
@@ -156,7 +209,9 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
                 | Output::Ended(_) => {}
             }
         }
-        let Some(attachment) = attachment else { continue };
+        let Some(attachment) = attachment else {
+            continue;
+        };
         // After a restart, new messages wait for the first ack.
         attachment.receive(Upstream::SequenceAck { sequence_id: 0 });
         let mut read = Vec::new();
@@ -164,12 +219,23 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
             let mut out = BytesMut::new();
             let epoch = attachment.session.attach_id;
             let mut outbox = attachment.outbox.lock();
-            let progress = outbox.transmit(epoch, Time(0), 4096, &mut out, &mut Vec::new(), Waker::noop());
+            let progress = outbox.transmit(
+                epoch,
+                Time(0),
+                4096,
+                &mut out,
+                &mut Vec::new(),
+                Waker::noop(),
+            );
             drop(outbox);
             for heard in decode_frames(subprotocol.encoding(), &out) {
                 match heard {
                     ClientFrame::Message { id: Some(id), text } => read.push((id, text)),
-                    other => assert_eq!(other, ClientFrame::Other, "unexpected frame on a new socket"),
+                    other => assert_eq!(
+                        other,
+                        ClientFrame::Other,
+                        "unexpected frame on a new socket"
+                    ),
                 }
             }
             if progress != TransmitStatus::Frames {

@@ -29,7 +29,10 @@ pub struct Socket {
 impl Socket {
     /// Returns true if this is the session's newest socket.
     pub fn is_current(&self) -> bool {
-        self.attachment.outbox.lock().is_current(self.attachment.session.attach_id)
+        self.attachment
+            .outbox
+            .lock()
+            .is_current(self.attachment.session.attach_id)
     }
 
     /// Checks that reading is not paused. Call it once all frames are read and all requests are resolved.
@@ -39,7 +42,11 @@ impl Socket {
         // After a resume, replies may pile up behind messages that wait for the first sequence ack.
         let is_waiting = outbox.withheld_until().is_some() && outbox.pending_requests() == 0;
         let may_read = outbox.may_read(attach_id, Waker::noop()) || is_waiting;
-        assert!(may_read || self.is_closed, "{} requests still count as pending", outbox.pending_requests());
+        assert!(
+            may_read || self.is_closed,
+            "{} requests still count as pending",
+            outbox.pending_requests()
+        );
     }
 
     /// Checks a frame that the client received.
@@ -54,16 +61,29 @@ impl Socket {
                 );
                 // Frames for a session that has just ended can't be checked, because the model has removed
                 // it.
-                let Some(session) = model.sessions.get(name) else { return };
+                let Some(session) = model.sessions.get(name) else {
+                    return;
+                };
                 let Some(id) = id else {
-                    let next = session.deliveries.get(self.deliveries_read).map(|delivery| &delivery.text);
+                    let next = session
+                        .deliveries
+                        .get(self.deliveries_read)
+                        .map(|delivery| &delivery.text);
                     assert_eq!(next, Some(&text), "{name} gets everything in order");
                     self.deliveries_read += 1;
                     return;
                 };
-                assert!(id > self.last_id && id < 1 << 53, "{id} after {}", self.last_id);
+                assert!(
+                    id > self.last_id && id < 1 << 53,
+                    "{id} after {}",
+                    self.last_id
+                );
                 let named = session.deliveries.iter().find(|delivery| delivery.id == id);
-                assert_eq!(named.map(|delivery| &delivery.text), Some(&text), "{id} has the wrong message");
+                assert_eq!(
+                    named.map(|delivery| &delivery.text),
+                    Some(&text),
+                    "{id} has the wrong message"
+                );
                 let skipped = session.unacknowledged().find(|delivery| {
                     (self.last_id + 1..id).contains(&delivery.id)
                         && delivery.expires_at.is_none_or(|at| at > latest)
@@ -73,8 +93,12 @@ impl Socket {
             }
             ClientFrame::Ack { ack_id, error } => {
                 self.acked.push(ack_id);
-                let is_reused = matches!(error, Some(ErrorName::Duplicate | ErrorName::PayloadMismatch));
-                let says_executed = error.is_none() || (is_reused && ack_id < MESSAGE_ID_ACK_IDS_FROM);
+                let is_reused = matches!(
+                    error,
+                    Some(ErrorName::Duplicate | ErrorName::PayloadMismatch)
+                );
+                let says_executed =
+                    error.is_none() || (is_reused && ack_id < MESSAGE_ID_ACK_IDS_FROM);
                 assert!(
                     !says_executed || model.has_executed(name, ack_id),
                     "{name}: {ack_id} is not in the log"

@@ -222,15 +222,19 @@ impl Selector {
     /// The selection, given a session's name and a group.
     pub fn selection(self, session: &str, group: GroupName) -> Selection {
         let id = ConnectionId::new(session);
-        let others = |audience, id| Selection { excluded: vec![id], ..Selection::unfiltered(audience) };
+        let others = |audience, id| Selection {
+            excluded: vec![id],
+            ..Selection::unfiltered(audience)
+        };
         match self {
             Self::Session => Selection::unfiltered(Audience::Connection(id)),
             Self::User => Selection::unfiltered(Audience::User(UserId::new(USER))),
             Self::Others => others(Audience::All, id),
             Self::OtherMembers => others(Audience::Group(group), id),
-            Self::Filtered => {
-                Selection { filter: Filter::parse(FILTER).ok(), ..Selection::unfiltered(Audience::All) }
-            }
+            Self::Filtered => Selection {
+                filter: Filter::parse(FILTER).ok(),
+                ..Selection::unfiltered(Audience::All)
+            },
         }
     }
 }
@@ -346,15 +350,34 @@ impl<'a> Arbitrary<'a> for Case {
         let mut steps = Vec::new();
         for _ in (0..3).filter(|_| LEVEL_4.contains(&messages) || LEVEL_5.contains(&messages)) {
             steps.extend([
-                Step::ConfigureLevel4 { history_messages_max: 4, presence_members_max: 3 },
+                Step::ConfigureLevel4 {
+                    history_messages_max: 4,
+                    presence_members_max: 3,
+                },
                 Step::Flush,
             ]);
         }
         if LEVEL_5.contains(&messages) {
-            let open = Step::Open { subprotocol: Subprotocol::JsonReliable, groups: cut, roles_left_out: 0 };
-            let subscribe = ClientRequest::Subscribe { subscription: 0, credit: 2, ack_id: None };
-            let subscribe = Step::Requests { socket: 0, client_requests: vec![subscribe] };
-            for step in [Step::RaiseToLevel5, put_subscription(u, 0)?, open, subscribe] {
+            let open = Step::Open {
+                subprotocol: Subprotocol::JsonReliable,
+                groups: cut,
+                roles_left_out: 0,
+            };
+            let subscribe = ClientRequest::Subscribe {
+                subscription: 0,
+                credit: 2,
+                ack_id: None,
+            };
+            let subscribe = Step::Requests {
+                socket: 0,
+                client_requests: vec![subscribe],
+            };
+            for step in [
+                Step::RaiseToLevel5,
+                put_subscription(u, 0)?,
+                open,
+                subscribe,
+            ] {
                 steps.extend([step, Step::Flush]);
             }
         }
@@ -368,7 +391,11 @@ impl<'a> Arbitrary<'a> for Case {
                 continue;
             }
             let is_feature = messages >= FEATURES_FROM && u8::arbitrary(u)? % 3 == 0;
-            steps.push(if is_feature { feature_step(u)? } else { u.arbitrary()? });
+            steps.push(if is_feature {
+                feature_step(u)?
+            } else {
+                u.arbitrary()?
+            });
         }
         Ok(Self { limits, cut, steps })
     }
@@ -378,18 +405,40 @@ impl<'a> Arbitrary<'a> for Case {
 fn feature_step(u: &mut Unstructured<'_>) -> Result<Step> {
     let [kind, socket, number]: [u8; 3] = u.arbitrary()?;
     let request = match kind % 16 {
-        0 | 1 => return Ok(Step::Configure { has_guard: socket % 8 > 0, message_ids_max: number % 4 }),
-        2 => return Ok(Step::ChangeProducer { is_removed: number % 4 == 0 }),
-        3 => return Ok(Step::Pong { socket }),
-        4..=6 => ClientRequest::Retry { ack_id: number % ACK_IDS },
-        7..=9 => ClientRequest::PublishWithId { id: number % 4, content: number / 192 },
-        10 | 11 => {
-            ClientRequest::Transaction { groups: number, ack_id: ack_id(u)?, has_sequence_id: number >= 128 }
+        0 | 1 => {
+            return Ok(Step::Configure {
+                has_guard: socket % 8 > 0,
+                message_ids_max: number % 4,
+            });
         }
-        12..=14 => ClientRequest::Invoke { id: number % 4, has_payload: number >= 192 },
+        2 => {
+            return Ok(Step::ChangeProducer {
+                is_removed: number % 4 == 0,
+            });
+        }
+        3 => return Ok(Step::Pong { socket }),
+        4..=6 => ClientRequest::Retry {
+            ack_id: number % ACK_IDS,
+        },
+        7..=9 => ClientRequest::PublishWithId {
+            id: number % 4,
+            content: number / 192,
+        },
+        10 | 11 => ClientRequest::Transaction {
+            groups: number,
+            ack_id: ack_id(u)?,
+            has_sequence_id: number >= 128,
+        },
+        12..=14 => ClientRequest::Invoke {
+            id: number % 4,
+            has_payload: number >= 192,
+        },
         _ => ClientRequest::Cancel { id: number % 4 },
     };
-    Ok(Step::Requests { socket, client_requests: vec![request] })
+    Ok(Step::Requests {
+        socket,
+        client_requests: vec![request],
+    })
 }
 
 /// Decodes a step that uses a feature of level 4.
@@ -411,16 +460,34 @@ fn level_4_step(u: &mut Unstructured<'_>) -> Result<Step> {
                 2 => Rewind::Since((number >> 2).into()),
                 _ => Rewind::After(Position::new(LogEpoch(0), Offset((number >> 2).into()))),
             };
-            let leave = ClientRequest::Leave { group: number, ack_id: None };
-            vec![leave, ClientRequest::Rewind { group: number, rewind, ack_id: ack_id(u)? }]
+            let leave = ClientRequest::Leave {
+                group: number,
+                ack_id: None,
+            };
+            vec![
+                leave,
+                ClientRequest::Rewind {
+                    group: number,
+                    rewind,
+                    ack_id: ack_id(u)?,
+                },
+            ]
         }
         // Each bit selects a step, so that most sequences are nearly valid.
         _ => {
             let steps = (0..8).filter(|step| number >> step & 1 == 1);
-            steps.map(|step| ClientRequest::StreamStep { stream: kind >> 7, step }).collect()
+            steps
+                .map(|step| ClientRequest::StreamStep {
+                    stream: kind >> 7,
+                    step,
+                })
+                .collect()
         }
     };
-    Ok(Step::Requests { socket, client_requests })
+    Ok(Step::Requests {
+        socket,
+        client_requests,
+    })
 }
 
 /// Decodes a step that uses subscriptions.
@@ -446,40 +513,78 @@ fn level_5_step(u: &mut Unstructured<'_>) -> Result<Step> {
         7..=10 => return Ok(Step::Scan { records: number }),
         11..=13 => return Ok(Step::Settle(lease)),
         14..=18 => return Ok(Step::Flush),
-        19 => return Ok(Step::Wait { ms: 10 * u32::from(number) }),
-        20 => return level_4_step(u),
-        21 | 22 => ClientRequest::Subscribe { subscription, credit: number % 4, ack_id: ack_id(u)? },
-        23 => ClientRequest::Unsubscribe { subscription, ack_id: ack_id(u)? },
-        24..=27 => {
-            ClientRequest::Settle { lease, output: (socket >= 128).then_some(kind >> 5), ack_id: ack_id(u)? }
+        19 => {
+            return Ok(Step::Wait {
+                ms: 10 * u32::from(number),
+            });
         }
-        _ => ClientRequest::Transaction { groups: number, ack_id: ack_id(u)?, has_sequence_id: false },
+        20 => return level_4_step(u),
+        21 | 22 => ClientRequest::Subscribe {
+            subscription,
+            credit: number % 4,
+            ack_id: ack_id(u)?,
+        },
+        23 => ClientRequest::Unsubscribe {
+            subscription,
+            ack_id: ack_id(u)?,
+        },
+        24..=27 => ClientRequest::Settle {
+            lease,
+            output: (socket >= 128).then_some(kind >> 5),
+            ack_id: ack_id(u)?,
+        },
+        _ => ClientRequest::Transaction {
+            groups: number,
+            ack_id: ack_id(u)?,
+            has_sequence_id: false,
+        },
     };
-    Ok(Step::Requests { socket, client_requests: vec![request] })
+    Ok(Step::Requests {
+        socket,
+        client_requests: vec![request],
+    })
 }
 
 /// Decodes the settings of a subscription. Subscription 1 takes the dead letters of subscription 0.
 fn put_subscription(u: &mut Unstructured<'_>, subscription: u8) -> Result<Step> {
     let [limits, backlog, start]: [u8; 3] = u.arbitrary()?;
-    let groups: &[&str] = if subscription == 0 { &["g", "h"] } else { &["i"] };
+    let groups: &[&str] = if subscription == 0 {
+        &["g", "h"]
+    } else {
+        &["i"]
+    };
     let settings = SubscriptionSettings {
         groups: groups.iter().map(ToString::to_string).collect(),
         ack_wait_seconds: 1 + 4 * u32::from(limits & 1),
         deliveries_max: 1 + u32::from(limits >> 1 & 3),
         backoff_seconds: (0..u32::from(limits >> 3 & 3)).collect(),
         outstanding_max: 1 + u32::from(limits >> 5 & 3),
-        dead_letter_group: GroupName::new("i").ok().filter(|_| subscription == 0 && limits < 192),
+        dead_letter_group: GroupName::new("i")
+            .ok()
+            .filter(|_| subscription == 0 && limits < 192),
         retention_seconds: 60,
         backlog_max: (backlog % 4 == 0).then_some(1 + u64::from(backlog >> 6)),
-        backlog_bytes_max: if backlog >> 2 & 3 == 0 { 2_000 } else { 1 << 30 },
-        on_backlog_full: if backlog >> 4 & 1 == 0 { BacklogPolicy::Refuse } else { BacklogPolicy::Skip },
+        backlog_bytes_max: if backlog >> 2 & 3 == 0 {
+            2_000
+        } else {
+            1 << 30
+        },
+        on_backlog_full: if backlog >> 4 & 1 == 0 {
+            BacklogPolicy::Refuse
+        } else {
+            BacklogPolicy::Skip
+        },
     };
     let start = match start {
         0..128 => SubscriptionStart::New,
         128..208 => SubscriptionStart::First,
         _ => SubscriptionStart::After(Offset(4 * u64::from(start - 208))),
     };
-    Ok(Step::PutSubscription { subscription, settings: Box::new(settings), start })
+    Ok(Step::PutSubscription {
+        subscription,
+        settings: Box::new(settings),
+        start,
+    })
 }
 
 impl<'a> Arbitrary<'a> for Step {
@@ -496,20 +601,33 @@ impl<'a> Arbitrary<'a> for Step {
                 groups: u.arbitrary()?,
                 roles_left_out: u.arbitrary()?,
             },
-            2 | 3 => Self::Resume { session: u.arbitrary()?, other_subprotocol: u8::arbitrary(u)? % 8 == 7 },
+            2 | 3 => Self::Resume {
+                session: u.arbitrary()?,
+                other_subprotocol: u8::arbitrary(u)? % 8 == 7,
+            },
             4..=10 => {
                 let socket = u.arbitrary()?;
                 let client_requests = 1 + u8::arbitrary(u)? % 4;
                 Self::Requests {
                     socket,
-                    client_requests: (0..client_requests).map(|_| u.arbitrary()).collect::<Result<_>>()?,
+                    client_requests: (0..client_requests)
+                        .map(|_| u.arbitrary())
+                        .collect::<Result<_>>()?,
                 }
             }
             11 | 12 => {
                 let (socket, budget) = (u.arbitrary()?, 4 * u16::from(u8::arbitrary(u)?));
-                Self::Read { socket, budget, written: Some(u8::arbitrary(u)? % 8) }
+                Self::Read {
+                    socket,
+                    budget,
+                    written: Some(u8::arbitrary(u)? % 8),
+                }
             }
-            13 | 14 => Self::Read { socket: u.arbitrary()?, budget: u16::MAX, written: None },
+            13 | 14 => Self::Read {
+                socket: u.arbitrary()?,
+                budget: u16::MAX,
+                written: None,
+            },
             15 => {
                 let socket = u.arbitrary()?;
                 let end = match u8::arbitrary(u)? % 8 {
@@ -532,32 +650,66 @@ impl<'a> Arbitrary<'a> for Step {
                     };
                     let (add, group) = (rule % 2 == 1, rule >> 1 & 3);
                     let group = (add || group < 3).then_some(group);
-                    return Ok(Self::ChangeMembership { selector, session: u.arbitrary()?, group, add });
+                    return Ok(Self::ChangeMembership {
+                        selector,
+                        session: u.arbitrary()?,
+                        group,
+                        add,
+                    });
                 }
                 let (join_leave, allow) = (rule % 2 == 1, rule % 4 > 1);
-                Self::ChangePermission { session: u.arbitrary()?, join_leave, group: rule >> 2, allow }
+                Self::ChangePermission {
+                    session: u.arbitrary()?,
+                    join_leave,
+                    group: rule >> 2,
+                    allow,
+                }
             }
-            17 | 18 => Self::Land { appends: 1 + u8::arbitrary(u)? % 4 },
+            17 | 18 => Self::Land {
+                appends: 1 + u8::arbitrary(u)? % 4,
+            },
             19 => Self::Refuse,
             20 | 21 => {
                 let landing: u8 = u.arbitrary()?;
-                Self::FailInDoubt { landing: landing >> 1, later: landing % 2 == 1 }
+                Self::FailInDoubt {
+                    landing: landing >> 1,
+                    later: landing % 2 == 1,
+                }
             }
             22 => Self::LandLate,
-            23 | 24 => Self::Apply { records: u8::arbitrary(u)? % 8, duplicates: u8::arbitrary(u)? % 8 },
+            23 | 24 => Self::Apply {
+                records: u8::arbitrary(u)? % 8,
+                duplicates: u8::arbitrary(u)? % 8,
+            },
             25 | 26 => Self::Flush,
-            27 => Self::HandlerResponse { call: u.arbitrary()?, form: u.arbitrary()? },
+            27 => Self::HandlerResponse {
+                call: u.arbitrary()?,
+                form: u.arbitrary()?,
+            },
             28 => {
                 let number: u8 = u.arbitrary()?;
                 match number % 8 {
-                    0..3 => Self::HandlerResponse { call: number >> 3, form: u.arbitrary()? },
-                    3..5 => Self::ConfirmDisconnects { ends: 1 + (number >> 5) },
-                    5 | 6 => Self::SetWantsDisconnected { wants: number < 192 },
-                    _ => Self::CloseSession { session: number >> 3 },
+                    0..3 => Self::HandlerResponse {
+                        call: number >> 3,
+                        form: u.arbitrary()?,
+                    },
+                    3..5 => Self::ConfirmDisconnects {
+                        ends: 1 + (number >> 5),
+                    },
+                    5 | 6 => Self::SetWantsDisconnected {
+                        wants: number < 192,
+                    },
+                    _ => Self::CloseSession {
+                        session: number >> 3,
+                    },
                 }
             }
-            29 => Self::Wait { ms: u32::from(u8::arbitrary(u)?).pow(2) },
-            30 => Self::ClockBack { ms: u32::from(u8::arbitrary(u)?).pow(2) },
+            29 => Self::Wait {
+                ms: u32::from(u8::arbitrary(u)?).pow(2),
+            },
+            30 => Self::ClockBack {
+                ms: u32::from(u8::arbitrary(u)?).pow(2),
+            },
             _ => Self::Restart,
         })
     }
@@ -566,10 +718,17 @@ impl<'a> Arbitrary<'a> for Step {
 impl<'a> Arbitrary<'a> for ClientRequest {
     fn arbitrary(u: &mut Unstructured<'a>) -> Result<Self> {
         Ok(match u8::arbitrary(u)? % 16 {
-            0 => Self::Join { group: u.arbitrary()?, ack_id: ack_id(u)? },
-            1 => Self::Leave { group: u.arbitrary()?, ack_id: ack_id(u)? },
+            0 => Self::Join {
+                group: u.arbitrary()?,
+                ack_id: ack_id(u)?,
+            },
+            1 => Self::Leave {
+                group: u.arbitrary()?,
+                ack_id: ack_id(u)?,
+            },
             2..=6 => {
-                let (group, ack_id, form): (_, _, u8) = (u.arbitrary()?, ack_id(u)?, u.arbitrary()?);
+                let (group, ack_id, form): (_, _, u8) =
+                    (u.arbitrary()?, ack_id(u)?, u.arbitrary()?);
                 let number: u8 = u.arbitrary()?;
                 let only_if = |is_so: bool| if is_so { number } else { 0 };
                 Self::Publish {
@@ -581,15 +740,22 @@ impl<'a> Arbitrary<'a> for ClientRequest {
                     ttl_seconds: only_if(form % 8 == 4),
                 }
             }
-            7 | 8 => Self::Resend { ack_id: u8::arbitrary(u)? % ACK_IDS },
+            7 | 8 => Self::Resend {
+                ack_id: u8::arbitrary(u)? % ACK_IDS,
+            },
             9 => Self::Event { ack_id: ack_id(u)? },
             10 => match u8::arbitrary(u)? % 4 {
-                0 => Self::Invoke { id: 1, has_payload: false },
+                0 => Self::Invoke {
+                    id: 1,
+                    has_payload: false,
+                },
                 1 => Self::Stream { ack_id: ack_id(u)? },
                 _ => Self::GroupState { ack_id: ack_id(u)? },
             },
             11 => Self::Ping,
-            12..=14 => Self::SequenceAck { offset: i8::arbitrary(u)?.min(2) },
+            12..=14 => Self::SequenceAck {
+                offset: i8::arbitrary(u)?.min(2),
+            },
             _ => Self::SequenceAckAny { id: u.arbitrary()? },
         })
     }

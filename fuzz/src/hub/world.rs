@@ -6,20 +6,22 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::hub::{
-    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, LogScan, NewSession, OpenError,
-    OpenId, OpenRequest, Output, PullRequest, ResumeOptions, ResumeRequest, Shard, ShardConfig, ShardId,
-    SocketEnd, WantedRules,
+    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, LogScan, NewSession,
+    OpenError, OpenId, OpenRequest, Output, PullRequest, ResumeOptions, ResumeRequest, Shard,
+    ShardConfig, ShardId, SocketEnd, WantedRules,
 };
 use oncewire_protocol::log::{
-    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, LogEpoch, MessageIdRules,
-    Permission, PresenceRule, Producer, ProducerEpoch, Record, Rules, Selection, SessionIdentity, Settlement,
-    Time,
+    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, LogEpoch,
+    MessageIdRules, Permission, PresenceRule, Producer, ProducerEpoch, Record, Rules, Selection,
+    SessionIdentity, Settlement, Time,
 };
-use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus};
+use oncewire_protocol::session::{
+    MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus,
+};
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Settle,
-    StreamAction, StreamId, StreamOptions, Subprotocol, SubscriptionName, TransactionMessage, Upstream,
-    UserId,
+    AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
+    Settle, StreamAction, StreamId, StreamOptions, Subprotocol, SubscriptionName,
+    TransactionMessage, Upstream, UserId,
 };
 
 use super::handlers::Handlers;
@@ -46,8 +48,14 @@ const HEALING_ROUNDS_MAX: usize = 10_000;
 const HEALING_ROUND_MS: u64 = 1_000;
 
 enum PendingAttach {
-    Open { name: String, subprotocol: Subprotocol },
-    Resume { name: String, subprotocol: Subprotocol },
+    Open {
+        name: String,
+        subprotocol: Subprotocol,
+    },
+    Resume {
+        name: String,
+        subprotocol: Subprotocol,
+    },
 }
 
 pub struct World {
@@ -86,19 +94,32 @@ impl World {
                 messages_max: limits.messages.pick([2, 200, 10_000]),
                 bytes_max: limits.bytes.pick([200, 20_000, 1 << 24]),
             },
-            requests: RequestLimits { requests_max: 16, request_bytes_max: 1000, reply_bytes_max: 1000 },
+            requests: RequestLimits {
+                requests_max: 16,
+                request_bytes_max: 1000,
+                reply_bytes_max: 1000,
+            },
             ack_window_ids: limits.ack_window.pick([1, 4, 1000]) as u32,
             session_retention_seconds: RETENTION_SECONDS,
             groups_per_session_max: limits.groups.pick([1, 2, 100]),
             closes_on_event_failure: limits.closes_on_event_failure,
             ..ShardConfig::default()
         };
-        let budget = Arc::new(MemoryBudget::new(limits.budget.pick([1000, 100_000, usize::MAX])));
+        let budget = Arc::new(MemoryBudget::new(limits.budget.pick([
+            1000,
+            100_000,
+            usize::MAX,
+        ])));
         let now = Time(1_000_000);
         let model = Model::new(settings.groups_per_session_max);
         let mut world = Self {
             model,
-            shard: Shard::new(settings.clone(), ShardId::UNSHARDED, BootId(0), Arc::clone(&budget)),
+            shard: Shard::new(
+                settings.clone(),
+                ShardId::UNSHARDED,
+                BootId(0),
+                Arc::clone(&budget),
+            ),
             budget,
             settings,
             now,
@@ -131,20 +152,41 @@ impl World {
 
     pub fn run_step(&mut self, step: Step) {
         match step {
-            Step::Open { subprotocol, groups, roles_left_out } => {
+            Step::Open {
+                subprotocol,
+                groups,
+                roles_left_out,
+            } => {
                 self.open(subprotocol, groups, roles_left_out);
             }
-            Step::Resume { session, other_subprotocol } => {
+            Step::Resume {
+                session,
+                other_subprotocol,
+            } => {
                 if let Some((name, subprotocol)) = pick(&self.names, session).cloned() {
-                    self.resume(name, if other_subprotocol { Subprotocol::Json } else { subprotocol });
+                    self.resume(
+                        name,
+                        if other_subprotocol {
+                            Subprotocol::Json
+                        } else {
+                            subprotocol
+                        },
+                    );
                 }
             }
-            Step::Requests { socket, client_requests } => {
+            Step::Requests {
+                socket,
+                client_requests,
+            } => {
                 if let Some(socket) = index(&self.sockets, socket) {
                     self.request(socket, client_requests);
                 }
             }
-            Step::Read { socket, budget, written } => {
+            Step::Read {
+                socket,
+                budget,
+                written,
+            } => {
                 if let Some(socket) = index(&self.sockets, socket) {
                     self.read(socket, usize::from(budget), written.map(usize::from));
                 }
@@ -154,28 +196,60 @@ impl World {
                     self.close(socket, end);
                 }
             }
-            Step::ChangePermission { session, join_leave, group, allow } => {
-                let Some((name, _)) = pick(&self.names, session) else { return };
+            Step::ChangePermission {
+                session,
+                join_leave,
+                group,
+                allow,
+            } => {
+                let Some((name, _)) = pick(&self.names, session) else {
+                    return;
+                };
                 let connection_id = ConnectionId::new(name);
-                let permission =
-                    if join_leave { Permission::JoinLeaveGroup } else { Permission::SendToGroup };
+                let permission = if join_leave {
+                    Permission::JoinLeaveGroup
+                } else {
+                    Permission::SendToGroup
+                };
                 let group = group_of(group);
-                self.command(Action::ChangePermission { connection_id, permission, group, allow });
+                self.command(Action::ChangePermission {
+                    connection_id,
+                    permission,
+                    group,
+                    allow,
+                });
             }
-            Step::ChangeMembership { selector: whose, session, group, add } => {
-                let Some((name, _)) = pick(&self.names, session) else { return };
+            Step::ChangeMembership {
+                selector: whose,
+                session,
+                group,
+                add,
+            } => {
+                let Some((name, _)) = pick(&self.names, session) else {
+                    return;
+                };
                 let selection = whose.selection(name, group_of(session));
                 let groups = group.map(group_of).into_iter().collect();
                 self.command(if add {
-                    Action::Add { selection, groups, rewind: None }
+                    Action::Add {
+                        selection,
+                        groups,
+                        rewind: None,
+                    }
                 } else {
                     Action::Remove { selection, groups }
                 });
             }
             Step::CloseSession { session } => {
-                let Some((name, _)) = pick(&self.names, session) else { return };
-                let selection = Selection::unfiltered(Audience::Connection(ConnectionId::new(name)));
-                self.command(Action::Close { selection, reason: String::new() });
+                let Some((name, _)) = pick(&self.names, session) else {
+                    return;
+                };
+                let selection =
+                    Selection::unfiltered(Audience::Connection(ConnectionId::new(name)));
+                self.command(Action::Close {
+                    selection,
+                    reason: String::new(),
+                });
             }
             Step::HandlerResponse { call, form } => self.respond(call, form),
             Step::ConfirmDisconnects { ends } => self.confirm_disconnects(usize::from(ends)),
@@ -183,7 +257,10 @@ impl World {
             Step::Land { appends } => (0..appends).for_each(|_| self.land()),
             Step::Refuse => {
                 if let Some((append, _)) = self.appends.pop_front() {
-                    self.handle(Input::AppendFailed { append, certainty: FailureCertainty::Definite });
+                    self.handle(Input::AppendFailed {
+                        append,
+                        certainty: FailureCertainty::Definite,
+                    });
                 }
             }
             Step::FailInDoubt { landing, later } => {
@@ -194,16 +271,20 @@ impl World {
                     } else {
                         records.iter().for_each(|record| self.model.land(record));
                     }
-                    self.handle(Input::AppendFailed { append, certainty: FailureCertainty::Indefinite });
+                    self.handle(Input::AppendFailed {
+                        append,
+                        certainty: FailureCertainty::Indefinite,
+                    });
                 }
             }
             Step::LandLate => {
                 let records = self.late_appends.pop_front().unwrap_or_default();
                 records.iter().for_each(|record| self.model.land(record));
             }
-            Step::Apply { records, duplicates: again } => {
-                self.apply(usize::from(records), usize::from(again))
-            }
+            Step::Apply {
+                records,
+                duplicates: again,
+            } => self.apply(usize::from(records), usize::from(again)),
             Step::Flush => {
                 self.apply(usize::MAX, 0);
                 while !self.appends.is_empty() {
@@ -214,9 +295,17 @@ impl World {
             Step::Wait { ms } => self.wait(u64::from(ms)),
             Step::ClockBack { ms } => self.clock_back_ms += u64::from(ms),
             Step::Restart => self.restart(),
-            Step::Configure { has_guard, message_ids_max } => {
-                let (metadata_key, messages_max) = (MESSAGE_ID_KEY.to_owned(), message_ids_max.into());
-                let ids = MessageIdRules { metadata_key, window_seconds: 60, messages_max };
+            Step::Configure {
+                has_guard,
+                message_ids_max,
+            } => {
+                let (metadata_key, messages_max) =
+                    (MESSAGE_ID_KEY.to_owned(), message_ids_max.into());
+                let ids = MessageIdRules {
+                    metadata_key,
+                    window_seconds: 60,
+                    messages_max,
+                };
                 let rules = Rules {
                     retry_guard_seconds: 3 * u32::from(has_guard),
                     message_ids: (messages_max > 0).then_some(ids),
@@ -224,7 +313,10 @@ impl World {
                 };
                 self.configure(3, rules);
             }
-            Step::ConfigureLevel4 { history_messages_max, presence_members_max } => {
+            Step::ConfigureLevel4 {
+                history_messages_max,
+                presence_members_max,
+            } => {
                 let history = HistoryRule {
                     groups: "?".to_owned(),
                     messages_max: u32::from(history_messages_max) + 1,
@@ -232,20 +324,35 @@ impl World {
                     rewind_on_join: String::new(),
                 };
                 let members_max = u32::from(presence_members_max) + 1;
-                let presence =
-                    PresenceRule { groups: GROUPS[0].to_owned(), suffix: "!".to_owned(), members_max };
+                let presence = PresenceRule {
+                    groups: GROUPS[0].to_owned(),
+                    suffix: "!".to_owned(),
+                    members_max,
+                };
                 let (history, presence) = (vec![history], vec![presence]);
                 self.configure(
                     4,
-                    Rules { history, history_bytes_max: 1 << 20, presence, ..Rules::default() },
+                    Rules {
+                        history,
+                        history_bytes_max: 1 << 20,
+                        presence,
+                        ..Rules::default()
+                    },
                 );
             }
             Step::DeleteHistory { group } => self.command(Action::DeleteHistory(group_of(group))),
             Step::ChangeProducer { is_removed } => {
-                self.command(Action::ChangeProducer(Producer { name_hash: PRODUCER, is_removed }));
+                self.command(Action::ChangeProducer(Producer {
+                    name_hash: PRODUCER,
+                    is_removed,
+                }));
             }
             Step::RaiseToLevel5 => self.configure(5, self.model.rules.clone()),
-            Step::PutSubscription { subscription, settings, start } => {
+            Step::PutSubscription {
+                subscription,
+                settings,
+                start,
+            } => {
                 self.command(Action::PutSubscription {
                     name: subscription_of(subscription),
                     settings,
@@ -255,7 +362,11 @@ impl World {
             Step::DeleteSubscription { subscription } => {
                 self.command(Action::DeleteSubscription(subscription_of(subscription)));
             }
-            Step::Pull { subscription, messages_max, wait_ms } => {
+            Step::Pull {
+                subscription,
+                messages_max,
+                wait_ms,
+            } => {
                 let (id, subscription) = (CommandId(self.id()), subscription_of(subscription));
                 self.pulls.push(id);
                 let pull = PullRequest {
@@ -274,19 +385,25 @@ impl World {
             Step::Scan { records } => self.scan(records.into()),
             Step::Settle(lease) => {
                 if let Some(settlement) = self.settlement(lease) {
-                    self.command(Action::Transact { items: Vec::new(), settlements: vec![settlement] });
+                    self.command(Action::Transact {
+                        items: Vec::new(),
+                        settlements: vec![settlement],
+                    });
                 }
             }
-            Step::Pong { socket } => {
-                index(&self.sockets, socket).into_iter().for_each(|socket| self.pong(socket))
-            }
+            Step::Pong { socket } => index(&self.sockets, socket)
+                .into_iter()
+                .for_each(|socket| self.pong(socket)),
         }
     }
 
     /// Checks that the delivery audit balances. Unless the shard lags, also compares the subscriptions.
     pub fn check_balance(&self) {
         if self.applied == self.model.log.len() {
-            assert_eq!(self.model.subscriptions.compare(&self.shard, LogEpoch(0)), Ok(()));
+            assert_eq!(
+                self.model.subscriptions.compare(&self.shard, LogEpoch(0)),
+                Ok(())
+            );
         }
         let (counts, _) = self.shard.audit_sessions(0);
         assert_eq!(counts.imbalance, 0, "{counts:?}");
@@ -294,20 +411,55 @@ impl World {
 
     /// Moves the hub one step closer to a level and rules.
     fn configure(&mut self, level: u8, rules: Rules) {
-        let wanted = WantedRules { level, rules, is_agreed: true, may_delete: true };
-        self.shard.rules_status().next_action(&wanted).into_iter().for_each(|action| self.command(action));
+        let wanted = WantedRules {
+            level,
+            rules,
+            is_agreed: true,
+            may_delete: true,
+        };
+        self.shard
+            .rules_status()
+            .next_action(&wanted)
+            .into_iter()
+            .for_each(|action| self.command(action));
     }
 
-    fn settlement(&self, LeaseOutcome { age, outcome, delay_seconds }: LeaseOutcome) -> Option<Settlement> {
-        let (subscription, delivery) = self.model.subscriptions.leases.iter().nth_back(age.into())?.clone();
-        Some(Settlement { subscription, delivery, outcome, delay_seconds })
+    fn settlement(
+        &self,
+        LeaseOutcome {
+            age,
+            outcome,
+            delay_seconds,
+        }: LeaseOutcome,
+    ) -> Option<Settlement> {
+        let (subscription, delivery) = self
+            .model
+            .subscriptions
+            .leases
+            .iter()
+            .nth_back(age.into())?
+            .clone();
+        Some(Settlement {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds,
+        })
     }
 
     fn scan(&mut self, records_max: usize) {
-        let Some(mut scan) = self.scans.pop_front() else { return };
+        let Some(mut scan) = self.scans.pop_front() else {
+            return;
+        };
         let start = scan.start();
-        let records = self.model.log.iter().skip_while(|(offset, _)| *offset < start);
-        _ = records.take(records_max).all(|(offset, record)| scan.read(*offset, record));
+        let records = self
+            .model
+            .log
+            .iter()
+            .skip_while(|(offset, _)| *offset < start);
+        _ = records
+            .take(records_max)
+            .all(|(offset, record)| scan.read(*offset, record));
         self.handle(Input::Scanned(scan));
     }
 
@@ -328,13 +480,17 @@ impl World {
         for records in std::mem::take(&mut self.late_appends) {
             records.iter().for_each(|record| self.model.land(record));
         }
-        self.pulls.clone().into_iter().for_each(|pull| self.handle(Input::CancelPull(pull)));
+        self.pulls
+            .clone()
+            .into_iter()
+            .for_each(|pull| self.handle(Input::CancelPull(pull)));
         for _ in 0..HEALING_ROUNDS_MAX {
             self.heal_handlers();
             self.scan(usize::MAX);
             // The retry guard pings until it gets a pong.
-            for socket in
-                (0..self.sockets.len()).filter(|_| self.model.published.is_some()).collect::<Vec<_>>()
+            for socket in (0..self.sockets.len())
+                .filter(|_| self.model.published.is_some())
+                .collect::<Vec<_>>()
             {
                 self.read_all(socket);
                 self.pong(socket);
@@ -346,7 +502,11 @@ impl World {
             if !self.appends.is_empty() || !self.scans.is_empty() || self.handlers.is_busy() {
                 continue;
             }
-            if self.shard.poll_timeout().is_none_or(|at| at.0 > self.now.0 + HEALING_ROUND_MS) {
+            if self
+                .shard
+                .poll_timeout()
+                .is_none_or(|at| at.0 > self.now.0 + HEALING_ROUND_MS)
+            {
                 break;
             }
             self.wait(HEALING_ROUND_MS);
@@ -356,17 +516,38 @@ impl World {
             self.pending_attaches.is_empty() && self.commands.is_empty() && self.pulls.is_empty(),
             "an attach, command or pull never completed"
         );
-        assert_eq!(self.model.subscriptions.check_pulls_answered(BootId(self.boots)), Ok(()));
-        assert_eq!(self.model.subscriptions.find_stalled(), None, "a message waits for no reason");
+        assert_eq!(
+            self.model
+                .subscriptions
+                .check_pulls_answered(BootId(self.boots)),
+            Ok(())
+        );
+        assert_eq!(
+            self.model.subscriptions.find_stalled(),
+            None,
+            "a message waits for no reason"
+        );
         assert_eq!(self.shard.session_count(), self.model.sessions.len());
         self.model.check_streams();
         self.check_balance();
         // Of the deliveries before the level, the audit keeps only those that were still waiting then.
-        let (owed, all) = (self.shard.audit_sessions(0).0.owed as usize, self.model.owed());
-        assert!((all - self.model.owed_before_level..=all).contains(&owed), "{owed} of {all} are owed");
-        assert_eq!(self.shard.audit_hub().published, self.model.published.unwrap_or(0) as u64);
+        let (owed, all) = (
+            self.shard.audit_sessions(0).0.owed as usize,
+            self.model.owed(),
+        );
+        assert!(
+            (all - self.model.owed_before_level..=all).contains(&owed),
+            "{owed} of {all} are owed"
+        );
         assert_eq!(
-            (self.shard.pending_notifications(), self.model.pending_notifications.len()),
+            self.shard.audit_hub().published,
+            self.model.published.unwrap_or(0) as u64
+        );
+        assert_eq!(
+            (
+                self.shard.pending_notifications(),
+                self.model.pending_notifications.len()
+            ),
             (0, 0),
             "disconnected events were never sent"
         );
@@ -379,22 +560,34 @@ impl World {
             let is_there = self.model.sessions.contains_key(&name) && subprotocol.is_reliable();
             let sockets = self.sockets.len();
             self.resume(name.clone(), subprotocol);
-            assert_eq!(self.sockets.len() > sockets, is_there, "{name} can be resumed");
+            assert_eq!(
+                self.sockets.len() > sockets,
+                is_there,
+                "{name} can be resumed"
+            );
             if is_there {
                 // After a restart, new messages wait for the first ack.
-                self.sockets[sockets].attachment.receive(Upstream::SequenceAck { sequence_id: 0 });
+                self.sockets[sockets]
+                    .attachment
+                    .receive(Upstream::SequenceAck { sequence_id: 0 });
                 self.read_all(sockets);
                 let latest = self.latest;
-                let missed = self.model.sessions[&name].unacknowledged().find(|delivery| {
-                    delivery.id > self.sockets[sockets].last_id
-                        && delivery.expires_at.is_none_or(|at| at > latest)
-                });
+                let missed = self.model.sessions[&name]
+                    .unacknowledged()
+                    .find(|delivery| {
+                        delivery.id > self.sockets[sockets].last_id
+                            && delivery.expires_at.is_none_or(|at| at > latest)
+                    });
                 assert_eq!(missed, None, "{name} missed a message");
             } else if self.model.sessions.contains_key(&name) {
                 let socket = self.sockets.iter().find(|socket| socket.name == name);
                 let read = socket.map(|socket| (socket.deliveries_read, socket.is_closed));
                 let owed = self.model.sessions[&name].deliveries.len();
-                assert_eq!(read, Some((owed, false)), "{name} must receive all its messages");
+                assert_eq!(
+                    read,
+                    Some((owed, false)),
+                    "{name} must receive all its messages"
+                );
             }
         }
     }
@@ -408,7 +601,10 @@ impl World {
     }
 
     fn apply(&mut self, records: usize, duplicates: usize) {
-        let to = self.applied.saturating_add(records).min(self.model.log.len());
+        let to = self
+            .applied
+            .saturating_add(records)
+            .min(self.model.log.len());
         let from = self.applied.saturating_sub(duplicates);
         self.applied = to;
         self.handle(Input::Records(self.model.log[from..to].to_vec()));
@@ -441,13 +637,28 @@ impl World {
         self.sockets.clear();
         self.applied = 0;
         self.model.reset_acknowledged();
-        let wall = Time(self.now.0.saturating_sub(std::mem::take(&mut self.clock_back_ms)));
+        let wall = Time(
+            self.now
+                .0
+                .saturating_sub(std::mem::take(&mut self.clock_back_ms)),
+        );
         self.now = wall.max(self.model.last_time());
         let boot = BootId(self.boots);
-        self.shard = Shard::new(self.settings.clone(), ShardId::UNSHARDED, boot, Arc::clone(&self.budget));
+        self.shard = Shard::new(
+            self.settings.clone(),
+            ShardId::UNSHARDED,
+            boot,
+            Arc::clone(&self.budget),
+        );
         self.handle(Input::SetEpoch(LogEpoch(0)));
-        self.handle(Input::SetNotifyDisconnected(self.handlers.wants_disconnected));
-        self.model.land(&Arc::new(Shard::booted_record(boot, self.now, self.handlers.wants_disconnected)));
+        self.handle(Input::SetNotifyDisconnected(
+            self.handlers.wants_disconnected,
+        ));
+        self.model.land(&Arc::new(Shard::booted_record(
+            boot,
+            self.now,
+            self.handlers.wants_disconnected,
+        )));
         self.apply(usize::MAX, 0);
         assert!(self.shard.is_live());
         self.handlers.check_restored(&self.model);
@@ -469,20 +680,32 @@ impl World {
                     records.iter().for_each(|record| self.check_end(record));
                     self.appends.push_back((append, records));
                 }
-                Output::Opened { open_id: open, outcome } => self.on_opened(open, outcome),
+                Output::Opened {
+                    open_id: open,
+                    outcome,
+                } => self.on_opened(open, outcome),
                 Output::CommandDone { command, outcome } => {
                     if let Ok(CommandOutcome::NewEpoch { offset, .. }) = outcome {
-                        self.producer = Some(ProducerEpoch { name_hash: PRODUCER, offset: offset.0 });
+                        self.producer = Some(ProducerEpoch {
+                            name_hash: PRODUCER,
+                            offset: offset.0,
+                        });
                     }
                     let waits = self.commands.iter().position(|waits| *waits == command);
-                    assert!(waits.map(|at| self.commands.swap_remove(at)).is_some(), "answered twice");
+                    assert!(
+                        waits.map(|at| self.commands.swap_remove(at)).is_some(),
+                        "answered twice"
+                    );
                 }
                 Output::Scan(scan) => self.scans.push_back(scan),
                 Output::Pulled { pull, outcome } => {
                     assert!(self.pulls.contains(&pull), "answered twice");
                     self.pulls.retain(|other| *other != pull);
                     for (message, published_at) in outcome.iter().flatten() {
-                        assert_eq!(self.model.subscriptions.take_pulled(message, *published_at), Ok(()));
+                        assert_eq!(
+                            self.model.subscriptions.take_pulled(message, *published_at),
+                            Ok(())
+                        );
                     }
                 }
                 Output::Call { call, event } => self.handlers.call(&self.model, call, &event),
@@ -499,11 +722,21 @@ impl World {
 
     /// Checks that a session does not expire while it has a socket.
     fn check_end(&self, record: &Record) {
-        let Body::Ended { connection_id, reason: EndReason::Expired, .. } = &record.body else { return };
+        let Body::Ended {
+            connection_id,
+            reason: EndReason::Expired,
+            ..
+        } = &record.body
+        else {
+            return;
+        };
         let is_there = |socket: &Socket| {
             socket.name == connection_id.as_str() && !socket.is_closed && socket.is_current()
         };
-        assert!(!self.sockets.iter().any(is_there), "{connection_id} expires while it is attached");
+        assert!(
+            !self.sockets.iter().any(is_there),
+            "{connection_id} expires while it is attached"
+        );
     }
 
     // Sockets.
@@ -514,7 +747,13 @@ impl World {
         }
         let name = format!("session-{}", self.names.len());
         self.names.push((name.clone(), subprotocol));
-        let all = ["joinLeaveGroup", "sendToGroup", "sendToGroup.g", "joinLeaveGroups.?", "sendToGroups.**"];
+        let all = [
+            "joinLeaveGroup",
+            "sendToGroup",
+            "sendToGroup.g",
+            "joinLeaveGroups.?",
+            "sendToGroups.**",
+        ];
         let roles = select_by_bits(&all, !roles_left_out).map(|role| format!("webpubsub.{role}"));
         let session = NewSession {
             identity: SessionIdentity {
@@ -523,22 +762,38 @@ impl World {
                 subprotocol,
                 custom_subprotocol: None,
             },
-            roles: roles.chain((roles_left_out < 224).then(|| "oncewire.subscribe".to_owned())).collect(),
-            groups: select_by_bits(&GROUPS, groups).filter_map(|name| GroupName::new(name).ok()).collect(),
-            reconnection_token: subprotocol.is_reliable().then(|| ReconnectionToken("token".to_owned())),
-            state: (roles_left_out % 4 == 3).then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
+            roles: roles
+                .chain((roles_left_out < 224).then(|| "oncewire.subscribe".to_owned()))
+                .collect(),
+            groups: select_by_bits(&GROUPS, groups)
+                .filter_map(|name| GroupName::new(name).ok())
+                .collect(),
+            reconnection_token: subprotocol
+                .is_reliable()
+                .then(|| ReconnectionToken("token".to_owned())),
+            state: (roles_left_out % 4 == 3)
+                .then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
             producer: self.producer.take(),
             token_lifetime_ms: None,
         };
         let open = OpenId(self.id());
-        self.pending_attaches.insert(open, PendingAttach::Open { name, subprotocol });
-        self.handle(OpenRequest { open_id: open, session, rewind: None }.into());
+        self.pending_attaches
+            .insert(open, PendingAttach::Open { name, subprotocol });
+        self.handle(
+            OpenRequest {
+                open_id: open,
+                session,
+                rewind: None,
+            }
+            .into(),
+        );
     }
 
     fn resume(&mut self, name: String, subprotocol: Subprotocol) {
         let open = OpenId(self.id());
         let connection_id = ConnectionId::new(&name);
-        self.pending_attaches.insert(open, PendingAttach::Resume { name, subprotocol });
+        self.pending_attaches
+            .insert(open, PendingAttach::Resume { name, subprotocol });
         self.handle(Input::Resume(ResumeRequest {
             open_id: open,
             connection_id,
@@ -547,14 +802,18 @@ impl World {
             has_waited: true,
             options: ResumeOptions::default(),
         }));
-        assert!(!self.pending_attaches.contains_key(&open), "a resume is answered at once");
+        assert!(
+            !self.pending_attaches.contains_key(&open),
+            "a resume is answered at once"
+        );
     }
 
     fn on_opened(&mut self, open: OpenId, outcome: Result<Attachment, OpenError>) {
         let waiting = self.pending_attaches.remove(&open);
         assert!(waiting.is_some(), "answered twice");
-        let Some(PendingAttach::Open { name, subprotocol } | PendingAttach::Resume { name, subprotocol }) =
-            &waiting
+        let Some(
+            PendingAttach::Open { name, subprotocol } | PendingAttach::Resume { name, subprotocol },
+        ) = &waiting
         else {
             return;
         };
@@ -580,8 +839,13 @@ impl World {
     }
 
     fn pong(&mut self, socket: usize) {
-        let Socket { attachment, ping, .. } = &mut self.sockets[socket];
-        if let Some(ping) = ping.take().and_then(|payload| attachment.receive_pong(&payload)) {
+        let Socket {
+            attachment, ping, ..
+        } = &mut self.sockets[socket];
+        if let Some(ping) = ping
+            .take()
+            .and_then(|payload| attachment.receive_pong(&payload))
+        {
             let session = attachment.session;
             self.handle(Input::Pong(session, ping));
         }
@@ -597,14 +861,30 @@ impl World {
     fn request(&mut self, socket: usize, client_requests: Vec<ClientRequest>) {
         let mut requests = Vec::new();
         for ask in client_requests {
-            let times =
-                if let ClientRequest::Publish { times, .. } = ask { 1 + usize::from(times) } else { 1 };
+            let times = if let ClientRequest::Publish { times, .. } = ask {
+                1 + usize::from(times)
+            } else {
+                1
+            };
             for again in 0..times {
-                let Some(message) = self.message(socket, &ask, again) else { continue };
+                let Some(message) = self.message(socket, &ask, again) else {
+                    continue;
+                };
                 let from = &self.sockets[socket];
-                let Socket { name, subprotocol, attachment, is_closed, .. } = from;
+                let Socket {
+                    name,
+                    subprotocol,
+                    attachment,
+                    is_closed,
+                    ..
+                } = from;
                 let is_raw = *subprotocol == Subprotocol::Raw;
-                if is_raw && !matches!(message, Upstream::SendToGroup { .. } | Upstream::Event { .. }) {
+                if is_raw
+                    && !matches!(
+                        message,
+                        Upstream::SendToGroup { .. } | Upstream::Event { .. }
+                    )
+                {
                     continue;
                 }
                 if let Upstream::SequenceAck { sequence_id } = message
@@ -615,12 +895,18 @@ impl World {
                 if *is_closed {
                     continue;
                 }
-                let Some(message) = attachment.receive(message) else { continue };
+                let Some(message) = attachment.receive(message) else {
+                    continue;
+                };
                 self.sockets[socket].requested.extend(message.ack_id());
                 requests.push(Request { message, bytes: 10 });
             }
         }
-        let Socket { attachment, is_closed, .. } = &self.sockets[socket];
+        let Socket {
+            attachment,
+            is_closed,
+            ..
+        } = &self.sockets[socket];
         if *is_closed {
             return;
         }
@@ -634,16 +920,29 @@ impl World {
 
     fn message(&mut self, socket: usize, ask: &ClientRequest, again: usize) -> Option<Upstream> {
         let is_raw = self.sockets[socket].subprotocol == Subprotocol::Raw;
-        let ack_id =
-            |ack_id: Option<u8>| ack_id.filter(|_| !is_raw).map(|id| AckId::from(id) + 256 * again as u64);
+        let ack_id = |ack_id: Option<u8>| {
+            ack_id
+                .filter(|_| !is_raw)
+                .map(|id| AckId::from(id) + 256 * again as u64)
+        };
         Some(match *ask {
-            ClientRequest::Join { group, ack_id: id } => {
-                Upstream::JoinGroup { group: group_of(group), ack_id: ack_id(id), rewind: None }
-            }
-            ClientRequest::Leave { group, ack_id: id } => {
-                Upstream::LeaveGroup { group: group_of(group), ack_id: ack_id(id) }
-            }
-            ClientRequest::Publish { group, ack_id: id, padding, no_echo, ttl_seconds, .. } => {
+            ClientRequest::Join { group, ack_id: id } => Upstream::JoinGroup {
+                group: group_of(group),
+                ack_id: ack_id(id),
+                rewind: None,
+            },
+            ClientRequest::Leave { group, ack_id: id } => Upstream::LeaveGroup {
+                group: group_of(group),
+                ack_id: ack_id(id),
+            },
+            ClientRequest::Publish {
+                group,
+                ack_id: id,
+                padding,
+                no_echo,
+                ttl_seconds,
+                ..
+            } => {
                 let text = self.fresh_text(usize::from(padding));
                 let message = Upstream::SendToGroup {
                     group: group_of(group),
@@ -653,25 +952,38 @@ impl World {
                     no_echo,
                     ttl_seconds: u16::from(ttl_seconds),
                 };
-                self.published.extend(message.ack_id().map(|id| (id, message.clone())));
+                self.published
+                    .extend(message.ack_id().map(|id| (id, message.clone())));
                 message
             }
-            ClientRequest::Resend { ack_id } => {
-                self.published.get(&AckId::from(ack_id)).filter(|_| !is_raw)?.clone()
-            }
+            ClientRequest::Resend { ack_id } => self
+                .published
+                .get(&AckId::from(ack_id))
+                .filter(|_| !is_raw)?
+                .clone(),
             ClientRequest::Event { ack_id: id } => {
                 let message = Upstream::Event {
                     event: EventName::raw(),
-                    payload: Payload { kind: PayloadKind::Binary, bytes: Bytes::new() },
+                    payload: Payload {
+                        kind: PayloadKind::Binary,
+                        bytes: Bytes::new(),
+                    },
                     metadata: Metadata::default(),
                     ack_id: ack_id(id),
                 };
-                self.published.extend(message.ack_id().map(|id| (id, message.clone())));
+                self.published
+                    .extend(message.ack_id().map(|id| (id, message.clone())));
                 message
             }
             ClientRequest::Retry { ack_id } => {
-                let mut retry = self.published.get(&AckId::from(ack_id)).filter(|_| !is_raw)?.clone();
-                if let Upstream::SendToGroup { ack_id, .. } | Upstream::Event { ack_id, .. } = &mut retry {
+                let mut retry = self
+                    .published
+                    .get(&AckId::from(ack_id))
+                    .filter(|_| !is_raw)?
+                    .clone();
+                if let Upstream::SendToGroup { ack_id, .. } | Upstream::Event { ack_id, .. } =
+                    &mut retry
+                {
                     *ack_id = Some(RETRY_ACK_IDS_FROM + self.id());
                 }
                 retry
@@ -684,11 +996,23 @@ impl World {
                 no_echo: false,
                 ttl_seconds: 0,
             },
-            ClientRequest::Transaction { groups, ack_id: id, has_sequence_id } => {
+            ClientRequest::Transaction {
+                groups,
+                ack_id: id,
+                has_sequence_id,
+            } => {
                 let message = |group| self.transaction_message(group);
-                let messages = (0..4).filter(|bit| groups >> bit & 1 == 1).map(message).collect();
+                let messages = (0..4)
+                    .filter(|bit| groups >> bit & 1 == 1)
+                    .map(message)
+                    .collect();
                 let sequence_id = has_sequence_id.then_some(self.sockets[socket].last_id);
-                Upstream::Transaction { messages, sequence_id, settlements: Vec::new(), ack_id: ack_id(id) }
+                Upstream::Transaction {
+                    messages,
+                    sequence_id,
+                    settlements: Vec::new(),
+                    ack_id: ack_id(id),
+                }
             }
             ClientRequest::Invoke { id, has_payload } => Upstream::Invoke {
                 invocation_id: id.to_string(),
@@ -696,13 +1020,19 @@ impl World {
                 payload: has_payload.then(|| text_payload("argument".to_owned())),
                 metadata: Metadata::default(),
             },
-            ClientRequest::Cancel { id } => Upstream::CancelInvocation { invocation_id: id.to_string() },
+            ClientRequest::Cancel { id } => Upstream::CancelInvocation {
+                invocation_id: id.to_string(),
+            },
             ClientRequest::Stream { ack_id: id } => Upstream::Stream {
                 stream_id: StreamId::new("1"),
                 action: StreamAction::UnsupportedStart,
                 ack_id: ack_id(id),
             },
-            ClientRequest::Rewind { group, rewind, ack_id: id } => Upstream::JoinGroup {
+            ClientRequest::Rewind {
+                group,
+                rewind,
+                ack_id: id,
+            } => Upstream::JoinGroup {
                 group: group_of(group),
                 ack_id: ack_id(id),
                 rewind: Some(rewind.to_string().into()),
@@ -727,23 +1057,51 @@ impl World {
                         payload: text_payload(self.fresh_text(0)),
                     },
                 };
-                Upstream::Stream { stream_id: StreamId::new(&stream.to_string()), action, ack_id: None }
+                Upstream::Stream {
+                    stream_id: StreamId::new(&stream.to_string()),
+                    action,
+                    ack_id: None,
+                }
             }
-            ClientRequest::Subscribe { subscription, credit, ack_id: id } => Upstream::Subscribe {
+            ClientRequest::Subscribe {
+                subscription,
+                credit,
+                ack_id: id,
+            } => Upstream::Subscribe {
                 subscription: subscription_of(subscription).to_string(),
                 credit: credit.into(),
                 ack_id: ack_id(id),
             },
-            ClientRequest::Unsubscribe { subscription, ack_id: id } => Upstream::Unsubscribe {
+            ClientRequest::Unsubscribe {
+                subscription,
+                ack_id: id,
+            } => Upstream::Unsubscribe {
                 subscription: subscription_of(subscription).to_string(),
                 ack_id: ack_id(id),
             },
-            ClientRequest::Settle { lease, output, ack_id: id } => {
-                let Settlement { subscription, delivery, outcome, delay_seconds } = self.settlement(lease)?;
+            ClientRequest::Settle {
+                lease,
+                output,
+                ack_id: id,
+            } => {
+                let Settlement {
+                    subscription,
+                    delivery,
+                    outcome,
+                    delay_seconds,
+                } = self.settlement(lease)?;
                 let (subscription, delivery) = (subscription.to_string(), delivery.to_string());
-                let settle = Settle { subscription, delivery, outcome, delay_seconds };
+                let settle = Settle {
+                    subscription,
+                    delivery,
+                    outcome,
+                    delay_seconds,
+                };
                 let Some(group) = output else {
-                    return Some(Upstream::Settle { settle, ack_id: ack_id(id) });
+                    return Some(Upstream::Settle {
+                        settle,
+                        ack_id: ack_id(id),
+                    });
                 };
                 let messages = vec![self.transaction_message(group)];
                 Upstream::Transaction {
@@ -753,12 +1111,15 @@ impl World {
                     ack_id: ack_id(id),
                 }
             }
-            ClientRequest::GroupState { ack_id: id } => {
-                Upstream::GroupState { group: group_of(0), ack_id: ack_id(id) }
-            }
+            ClientRequest::GroupState { ack_id: id } => Upstream::GroupState {
+                group: group_of(0),
+                ack_id: ack_id(id),
+            },
             ClientRequest::Ping => Upstream::Ping,
             ClientRequest::SequenceAck { offset: off } => Upstream::SequenceAck {
-                sequence_id: self.sockets[socket].last_id.saturating_add_signed(i64::from(off)),
+                sequence_id: self.sockets[socket]
+                    .last_id
+                    .saturating_add_signed(i64::from(off)),
             },
             ClientRequest::SequenceAckAny { id } => Upstream::SequenceAck { sequence_id: id },
         })
@@ -786,14 +1147,29 @@ impl World {
 
     /// Takes up to `budget` bytes from the outbox, and writes `written` of the frames, or all if `None`.
     fn read(&mut self, socket: usize, budget: usize, written: Option<usize>) -> TransmitStatus {
-        let Self { sockets, model, now, latest, .. } = self;
-        let newest = sockets.iter().rposition(|other| other.name == sockets[socket].name);
+        let Self {
+            sockets,
+            model,
+            now,
+            latest,
+            ..
+        } = self;
+        let newest = sockets
+            .iter()
+            .rposition(|other| other.name == sockets[socket].name);
         let socket_at = socket;
         let socket = &mut sockets[socket_at];
         let session = socket.attachment.session;
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let mut outbox = socket.attachment.outbox.lock();
-        let progress = outbox.transmit(session.attach_id, *now, budget, &mut out, &mut sent, Waker::noop());
+        let progress = outbox.transmit(
+            session.attach_id,
+            *now,
+            budget,
+            &mut out,
+            &mut sent,
+            Waker::noop(),
+        );
         // The outbox of an ended session is not checked once its client has disconnected.
         let is_left = socket.is_closed && model.sessions.contains_key(&socket.name);
         if newest != Some(socket_at) || is_left {
@@ -820,8 +1196,16 @@ impl World {
     /// Checks that each request was acked once and in order, if the session is still on its first socket.
     fn check_acks(&self, socket: usize) {
         let socket = &self.sockets[socket];
-        let Socket { name, is_first, is_closed, requested: asked, acked, .. } = socket;
-        if *is_first && !is_closed && socket.is_current() && self.model.sessions.contains_key(name) {
+        let Socket {
+            name,
+            is_first,
+            is_closed,
+            requested: asked,
+            acked,
+            ..
+        } = socket;
+        if *is_first && !is_closed && socket.is_current() && self.model.sessions.contains_key(name)
+        {
             assert_eq!(acked, asked, "the acks of {name}");
         }
     }
@@ -833,7 +1217,10 @@ impl World {
 }
 
 fn text_payload(text: String) -> Payload {
-    Payload { kind: PayloadKind::Text, bytes: text.into() }
+    Payload {
+        kind: PayloadKind::Text,
+        bytes: text.into(),
+    }
 }
 
 fn pick<T>(items: &[T], number: u8) -> Option<&T> {
@@ -845,7 +1232,11 @@ fn index<T>(items: &[T], number: u8) -> Option<usize> {
 }
 
 fn select_by_bits<'a>(items: &'a [&'a str], bits: u8) -> impl Iterator<Item = &'a str> {
-    items.iter().enumerate().filter(move |(at, _)| bits >> at & 1 == 1).map(|(_, item)| *item)
+    items
+        .iter()
+        .enumerate()
+        .filter(move |(at, _)| bits >> at & 1 == 1)
+        .map(|(_, item)| *item)
 }
 
 #[expect(clippy::unwrap_used, reason = "these names are valid")]

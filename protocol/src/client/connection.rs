@@ -23,8 +23,8 @@ use super::probe::{Probe, ProbeAction};
 use super::sequence::{Arrival, SequenceTracker};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
 use crate::wire::{
-    CloseCode, ConnectionId, Downstream, ReconnectionToken, SequenceId, ServerMessage, Upstream, UserId,
-    decode_downstream,
+    CloseCode, ConnectionId, Downstream, ReconnectionToken, SequenceId, ServerMessage, Upstream,
+    UserId, decode_downstream,
 };
 
 #[derive(Debug)]
@@ -34,7 +34,10 @@ pub(super) enum State {
     /// Pausing between connection attempts.
     Waiting { deadline: ClientTime },
     /// A connection attempt is in flight.
-    Connecting { socket: SocketId, deadline: ClientTime },
+    Connecting {
+        socket: SocketId,
+        deadline: ClientTime,
+    },
     /// A socket is open.
     Open(OpenSocket),
 }
@@ -89,7 +92,10 @@ impl Session {
     /// Returns the credentials for a resume, or `None` if the session has no reconnection token.
     fn recovery(&self) -> Option<Recovery> {
         let reconnection_token = self.reconnection_token.clone()?;
-        Some(Recovery { connection_id: self.connection_id.clone(), reconnection_token })
+        Some(Recovery {
+            connection_id: self.connection_id.clone(),
+            reconnection_token,
+        })
     }
 }
 
@@ -116,7 +122,9 @@ impl Client {
     /// Schedules a sequence ack for the current session's messages up to and including `id`.
     pub fn acknowledge(&mut self, now: ClientTime, id: SequenceId) {
         if let Some(session) = &mut self.session {
-            session.sequence.acknowledge(now, id, self.settings.sequence_ack_ms);
+            session
+                .sequence
+                .acknowledge(now, id, self.settings.sequence_ack_ms);
         }
     }
 
@@ -146,13 +154,18 @@ impl Client {
     /// is then idle.
     pub(super) fn stop(&mut self) {
         if let Some(socket) = self.current_socket() {
-            self.outputs.push_back(Output::CloseSocket { socket, code: self.settings.stop_code });
+            self.outputs.push_back(Output::CloseSocket {
+                socket,
+                code: self.settings.stop_code,
+            });
         }
         self.state = State::Idle;
         self.recovery_deadline = None;
         self.abandon_requests();
         if let Some(session) = self.session.take() {
-            self.outputs.push_back(Output::SessionLost { connection_id: session.connection_id });
+            self.outputs.push_back(Output::SessionLost {
+                connection_id: session.connection_id,
+            });
         }
     }
 
@@ -163,7 +176,13 @@ impl Client {
     ///   confirmed the resume.
     /// * For a new session, they wait for the `connected` message, unless `requests_before_connected` is set.
     pub(super) fn on_opened(&mut self, now: ClientTime, socket: SocketId) {
-        let State::Connecting { socket: expected_socket, deadline } = self.state else { return };
+        let State::Connecting {
+            socket: expected_socket,
+            deadline,
+        } = self.state
+        else {
+            return;
+        };
         if socket != expected_socket {
             return;
         }
@@ -180,7 +199,9 @@ impl Client {
         });
         if let Some(session) = self.session.as_mut() {
             if self.settings.restart_ack_timer_on_resume {
-                session.sequence.restart_ack_timer(now, self.settings.sequence_ack_ms);
+                session
+                    .sequence
+                    .restart_ack_timer(now, self.settings.sequence_ack_ms);
             }
             if awaits_confirmation {
                 self.send_message(&Upstream::Ping);
@@ -217,7 +238,12 @@ impl Client {
         }
     }
 
-    pub(super) fn on_received(&mut self, now: ClientTime, socket: SocketId, received: ServerMessage) {
+    pub(super) fn on_received(
+        &mut self,
+        now: ClientTime,
+        socket: SocketId,
+        received: ServerMessage,
+    ) {
         match &mut self.state {
             State::Open(open) if open.socket == socket => {
                 open.last_received_at = now;
@@ -229,12 +255,21 @@ impl Client {
             _ => return,
         }
         self.recovery_deadline = None;
-        let confirms_resume = !matches!(received, ServerMessage::Control(Downstream::Disconnected { .. }));
+        let confirms_resume = !matches!(
+            received,
+            ServerMessage::Control(Downstream::Disconnected { .. })
+        );
         match received {
-            ServerMessage::Message { message, sequence_id } => {
+            ServerMessage::Message {
+                message,
+                sequence_id,
+            } => {
                 let arrival = sequence_id.and_then(|id| self.record_sequence_id(now, id));
                 if arrival.is_none_or(|arrival| arrival.is_new) {
-                    self.outputs.push_back(Output::Deliver { message, sequence_id });
+                    self.outputs.push_back(Output::Deliver {
+                        message,
+                        sequence_id,
+                    });
                 }
                 let is_quick = self.settings.quick_ack && self.settings.acknowledge_on_receipt;
                 if is_quick && arrival.is_some_and(|arrival| arrival.is_jump) {
@@ -249,7 +284,9 @@ impl Client {
             }) => {
                 self.on_connected(now, connection_id, user_id, reconnection_token);
             }
-            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => self.on_ack(now, ack_id, error),
+            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => {
+                self.on_ack(now, ack_id, error)
+            }
             ServerMessage::Control(Downstream::Disconnected { message }) => {
                 self.outputs.push_back(Output::Disconnected { message });
             }
@@ -294,7 +331,9 @@ impl Client {
         } else if now >= deadline {
             self.abandon_session(now);
         } else {
-            self.state = State::Waiting { deadline: now.plus_ms(retry_ms) };
+            self.state = State::Waiting {
+                deadline: now.plus_ms(retry_ms),
+            };
         }
     }
 
@@ -305,13 +344,17 @@ impl Client {
         self.recovery_deadline = None;
         self.requeue_after_session_loss();
         let was_useful = self.session.take().is_some_and(|session| {
-            self.outputs.push_back(Output::SessionLost { connection_id: session.connection_id });
+            self.outputs.push_back(Output::SessionLost {
+                connection_id: session.connection_id,
+            });
             now >= session.started_at.plus_ms(retry_ms)
         });
         if was_useful {
             self.connect(now);
         } else {
-            self.state = State::Waiting { deadline: now.plus_ms(retry_ms) };
+            self.state = State::Waiting {
+                deadline: now.plus_ms(retry_ms),
+            };
         }
     }
 
@@ -319,7 +362,10 @@ impl Client {
         self.last_socket_id += 1;
         let socket = SocketId(self.last_socket_id);
         let recovery = self.recovery();
-        self.state = State::Connecting { socket, deadline: now.plus_ms(self.settings.connect_timeout_ms) };
+        self.state = State::Connecting {
+            socket,
+            deadline: now.plus_ms(self.settings.connect_timeout_ms),
+        };
         self.outputs.push_back(Output::Connect { socket, recovery });
     }
 
@@ -336,17 +382,21 @@ impl Client {
         match &mut self.session {
             // A gateway may send `connected` again, with a token that replaces the old one.
             Some(session) if session.connection_id == connection_id => {
-                session.reconnection_token = reconnection_token.or(session.reconnection_token.take());
+                session.reconnection_token =
+                    reconnection_token.or(session.reconnection_token.take());
                 return;
             }
             Some(session) => {
                 let lost_id = std::mem::replace(&mut session.connection_id, connection_id.clone());
                 self.requeue_after_session_loss();
-                self.outputs.push_back(Output::SessionLost { connection_id: lost_id });
+                self.outputs.push_back(Output::SessionLost {
+                    connection_id: lost_id,
+                });
             }
             None => {}
         }
-        let reconnection_token = reconnection_token.filter(|_| self.settings.subprotocol.is_reliable());
+        let reconnection_token =
+            reconnection_token.filter(|_| self.settings.subprotocol.is_reliable());
         self.session = Some(Session {
             connection_id: connection_id.clone(),
             reconnection_token,
@@ -356,7 +406,10 @@ impl Client {
         if let State::Open(open) = &mut self.state {
             (open.connected_deadline, open.awaits_confirmation) = (None, false);
         }
-        self.outputs.push_back(Output::Connected { connection_id, user_id });
+        self.outputs.push_back(Output::Connected {
+            connection_id,
+            user_id,
+        });
         self.rejoin(now);
     }
 
@@ -385,12 +438,21 @@ impl Client {
             State::Idle => None,
             State::Waiting { deadline } | State::Connecting { deadline, .. } => Some(*deadline),
             State::Open(open) => {
-                let sequence_ack = self.session.as_ref().and_then(|session| session.sequence.ack_deadline());
+                let sequence_ack = self
+                    .session
+                    .as_ref()
+                    .and_then(|session| session.sequence.ack_deadline());
                 let probe = self.next_probe(open).map(|(time, _)| time);
-                [open.ping_at, self.idle_deadline(open), open.connected_deadline, sequence_ack, probe]
-                    .into_iter()
-                    .flatten()
-                    .min()
+                [
+                    open.ping_at,
+                    self.idle_deadline(open),
+                    open.connected_deadline,
+                    sequence_ack,
+                    probe,
+                ]
+                .into_iter()
+                .flatten()
+                .min()
             }
         }
     }
@@ -400,7 +462,10 @@ impl Client {
             State::Idle => {}
             State::Waiting { deadline } if now < *deadline => {}
             State::Waiting { .. } => {
-                if self.recovery_deadline.is_some_and(|deadline| now >= deadline) {
+                if self
+                    .recovery_deadline
+                    .is_some_and(|deadline| now >= deadline)
+                {
                     self.abandon_session(now);
                 } else {
                     self.connect(now);
@@ -411,7 +476,10 @@ impl Client {
             State::Open(open) => {
                 let has_expired =
                     |deadline: Option<ClientTime>| deadline.is_some_and(|deadline| now >= deadline);
-                let probe = self.next_probe(open).filter(|(time, _)| now >= *time).map(|(_, action)| action);
+                let probe = self
+                    .next_probe(open)
+                    .filter(|(time, _)| now >= *time)
+                    .map(|(_, action)| action);
                 if has_expired(self.idle_deadline(open))
                     || has_expired(open.connected_deadline)
                     || probe == Some(ProbeAction::Reconnect)
@@ -422,7 +490,11 @@ impl Client {
                 if has_expired(open.ping_at) || probe == Some(ProbeAction::Ping) {
                     self.send_ping(now);
                 }
-                if has_expired(self.session.as_ref().and_then(|session| session.sequence.ack_deadline())) {
+                if has_expired(
+                    self.session
+                        .as_ref()
+                        .and_then(|session| session.sequence.ack_deadline()),
+                ) {
                     self.send_sequence_ack();
                 }
             }
@@ -441,7 +513,8 @@ impl Client {
     /// socket.
     fn abandon_socket(&mut self, now: ClientTime) {
         if let Some(socket) = self.current_socket() {
-            self.outputs.push_back(Output::CloseSocket { socket, code: None });
+            self.outputs
+                .push_back(Output::CloseSocket { socket, code: None });
             self.on_socket_lost(now, false);
         }
     }
@@ -449,12 +522,17 @@ impl Client {
     /// Returns the probe's next action and the time at which it is due, or `None` if probing is disabled.
     fn next_probe(&self, open: &OpenSocket) -> Option<(ClientTime, ProbeAction)> {
         let settings = self.settings.probe?;
-        let awaits_ack_since = self.requests.awaits_gateway_since().filter(|_| !open.awaits_confirmation);
+        let awaits_ack_since = self
+            .requests
+            .awaits_gateway_since()
+            .filter(|_| !open.awaits_confirmation);
         Some(open.probe.next_action(settings, awaits_ack_since))
     }
 
     fn idle_deadline(&self, open: &OpenSocket) -> Option<ClientTime> {
-        self.settings.idle_timeout_ms.map(|ms| open.last_received_at.plus_ms(ms))
+        self.settings
+            .idle_timeout_ms
+            .map(|ms| open.last_received_at.plus_ms(ms))
     }
 
     /// Returns the socket that is open or still connecting, if any.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::wire::{
-    AckError, AckId, ConnectionId, DecodeError, Downstream, FrameKind, GroupName, Message, ReconnectionToken,
-    SequenceId, ServerMessage, UserId,
+    AckError, AckId, ConnectionId, DecodeError, Downstream, FrameKind, GroupName, Message,
+    ReconnectionToken, SequenceId, ServerMessage, UserId,
 };
 
 /// Milliseconds on the caller's monotonic clock, from an arbitrary origin.

@@ -93,10 +93,15 @@ impl Client {
     pub fn restore(settings: ClientSettings, now: ClientTime, saved: SavedState) -> Self {
         let mut client = Self::new(settings);
         client.next_ack_id = saved.next_ack_id.max(1);
-        client.session = saved.recovery.map(|recovery| Session::restore(now, recovery, saved.acknowledged));
+        client.session = saved
+            .recovery
+            .map(|recovery| Session::restore(now, recovery, saved.acknowledged));
         for request in &saved.requests {
-            let Some(ack_id) = request.ack_id() else { continue };
-            let mut pending = PendingRequest::new(ack_id, client.encode(request), RequestKind::of(request));
+            let Some(ack_id) = request.ack_id() else {
+                continue;
+            };
+            let mut pending =
+                PendingRequest::new(ack_id, client.encode(request), RequestKind::of(request));
             if client.session.is_some() {
                 pending.mark_sent(now);
             }
@@ -192,7 +197,13 @@ impl Client {
 
     /// Returns the time at which [`Input::Timeout`] is due, or `None` if no timer is running.
     pub fn poll_timeout(&self) -> Option<ClientTime> {
-        [self.next_connection_deadline(), self.requests.next_deadline()].into_iter().flatten().min()
+        [
+            self.next_connection_deadline(),
+            self.requests.next_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the id of the current session, even while it is being resumed.
@@ -202,7 +213,9 @@ impl Client {
 
     /// Returns the largest sequence id delivered in the current session, or 0 before the first.
     pub fn largest_sequence_id(&self) -> SequenceId {
-        self.session.as_ref().map_or(0, Session::largest_sequence_id)
+        self.session
+            .as_ref()
+            .map_or(0, Session::largest_sequence_id)
     }
 
     /// Returns the number of requests that have no outcome yet.
@@ -213,7 +226,11 @@ impl Client {
     /// Returns true if `group` is already one of the groups to rejoin in a new session, or there are fewer
     /// than `rejoin_groups_max` of them. The groups of pending joins count as groups to rejoin.
     fn has_rejoin_capacity(&self, group: &GroupName) -> bool {
-        let groups: BTreeSet<&GroupName> = self.groups.iter().chain(self.requests.joining_groups()).collect();
+        let groups: BTreeSet<&GroupName> = self
+            .groups
+            .iter()
+            .chain(self.requests.joining_groups())
+            .collect();
         groups.contains(group) || groups.len() < self.settings.rejoin_groups_max
     }
 
@@ -227,7 +244,10 @@ impl Client {
             Encoding::Json | Encoding::Raw => FrameKind::Text,
             Encoding::Protobuf => FrameKind::Binary,
         };
-        Frame { kind, data: encode_upstream(encoding, message) }
+        Frame {
+            kind,
+            data: encode_upstream(encoding, message),
+        }
     }
 
     fn send_message(&mut self, message: &Upstream) {

@@ -27,7 +27,12 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) fn new(now: ClientTime) -> Self {
-        Self { last_traffic_at: now, last_ack_at: now, awaits_response_since: None, pinged_at: None }
+        Self {
+            last_traffic_at: now,
+            last_ack_at: now,
+            awaits_response_since: None,
+            pinged_at: None,
+        }
     }
 
     pub(super) fn expect_response(&mut self, now: ClientTime) {
@@ -63,18 +68,27 @@ impl Probe {
         awaits_ack_since: Option<ClientTime>,
     ) -> (ClientTime, ProbeAction) {
         let after_silence = match self.pinged_at {
-            Some(time) => (time.plus_ms(settings.response_timeout_ms), ProbeAction::Reconnect),
+            Some(time) => (
+                time.plus_ms(settings.response_timeout_ms),
+                ProbeAction::Reconnect,
+            ),
             None => {
                 let idle_at = self.last_traffic_at.plus_ms(settings.silence_ms);
-                let late_at =
-                    self.awaits_response_since.map(|time| time.plus_ms(settings.response_timeout_ms));
-                (late_at.map_or(idle_at, |late_at| late_at.min(idle_at)), ProbeAction::Ping)
+                let late_at = self
+                    .awaits_response_since
+                    .map(|time| time.plus_ms(settings.response_timeout_ms));
+                (
+                    late_at.map_or(idle_at, |late_at| late_at.min(idle_at)),
+                    ProbeAction::Ping,
+                )
             }
         };
         // An ack of any request restarts the ack timeout: a gateway that limits the rate is slow, but not
         // stuck.
-        let stuck_at =
-            awaits_ack_since.map(|time| time.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms));
-        stuck_at.map_or(after_silence, |time| after_silence.min((time, ProbeAction::Reconnect)))
+        let stuck_at = awaits_ack_since
+            .map(|time| time.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms));
+        stuck_at.map_or(after_silence, |time| {
+            after_silence.min((time, ProbeAction::Reconnect))
+        })
     }
 }

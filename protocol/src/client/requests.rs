@@ -39,8 +39,13 @@ impl RequestKind {
             Upstream::LeaveGroup { group, .. } => Self::Leave(group.clone()),
             Upstream::Event { .. } => Self::Event,
             Upstream::Settle { .. } => Self::Settlement,
-            Upstream::Transaction { sequence_id: Some(_), .. } => Self::SessionBound,
-            Upstream::Transaction { settlements, .. } if !settlements.is_empty() => Self::Settlement,
+            Upstream::Transaction {
+                sequence_id: Some(_),
+                ..
+            } => Self::SessionBound,
+            Upstream::Transaction { settlements, .. } if !settlements.is_empty() => {
+                Self::Settlement
+            }
             _ => Self::Other,
         }
     }
@@ -113,8 +118,13 @@ impl PendingRequest {
     /// The caller sets the timer.
     fn back_off(&mut self, settings: &ClientSettings) -> u64 {
         self.wait_reason = WaitReason::Retry;
-        let pause_ms = self.retry_pause_ms.map(|ms| ms.saturating_mul(2)).or(settings.first_retry_ms);
-        *self.retry_pause_ms.insert(pause_ms.unwrap_or(u64::MAX).min(settings.request_retry_ms))
+        let pause_ms = self
+            .retry_pause_ms
+            .map(|ms| ms.saturating_mul(2))
+            .or(settings.first_retry_ms);
+        *self
+            .retry_pause_ms
+            .insert(pause_ms.unwrap_or(u64::MAX).min(settings.request_retry_ms))
     }
 
     fn is_rejoin(&self) -> bool {
@@ -159,10 +169,12 @@ impl RequestQueue {
 
     /// Returns the groups that pending requests would join.
     pub(super) fn joining_groups(&self) -> impl Iterator<Item = &GroupName> {
-        self.queue.values().filter_map(|pending| match &pending.kind {
-            RequestKind::Join(group) | RequestKind::Rejoin(group) => Some(group),
-            _ => None,
-        })
+        self.queue
+            .values()
+            .filter_map(|pending| match &pending.kind {
+                RequestKind::Join(group) | RequestKind::Rejoin(group) => Some(group),
+                _ => None,
+            })
     }
 
     /// Finds the first request in the queue that has been sent and awaits its ack, and returns the time at
@@ -171,7 +183,8 @@ impl RequestQueue {
     /// fault.
     pub(super) fn awaits_gateway_since(&self) -> Option<ClientTime> {
         let mut requests = self.queue.values();
-        let first = requests.find(|pending| pending.is_sent && pending.wait_reason == WaitReason::Ack)?;
+        let first =
+            requests.find(|pending| pending.is_sent && pending.wait_reason == WaitReason::Ack)?;
         (first.kind != RequestKind::Event).then_some(first.sent_at)
     }
 
@@ -205,12 +218,17 @@ impl RequestQueue {
     /// Finds the request with this ack id, provided it was sent in the current session.
     pub(super) fn find_sent(&self, ack_id: AckId) -> Option<QueuePosition> {
         let position = *self.by_ack_id.get(&ack_id)?;
-        self.queue.get(&position).is_some_and(|pending| pending.is_sent).then_some(position)
+        self.queue
+            .get(&position)
+            .is_some_and(|pending| pending.is_sent)
+            .then_some(position)
     }
 
     /// Sets or clears a request's timer.
     pub(super) fn set_deadline(&mut self, position: QueuePosition, deadline: Option<ClientTime>) {
-        let Some(pending) = self.queue.get_mut(&position) else { return };
+        let Some(pending) = self.queue.get_mut(&position) else {
+            return;
+        };
         if let Some(old_deadline) = pending.deadline.take() {
             self.deadlines.remove(&(old_deadline, position));
         }
@@ -222,7 +240,12 @@ impl RequestQueue {
 
     /// Returns the earliest timer deadline.
     pub(super) fn next_deadline(&self) -> Option<ClientTime> {
-        self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(self.retry_at).min()
+        self.deadlines
+            .first()
+            .map(|(deadline, _)| *deadline)
+            .into_iter()
+            .chain(self.retry_at)
+            .min()
     }
 
     /// Returns true during the pause after a failure. New requests other than settlements must wait, or they
@@ -233,7 +256,10 @@ impl RequestQueue {
 
     /// Returns the requests whose timer has expired, earliest first.
     pub(super) fn expired(&self, now: ClientTime) -> Vec<QueuePosition> {
-        let expired = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
+        let expired = self
+            .deadlines
+            .iter()
+            .take_while(|(deadline, _)| *deadline <= now);
         expired.map(|(_, position)| *position).collect()
     }
 
@@ -244,14 +270,20 @@ impl RequestQueue {
 
     /// Returns the requests not yet sent in the current session.
     pub(super) fn unsent(&self) -> Vec<QueuePosition> {
-        self.queue.iter().filter(|(_, pending)| !pending.is_sent).map(|(position, _)| *position).collect()
+        self.queue
+            .iter()
+            .filter(|(_, pending)| !pending.is_sent)
+            .map(|(position, _)| *position)
+            .collect()
     }
 
     /// Cancels all timers after the socket is lost. They restart when the requests are resent.
     pub(super) fn stop_timers(&mut self) {
         self.deadlines.clear();
         self.retry_at = None;
-        self.queue.values_mut().for_each(|pending| pending.deadline = None);
+        self.queue
+            .values_mut()
+            .for_each(|pending| pending.deadline = None);
     }
 
     /// Removes and returns all requests, in queue order.
@@ -267,7 +299,9 @@ impl RequestQueue {
 impl Client {
     /// Sends a request and starts its ack timeout, if one is configured.
     pub(super) fn send_pending(&mut self, now: ClientTime, position: QueuePosition) {
-        let Some(pending) = self.requests.get_mut(position) else { return };
+        let Some(pending) = self.requests.get_mut(position) else {
+            return;
+        };
         pending.mark_sent(now);
         let frame = pending.frame.clone();
         let deadline = self.settings.ack_timeout_ms.map(|ms| now.plus_ms(ms));
@@ -293,16 +327,27 @@ impl Client {
     /// new join request for each group that the client was in.
     pub(super) fn rejoin(&mut self, now: ClientTime) {
         if self.settings.auto_rejoin && !self.groups.is_empty() {
-            let (sent, unsent): (Vec<_>, Vec<_>) =
-                self.requests.drain().into_iter().partition(|pending| pending.is_sent);
+            let (sent, unsent): (Vec<_>, Vec<_>) = self
+                .requests
+                .drain()
+                .into_iter()
+                .partition(|pending| pending.is_sent);
             for pending in sent {
                 self.requests.push(pending);
             }
             for group in self.groups.clone() {
                 let ack_id = self.allocate_ack_id();
-                let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind: None };
+                let join = Upstream::JoinGroup {
+                    group: group.clone(),
+                    ack_id: Some(ack_id),
+                    rewind: None,
+                };
                 let frame = self.encode(&join);
-                self.requests.push(PendingRequest::new(ack_id, frame, RequestKind::Rejoin(group)));
+                self.requests.push(PendingRequest::new(
+                    ack_id,
+                    frame,
+                    RequestKind::Rejoin(group),
+                ));
             }
             for pending in unsent {
                 self.requests.push(pending);
@@ -319,8 +364,12 @@ impl Client {
     /// The first such failure starts a pause for the whole queue. Requests that fail during that pause are
     /// retried at its end too.
     pub(super) fn on_ack(&mut self, now: ClientTime, ack_id: AckId, error: Option<AckError>) {
-        let Some(position) = self.requests.find_sent(ack_id) else { return };
-        let Some(pending) = self.requests.get_mut(position) else { return };
+        let Some(position) = self.requests.find_sent(ack_id) else {
+            return;
+        };
+        let Some(pending) = self.requests.get_mut(position) else {
+            return;
+        };
         pending.unacked_copies = pending.unacked_copies.saturating_sub(1);
         let may_have_happened = pending.unacked_copies > 0;
         let outcome = match error {
@@ -338,7 +387,10 @@ impl Client {
                     self.requests.set_deadline(position, Some(retry_at));
                     return;
                 }
-                Outcome::Refused { error, may_have_happened }
+                Outcome::Refused {
+                    error,
+                    may_have_happened,
+                }
             }
         };
         self.complete_request(position, outcome);
@@ -347,14 +399,21 @@ impl Client {
     /// Removes a request, updates the groups to rejoin, and reports the outcome. A rejoin is reported only if
     /// it failed.
     fn complete_request(&mut self, position: QueuePosition, outcome: Outcome) {
-        let Some(pending) = self.requests.remove(position) else { return };
+        let Some(pending) = self.requests.remove(position) else {
+            return;
+        };
         let succeeded = matches!(outcome, Outcome::Done | Outcome::Duplicate);
         match pending.kind {
             RequestKind::Rejoin(group) => {
                 if !succeeded {
                     self.groups.remove(&group);
-                    let error = if let Outcome::Refused { error, .. } = outcome { Some(error) } else { None };
-                    self.outputs.push_back(Output::RejoinFailed { group, error });
+                    let error = if let Outcome::Refused { error, .. } = outcome {
+                        Some(error)
+                    } else {
+                        None
+                    };
+                    self.outputs
+                        .push_back(Output::RejoinFailed { group, error });
                 }
                 return;
             }
@@ -366,7 +425,10 @@ impl Client {
             }
             _ => {}
         }
-        self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
+        self.outputs.push_back(Output::Outcome {
+            ack_id: pending.ack_id,
+            outcome,
+        });
     }
 
     /// Resends the requests whose ack timeout or retry pause has ended. An ack timeout uses up a retry; if
@@ -374,17 +436,26 @@ impl Client {
     /// ends, also sends the new requests that were held back during it.
     pub(super) fn fire_request_timers(&mut self, now: ClientTime) {
         for position in self.requests.expired(now) {
-            let may_send = self.requests.get_mut(position).is_some_and(|pending| match pending.wait_reason {
-                WaitReason::Retry => true,
-                WaitReason::Ack => pending.try_consume_retry(&self.settings),
-            });
+            let may_send =
+                self.requests
+                    .get_mut(position)
+                    .is_some_and(|pending| match pending.wait_reason {
+                        WaitReason::Retry => true,
+                        WaitReason::Ack => pending.try_consume_retry(&self.settings),
+                    });
             if may_send {
                 self.send_pending(now, position);
             } else {
                 self.complete_request(position, Outcome::Unknown);
             }
         }
-        if self.requests.retry_at.take_if(|retry_at| *retry_at <= now).is_some() && self.can_send() {
+        if self
+            .requests
+            .retry_at
+            .take_if(|retry_at| *retry_at <= now)
+            .is_some()
+            && self.can_send()
+        {
             self.send_unsent_requests(now);
         }
     }
@@ -415,8 +486,15 @@ impl Client {
                 pending.reset_for_new_session();
                 self.requests.push(pending);
             } else {
-                let outcome = if is_in_doubt { Outcome::Unknown } else { Outcome::NotExecuted };
-                self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
+                let outcome = if is_in_doubt {
+                    Outcome::Unknown
+                } else {
+                    Outcome::NotExecuted
+                };
+                self.outputs.push_back(Output::Outcome {
+                    ack_id: pending.ack_id,
+                    outcome,
+                });
             }
         }
     }
@@ -426,9 +504,15 @@ impl Client {
     pub(super) fn abandon_requests(&mut self) {
         for pending in self.requests.drain() {
             if !pending.is_rejoin() {
-                let outcome =
-                    if pending.unacked_copies > 0 { Outcome::Unknown } else { Outcome::NotExecuted };
-                self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
+                let outcome = if pending.unacked_copies > 0 {
+                    Outcome::Unknown
+                } else {
+                    Outcome::NotExecuted
+                };
+                self.outputs.push_back(Output::Outcome {
+                    ack_id: pending.ack_id,
+                    outcome,
+                });
             }
         }
     }

@@ -28,7 +28,11 @@ pub(super) struct SequenceTracker {
 impl SequenceTracker {
     /// Creates the state of a session whose messages up to `acknowledged` have been received and processed.
     pub(super) fn after(acknowledged: SequenceId) -> Self {
-        Self { largest: acknowledged, acknowledged, ack_deadline: None }
+        Self {
+            largest: acknowledged,
+            acknowledged,
+            ack_deadline: None,
+        }
     }
 
     /// Returns the largest id seen, or 0 before the first.

@@ -131,7 +131,12 @@ impl Default for ClientSettings {
 impl ClientSettings {
     /// Imitates the official JavaScript client: quick ack, pings, no ack timeout, no close code on stop.
     pub fn like_javascript() -> Self {
-        Self { ack_timeout_ms: None, requests_before_connected: true, stop_code: None, ..Self::default() }
+        Self {
+            ack_timeout_ms: None,
+            requests_before_connected: true,
+            stop_code: None,
+            ..Self::default()
+        }
     }
 
     /// Imitates the official Python client: no quick ack and no pings.
@@ -147,6 +152,10 @@ impl ClientSettings {
 
     /// Imitates the official Java client: a sequence ack every 5 s per socket, no quick ack and no pings.
     pub fn like_java() -> Self {
-        Self { sequence_ack_ms: 5_000, restart_ack_timer_on_resume: true, ..Self::like_python() }
+        Self {
+            sequence_ack_ms: 5_000,
+            restart_ack_timer_on_resume: true,
+            ..Self::like_python()
+        }
     }
 }

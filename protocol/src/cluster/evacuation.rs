@@ -36,14 +36,19 @@ impl Evacuation {
     /// Creates a schedule whose first round is due `close_after_seconds` after isolation starts. Further
     /// rounds follow until `retention_seconds` after isolation starts.
     pub fn new(close_after_seconds: u64, retention_seconds: u64) -> Self {
-        Self { close_after_seconds, retention_seconds, last_round_at: None }
+        Self {
+            close_after_seconds,
+            retention_seconds,
+            last_round_at: None,
+        }
     }
 
     /// If a round is due, records it as done and returns which sockets the caller must close.
     /// `isolated_since` is the start of the current isolation, or `None` if the gateway is not isolated. It
     /// comes from [`Liveness::isolated_since`](super::Liveness::isolated_since).
     pub fn poll(&mut self, now: Time, isolated_since: Option<Time>) -> Option<EvacuationScope> {
-        let since = isolated_since.filter(|since| now >= since.plus_seconds(self.close_after_seconds))?;
+        let since =
+            isolated_since.filter(|since| now >= since.plus_seconds(self.close_after_seconds))?;
         let scope = match self.last_round_at.filter(|last| *last > since) {
             None => EvacuationScope::All,
             Some(last)

@@ -57,20 +57,35 @@ impl HubFailureDetector {
     ) -> Vec<(BootId, Suspicion)> {
         let (own_boot, heartbeats) = (liveness.own_boot(), liveness.heartbeats());
         let peers = live_boots.iter().copied().filter(|boot| *boot != own_boot);
-        let mut to_declare: Vec<_> =
-            peers.filter_map(|boot| Some((boot, liveness.check_peer(boot)?))).collect();
+        let mut to_declare: Vec<_> = peers
+            .filter_map(|boot| Some((boot, liveness.check_peer(boot)?)))
+            .collect();
         let suspected_since = |boot| self.suspects.get(&boot).copied().unwrap_or(heartbeats);
-        self.suspects = to_declare.iter().map(|&(boot, _)| (boot, suspected_since(boot))).collect();
+        self.suspects = to_declare
+            .iter()
+            .map(|&(boot, _)| (boot, suspected_since(boot)))
+            .collect();
         let older_boots = live_boots.iter().take_while(|boot| **boot != own_boot);
-        let rank = older_boots.filter(|boot| !self.suspects.contains_key(boot)).count() as u64;
-        to_declare.retain(|(boot, _)| heartbeats >= self.suspects[boot] + rank * HEARTBEATS_PER_RANK);
+        let rank = older_boots
+            .filter(|boot| !self.suspects.contains_key(boot))
+            .count() as u64;
+        to_declare
+            .retain(|(boot, _)| heartbeats >= self.suspects[boot] + rank * HEARTBEATS_PER_RANK);
 
         let increment = u64::from(heartbeats > self.heartbeats);
-        let heartbeats_waited =
-            |release| self.pending_releases.get(release).map_or(0, |count| count + increment);
-        self.pending_releases =
-            pending_releases.iter().map(|release| (*release, heartbeats_waited(release))).collect();
-        let stuck_releases = self.pending_releases.iter().filter(|(_, count)| **count >= STUCK_HEARTBEATS);
+        let heartbeats_waited = |release| {
+            self.pending_releases
+                .get(release)
+                .map_or(0, |count| count + increment)
+        };
+        self.pending_releases = pending_releases
+            .iter()
+            .map(|release| (*release, heartbeats_waited(release)))
+            .collect();
+        let stuck_releases = self
+            .pending_releases
+            .iter()
+            .filter(|(_, count)| **count >= STUCK_HEARTBEATS);
         to_declare.extend(stuck_releases.map(|((owner, _), _)| (*owner, Suspicion::Stuck)));
 
         self.heartbeats = heartbeats;

@@ -101,7 +101,8 @@ impl Liveness {
             self.heartbeats = number;
             self.next_heartbeat_at = Some(now.plus_ms(HEARTBEAT_INTERVAL_MS));
             self.in_flight_since = None;
-            self.peers.retain(|_, peer| number - peer.last_listed < PEER_EXPIRY_HEARTBEATS);
+            self.peers
+                .retain(|_, peer| number - peer.last_listed < PEER_EXPIRY_HEARTBEATS);
         } else if let Some(peer) = self.peers.get_mut(&boot) {
             (peer.last_heartbeat, peer.absent_probes) = (self.heartbeats, 0);
         }
@@ -115,10 +116,16 @@ impl Liveness {
     /// Records a probe's result. Set `is_absent` only if the store reported the boot absent, not on a
     /// timeout.
     pub fn on_probe_result(&mut self, now: Time, boot: BootId, is_absent: bool) {
-        let counts_as_absent =
-            is_absent && self.in_flight_since.is_none_or(|since| now <= since.plus_ms(STALLED_MS));
+        let counts_as_absent = is_absent
+            && self
+                .in_flight_since
+                .is_none_or(|since| now <= since.plus_ms(STALLED_MS));
         if let Some(peer) = self.peers.get_mut(&boot) {
-            peer.absent_probes = if counts_as_absent { peer.absent_probes + 1 } else { 0 };
+            peer.absent_probes = if counts_as_absent {
+                peer.absent_probes + 1
+            } else {
+                0
+            };
         }
     }
 
@@ -130,14 +137,17 @@ impl Liveness {
     /// If this gateway is isolated, returns the time at which it first sent the heartbeat that it has been
     /// unable to read back.
     pub fn isolated_since(&self, now: Time) -> Option<Time> {
-        self.in_flight_since.filter(|since| now >= since.plus_ms(ISOLATED_MS))
+        self.in_flight_since
+            .filter(|since| now >= since.plus_ms(ISOLATED_MS))
     }
 
     /// Returns true if `boot` has been silent for more than `MISSED_HEARTBEATS` of our heartbeats. A shorter
     /// silence can result from timing differences between healthy gateways. Returns false for a boot that
     /// `check_peer` has not started to track.
     pub fn is_missing_heartbeats(&self, boot: BootId) -> bool {
-        self.peers.get(&boot).is_some_and(|peer| self.heartbeats - peer.last_heartbeat > MISSED_HEARTBEATS)
+        self.peers
+            .get(&boot)
+            .is_some_and(|peer| self.heartbeats - peer.last_heartbeat > MISSED_HEARTBEATS)
     }
 
     pub(super) fn own_boot(&self) -> BootId {

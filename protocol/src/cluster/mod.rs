@@ -23,4 +23,6 @@ mod tests;
 
 pub use evacuation::{Evacuation, EvacuationScope};
 pub use failure_detector::HubFailureDetector;
-pub use liveness::{HEARTBEAT_INTERVAL_MS, Liveness, PROBE_INTERVAL_MS, SILENT_HEARTBEATS, Suspicion};
+pub use liveness::{
+    HEARTBEAT_INTERVAL_MS, Liveness, PROBE_INTERVAL_MS, SILENT_HEARTBEATS, Suspicion,
+};

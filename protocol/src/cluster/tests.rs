@@ -51,7 +51,10 @@ struct World {
 impl World {
     /// Creates a cluster whose gateways have been running for a while.
     fn new(seed: u64) -> Self {
-        let mut world = Self { seed, ..Self::default() };
+        let mut world = Self {
+            seed,
+            ..Self::default()
+        };
         for _ in 0..2 + world.random_below(4) {
             world.add_node();
             let pause = 1_000 + world.random_below(2_000);
@@ -111,7 +114,11 @@ impl World {
     }
 
     fn step_heartbeat(&mut self, index: usize) {
-        let (now, delay, copies) = (self.now, self.random_below(100), 1 + self.random_below(2) as usize);
+        let (now, delay, copies) = (
+            self.now,
+            self.random_below(100),
+            1 + self.random_below(2) as usize,
+        );
         let node = &mut self.nodes[index];
         let is_connected = node.fault.is_none() && now >= node.connects_at;
         if let Some(number) = node.liveness.poll_heartbeat(Time(now)) {
@@ -119,14 +126,16 @@ impl World {
         }
         if let Some((number, _)) = node.pending_heartbeat.take_if(|(_, at)| *at <= now) {
             if is_connected && now >= self.election_ends_at {
-                self.log.extend(vec![(BootId(index as u128), number); copies]);
+                self.log
+                    .extend(vec![(BootId(index as u128), number); copies]);
             } else if delay < 20 {
                 node.liveness.on_heartbeat_failed(Time(now));
             } else {
                 node.pending_heartbeat = Some((number, now + 1_000));
             }
         }
-        while let Some(&(boot, number)) = self.log.get(node.read_position).filter(|_| is_connected) {
+        while let Some(&(boot, number)) = self.log.get(node.read_position).filter(|_| is_connected)
+        {
             node.liveness.apply_heartbeat(Time(now), boot, number);
             node.read_position += 1;
         }
@@ -143,8 +152,12 @@ impl World {
                 || self.now < other.connects_at;
             let is_absent = node
                 .fault
-                .map_or(is_disconnected && self.now >= node.connects_at, |fault| fault == Fault::InMinority);
-            self.nodes[index].liveness.on_probe_result(Time(self.now), boot, is_absent);
+                .map_or(is_disconnected && self.now >= node.connects_at, |fault| {
+                    fault == Fault::InMinority
+                });
+            self.nodes[index]
+                .liveness
+                .on_probe_result(Time(self.now), boot, is_absent);
         }
         let node = &mut self.nodes[index];
         node.next_probe = self.now + PROBE_INTERVAL_MS;
@@ -163,7 +176,11 @@ fn store_elections_cause_no_suspicion_or_isolation() {
             world.stall(election);
         }
         assert_eq!(world.declared, [], "seed {}", world.seed);
-        assert!(world.nodes.iter().all(|node| !node.was_isolated), "seed {}", world.seed);
+        assert!(
+            world.nodes.iter().all(|node| !node.was_isolated),
+            "seed {}",
+            world.seed
+        );
     }
 }
 
@@ -173,8 +190,9 @@ fn all_gateways_are_isolated_without_a_quorum_and_recover_afterwards() {
         world.stall(40_000);
         world.run(15_000);
         assert_eq!(world.declared, [], "seed {}", world.seed);
-        let has_recovered =
-            |node: &Node| node.was_isolated && node.liveness.isolated_since(Time(world.now)).is_none();
+        let has_recovered = |node: &Node| {
+            node.was_isolated && node.liveness.isolated_since(Time(world.now)).is_none()
+        };
         assert!(world.nodes.iter().all(has_recovered), "seed {}", world.seed);
     }
 }
@@ -188,7 +206,10 @@ fn the_oldest_healthy_gateway_declares_only_the_faulty_one_gone_in_time() {
         (Fault::Partitioned, Suspicion::Silent, 8_000, 12_500),
     ] {
         for mut world in (0..WORLDS).map(World::new) {
-            let (victim, case) = (world.inject_fault(fault), format!("{fault:?}, seed {}", world.seed));
+            let (victim, case) = (
+                world.inject_fault(fault),
+                format!("{fault:?}, seed {}", world.seed),
+            );
             world.run(not_before_ms);
             assert_eq!(world.declared, [], "{case}");
             world.run(within_ms - not_before_ms);
@@ -212,11 +233,17 @@ fn the_last_gateway_declares_all_others_gone_and_stops_probing_them() {
     for mut world in (0..WORLDS).map(World::new) {
         let survivor = world.add_node() - 1;
         for index in (0..world.nodes.len()).filter(|index| *index != survivor) {
-            world.nodes[index].fault = Some([Fault::Killed, Fault::Frozen][world.random_below(2) as usize]);
+            world.nodes[index].fault =
+                Some([Fault::Killed, Fault::Frozen][world.random_below(2) as usize]);
         }
         world.stall(9_000);
         world.run(13_000);
-        assert_eq!(world.live, [BootId(survivor as u128)], "seed {}", world.seed);
+        assert_eq!(
+            world.live,
+            [BootId(survivor as u128)],
+            "seed {}",
+            world.seed
+        );
         world.run(PEER_EXPIRY_HEARTBEATS * (HEARTBEAT_INTERVAL_MS + 200));
         assert_eq!(world.nodes[survivor].liveness.probe_targets(), []);
     }
@@ -229,37 +256,61 @@ fn declarations(
     heartbeats_per_check: u64,
     pending_release: impl Fn(u64) -> Option<Offset>,
 ) -> Vec<(u64, BootId, Suspicion)> {
-    let (mut liveness, mut detector, mut declarations) =
-        (Liveness::new(BootId(2)), HubFailureDetector::default(), Vec::new());
+    let (mut liveness, mut detector, mut declarations) = (
+        Liveness::new(BootId(2)),
+        HubFailureDetector::default(),
+        Vec::new(),
+    );
     for round in 0..40 {
         for _ in 0..heartbeats_per_check {
             let number = liveness.heartbeats() + 1;
-            healthy_boots.iter().for_each(|boot| liveness.apply_heartbeat(Time(0), BootId(*boot), number));
+            healthy_boots
+                .iter()
+                .for_each(|boot| liveness.apply_heartbeat(Time(0), BootId(*boot), number));
         }
         let pending_release = pending_release(round).map(|attached| (BootId(0), attached));
-        let gone = detector.check(&mut liveness, &[0, 1, 2, 3].map(BootId), pending_release.as_slice());
-        declarations.extend(gone.into_iter().map(|(boot, suspicion)| (round, boot, suspicion)));
+        let gone = detector.check(
+            &mut liveness,
+            &[0, 1, 2, 3].map(BootId),
+            pending_release.as_slice(),
+        );
+        declarations.extend(
+            gone.into_iter()
+                .map(|(boot, suspicion)| (round, boot, suspicion)),
+        );
     }
     declarations
 }
 
 #[test]
 fn the_third_oldest_gateway_waits_four_more_heartbeats_to_declare_a_peer_gone() {
-    assert_eq!(declarations(&[0, 1, 2], 1, |_| None), [(14, BootId(3), Suspicion::Silent)]);
+    assert_eq!(
+        declarations(&[0, 1, 2], 1, |_| None),
+        [(14, BootId(3), Suspicion::Silent)]
+    );
 }
 
 #[test]
 fn an_owner_is_stuck_if_the_same_release_stays_pending_while_heartbeats_arrive() {
-    let (all_boots, stuck) = ([0, 1, 2, 3], [(STUCK_HEARTBEATS, BootId(0), Suspicion::Stuck)]);
+    let (all_boots, stuck) = (
+        [0, 1, 2, 3],
+        [(STUCK_HEARTBEATS, BootId(0), Suspicion::Stuck)],
+    );
     assert_eq!(declarations(&all_boots, 1, |_| Some(Offset(7))), stuck);
     assert_eq!(
         declarations(&all_boots, 9, |_| Some(Offset(7))),
         stuck,
         "an election in the hub's log counts as one heartbeat"
     );
-    assert_eq!(declarations(&all_boots, 0, |_| Some(Offset(7))), [], "no heartbeats are read back");
     assert_eq!(
-        declarations(&all_boots, 1, |round| Some(Offset(round / STUCK_HEARTBEATS))),
+        declarations(&all_boots, 0, |_| Some(Offset(7))),
+        [],
+        "no heartbeats are read back"
+    );
+    assert_eq!(
+        declarations(&all_boots, 1, |round| Some(Offset(
+            round / STUCK_HEARTBEATS
+        ))),
         [],
         "it is only slow"
     );
@@ -270,7 +321,12 @@ fn evacuation_repeats_until_the_retention_period_ends() {
     let mut evacuation = Evacuation::new(40, 52);
     for since in [Time(0), Time(500_000)] {
         assert_eq!(evacuation.poll(since, None), None);
-        let poll_at = |second| Some((second, evacuation.poll(since.plus_seconds(second), Some(since))?));
+        let poll_at = |second| {
+            Some((
+                second,
+                evacuation.poll(since.plus_seconds(second), Some(since))?,
+            ))
+        };
         let rounds: Vec<_> = (12..200).filter_map(poll_at).collect();
         assert_eq!(
             rounds,

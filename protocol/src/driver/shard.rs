@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use crate::hub::{
-    AppendId, Attachment, CallId, CheckpointStep, CommandError, CommandId, CommandOutcome, ConnectedEvent,
-    Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded, Shard, Stats, UserEvent,
+    AppendId, Attachment, CallId, CheckpointStep, CommandError, CommandId, CommandOutcome,
+    ConnectedEvent, Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded, Shard,
+    Stats, UserEvent,
 };
 use crate::log::{
     Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record,
@@ -75,10 +76,14 @@ impl Startup {
     /// Returns the next startup milestone that the shard has reached, each only once.
     fn poll(&mut self, shard: &Shard) -> Option<ShardOutput> {
         if !self.is_replayed {
-            let next = shard.applied_offset().map_or(self.replay_start, |applied| Offset(applied.0 + 1));
+            let next = shard
+                .applied_offset()
+                .map_or(self.replay_start, |applied| Offset(applied.0 + 1));
             self.is_replayed = next >= self.replay_end;
-            let summary =
-                ReplaySummary { time: shard.time(), pending_notifications: shard.pending_notifications() };
+            let summary = ReplaySummary {
+                time: shard.time(),
+                pending_notifications: shard.pending_notifications(),
+            };
             return self.is_replayed.then_some(ShardOutput::Replayed(summary));
         }
         if !self.is_live && shard.is_live() {
@@ -161,10 +166,20 @@ impl ShardDriver {
     /// Creates a driver for a shard that replays the log starting at `replay_start`. All records from before
     /// this boot have offsets below `replay_end`. `is_log_persistent` is true if the log persists after the
     /// process exits.
-    pub fn new(shard: Shard, replay_start: Offset, replay_end: Offset, is_log_persistent: bool) -> Self {
+    pub fn new(
+        shard: Shard,
+        replay_start: Offset,
+        replay_end: Offset,
+        is_log_persistent: bool,
+    ) -> Self {
         Self {
             shard,
-            startup: Startup { replay_start, replay_end, is_replayed: false, is_live: false },
+            startup: Startup {
+                replay_start,
+                replay_end,
+                is_replayed: false,
+                is_live: false,
+            },
             is_log_persistent,
             had_pending_records: false,
             merged_appends: VecDeque::new(),
@@ -206,11 +221,17 @@ impl ShardDriver {
 
     /// Reports the result of an append. Success needs no action, because the records are read back from the
     /// log.
-    pub fn append_done(&mut self, now: Time, handle: AppendHandle, outcome: Result<(), FailureCertainty>) {
+    pub fn append_done(
+        &mut self,
+        now: Time,
+        handle: AppendHandle,
+        outcome: Result<(), FailureCertainty>,
+    ) {
         self.appends_in_flight -= 1;
         let Err(certainty) = outcome else { return };
         for append in handle.0 {
-            self.shard.handle(now, Input::AppendFailed { append, certainty });
+            self.shard
+                .handle(now, Input::AppendFailed { append, certainty });
         }
     }
 
@@ -222,7 +243,11 @@ impl ShardDriver {
     /// would fail immediately and be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
-        let input = if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions };
+        let input = if self.is_log_persistent {
+            Input::FlushAckFloors
+        } else {
+            Input::EndAllSessions
+        };
         self.shard.handle(now, input);
     }
 
@@ -254,7 +279,9 @@ impl ShardDriver {
                     continue;
                 }
                 Output::Opened { open_id, outcome } => ShardOutput::Opened(open_id, outcome),
-                Output::CommandDone { command, outcome } => ShardOutput::CommandDone(command, outcome),
+                Output::CommandDone { command, outcome } => {
+                    ShardOutput::CommandDone(command, outcome)
+                }
                 Output::Pulled { pull, outcome } => ShardOutput::Pulled(pull, outcome),
                 Output::Scan(scan) => ShardOutput::Scan(scan),
                 Output::Call { call, event } => ShardOutput::Call(call, event),
@@ -287,7 +314,10 @@ impl ShardDriver {
     ///   to `APPEND_BYTES_MAX`.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
-            matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
+            matches!(
+                record.body,
+                Body::Published(_) | Body::Joined { .. } | Body::Left { .. }
+            )
         };
         let is_mergeable = !self.shard.is_shared() || records.iter().all(is_request);
         let class = ReserveClass::of_all(&records);
@@ -297,7 +327,10 @@ impl ShardDriver {
             0
         };
         let can_merge = |last: &&mut MergedAppend| {
-            last.is_mergeable && is_mergeable && last.class == class && last.bytes + bytes <= APPEND_BYTES_MAX
+            last.is_mergeable
+                && is_mergeable
+                && last.class == class
+                && last.bytes + bytes <= APPEND_BYTES_MAX
         };
         match self.merged_appends.back_mut().filter(can_merge) {
             Some(last) => {
@@ -307,7 +340,13 @@ impl ShardDriver {
             }
             None => {
                 let ids = vec![append];
-                self.merged_appends.push_back(MergedAppend { ids, records, is_mergeable, class, bytes });
+                self.merged_appends.push_back(MergedAppend {
+                    ids,
+                    records,
+                    is_mergeable,
+                    class,
+                    bytes,
+                });
             }
         }
     }
@@ -364,14 +403,18 @@ impl ShardDriver {
     /// checkpoint step, and is ignored while draining.
     pub fn poll_timeout(&self, checkpoint_deadline: Option<Time>) -> Option<Time> {
         let checkpoint_deadline = checkpoint_deadline.filter(|_| !self.is_draining);
-        [self.shard.poll_timeout(), checkpoint_deadline].into_iter().flatten().min()
+        [self.shard.poll_timeout(), checkpoint_deadline]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns true once the work outstanding at [`ShardDriver::drain`] is complete and the process may exit.
     pub fn is_drained(&self) -> bool {
         // If the log does not persist, no later boot can send the pending events to their handlers, so this
         // boot must wait until they are sent.
-        let pending_events = self.shard.pending_notifications() + self.shard.pending_presence_events();
+        let pending_events =
+            self.shard.pending_notifications() + self.shard.pending_presence_events();
         let are_notifications_done = self.is_log_persistent || pending_events == 0;
         self.is_draining
             && self.appends_in_flight == 0

@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::expression::{Comparison, Expression, Function, Identifier};
-use super::program::{BoolId, BoolNode, LiteralSet, NumberId, NumberNode, Program, TextId, TextNode};
+use super::program::{
+    BoolId, BoolNode, LiteralSet, NumberId, NumberNode, Program, TextId, TextNode,
+};
 use super::text::{index_of, substring, to_lowercase, to_uppercase, utf16_len};
 
 /// Compiles a complete filter.
@@ -14,7 +16,12 @@ pub fn compile(filter: &Expression) -> Program {
     let root = compiler.compile_bool(filter);
     let Compiler { mut program, .. } = compiler;
     program.root = root;
-    for LiteralSet { literals, sorted_indexes, .. } in &mut program.literal_sets {
+    for LiteralSet {
+        literals,
+        sorted_indexes,
+        ..
+    } in &mut program.literal_sets
+    {
         *sorted_indexes = (0..literals.len()).collect();
         let literal = |index: &usize| literals[*index].as_deref();
         sorted_indexes.sort_unstable_by(|a, b| LiteralSet::compare(literal(a), literal(b)));
@@ -78,7 +85,10 @@ impl Compiler {
             }
             Expression::Compare(comparison, operands) => {
                 let [left, right] = &**operands;
-                let (left, right) = (self.compile_expression(left), self.compile_expression(right));
+                let (left, right) = (
+                    self.compile_expression(left),
+                    self.compile_expression(right),
+                );
                 Value::Bool(self.compare(*comparison, left, right))
             }
             Expression::InList(element, items) => {
@@ -95,11 +105,17 @@ impl Compiler {
                 _ => self.constant(false),
             }),
             Expression::All(operands) => {
-                let operands = operands.iter().map(|operand| self.compile_bool(operand)).collect();
+                let operands = operands
+                    .iter()
+                    .map(|operand| self.compile_bool(operand))
+                    .collect();
                 Value::Bool(self.all(operands))
             }
             Expression::Any(operands) => {
-                let operands = operands.iter().map(|operand| self.compile_bool(operand)).collect();
+                let operands = operands
+                    .iter()
+                    .map(|operand| self.compile_bool(operand))
+                    .collect();
                 Value::Bool(self.any(operands))
             }
         }
@@ -154,9 +170,9 @@ impl Compiler {
         let own_cost = self.program.bool_cost(&node);
         let operand_cost = match &node {
             BoolNode::Not(operand) => self.costs[*operand],
-            BoolNode::All(operands) | BoolNode::Any(operands) => {
-                operands.iter().fold(0, |sum, id| self.costs[*id].saturating_add(sum))
-            }
+            BoolNode::All(operands) | BoolNode::Any(operands) => operands
+                .iter()
+                .fold(0, |sum, id| self.costs[*id].saturating_add(sum)),
             BoolNode::BoolEquals(a, b) => self.costs[*a].saturating_add(self.costs[*b]),
             _ => 0,
         };
@@ -257,7 +273,10 @@ impl Compiler {
             // A string and a number are equal only if both are null.
             (Value::Text(text), number @ Value::Number(_))
             | (number @ Value::Number(_), Value::Text(text)) => {
-                let null_checks = vec![self.equals_literal(text, None), self.equal(number, Value::Null)];
+                let null_checks = vec![
+                    self.equals_literal(text, None),
+                    self.equal(number, Value::Null),
+                ];
                 self.all(null_checks)
             }
             (Value::Number(a), Value::Number(b)) if a == b => self.constant(true),
@@ -277,7 +296,10 @@ impl Compiler {
     }
 
     fn equal_texts(&mut self, a: TextId, b: TextId) -> BoolId {
-        match (self.text_literal(a).map(Box::from), self.text_literal(b).map(Box::from)) {
+        match (
+            self.text_literal(a).map(Box::from),
+            self.text_literal(b).map(Box::from),
+        ) {
             _ if a == b => self.constant(true),
             (Some(_), Some(_)) => self.constant(false),
             (Some(value), None) => self.equals_literal(b, Some(value)),
@@ -294,14 +316,21 @@ impl Compiler {
         }
         let list = &mut self.program.literal_sets;
         let literal_set = *self.literal_sets.entry(text).or_insert_with(|| {
-            list.push(LiteralSet { text, literals: Vec::new(), sorted_indexes: Vec::new() });
+            list.push(LiteralSet {
+                text,
+                literals: Vec::new(),
+                sorted_indexes: Vec::new(),
+            });
             list.len() - 1
         });
         let literals = &mut self.program.literal_sets[literal_set].literals;
-        let value = *self.literals.entry((literal_set, value)).or_insert_with_key(|(_, value)| {
-            literals.push(value.clone());
-            literals.len() - 1
-        });
+        let value = *self
+            .literals
+            .entry((literal_set, value))
+            .or_insert_with_key(|(_, value)| {
+                literals.push(value.clone());
+                literals.len() - 1
+            });
         self.add(BoolNode::EqualsLiteral(literal_set, value))
     }
 
@@ -319,25 +348,38 @@ impl Compiler {
 
     /// Compiles a function call, and evaluates it now if its arguments are literals.
     fn call(&mut self, function: Function, arguments: &[Expression]) -> Value {
-        let operands: Vec<Value> =
-            arguments.iter().map(|argument| self.compile_expression(argument)).collect();
+        let operands: Vec<Value> = arguments
+            .iter()
+            .map(|argument| self.compile_expression(argument))
+            .collect();
         match (function, &*operands) {
             (Function::Length, [Value::Groups]) => self.number(NumberNode::GroupCount),
-            (Function::Length, [Value::Text(text)]) => match self.text_literal(*text).map(utf16_len) {
-                Some(length) => self.number(NumberNode::Literal(length)),
-                None => self.number(NumberNode::Length(*text)),
-            },
-            (Function::ToLower, [Value::Text(text)]) => self.map_text(*text, to_lowercase, TextNode::Lower),
-            (Function::ToUpper, [Value::Text(text)]) => self.map_text(*text, to_uppercase, TextNode::Upper),
+            (Function::Length, [Value::Text(text)]) => {
+                match self.text_literal(*text).map(utf16_len) {
+                    Some(length) => self.number(NumberNode::Literal(length)),
+                    None => self.number(NumberNode::Length(*text)),
+                }
+            }
+            (Function::ToLower, [Value::Text(text)]) => {
+                self.map_text(*text, to_lowercase, TextNode::Lower)
+            }
+            (Function::ToUpper, [Value::Text(text)]) => {
+                self.map_text(*text, to_uppercase, TextNode::Upper)
+            }
             (Function::Trim, [Value::Text(text)]) => {
                 self.map_text(*text, |text| text.trim().to_owned(), TextNode::Trim)
             }
             (Function::Substring, [Value::Text(text), Value::Number(start)]) => {
                 self.substring(*text, *start, None)
             }
-            (Function::Substring, [Value::Text(text), Value::Number(start), Value::Number(length)]) => {
-                self.substring(*text, *start, Some(*length))
-            }
+            (
+                Function::Substring,
+                [
+                    Value::Text(text),
+                    Value::Number(start),
+                    Value::Number(length),
+                ],
+            ) => self.substring(*text, *start, Some(*length)),
             (Function::Concat, [Value::Text(a), Value::Text(b)]) => {
                 match (self.text_literal(*a), self.text_literal(*b)) {
                     (Some(a), Some(b)) => {
@@ -347,7 +389,9 @@ impl Compiler {
                     _ => self.text(TextNode::Concat(*a, *b)),
                 }
             }
-            (Function::Concat, [Value::Text(text), _] | [_, Value::Text(text)]) => Value::Text(*text),
+            (Function::Concat, [Value::Text(text), _] | [_, Value::Text(text)]) => {
+                Value::Text(*text)
+            }
             (Function::IndexOf, [Value::Text(a), Value::Text(b)]) => {
                 match self.eval_literals(*a, *b, index_of) {
                     Some(index) => self.number(NumberNode::Literal(index)),
@@ -384,7 +428,12 @@ impl Compiler {
     }
 
     /// Calls `evaluate` at compile time if both strings are literals.
-    fn eval_literals<T>(&self, a: TextId, b: TextId, evaluate: impl Fn(&str, &str) -> T) -> Option<T> {
+    fn eval_literals<T>(
+        &self,
+        a: TextId,
+        b: TextId,
+        evaluate: impl Fn(&str, &str) -> T,
+    ) -> Option<T> {
         Some(evaluate(self.text_literal(a)?, self.text_literal(b)?))
     }
 
@@ -404,9 +453,15 @@ impl Compiler {
 
     fn substring(&mut self, text: TextId, start: NumberId, length: Option<NumberId>) -> Value {
         let constant_length = length.map(|length| self.number_literal(length));
-        let constant_result = match (self.text_literal(text), self.number_literal(start), constant_length) {
+        let constant_result = match (
+            self.text_literal(text),
+            self.number_literal(start),
+            constant_length,
+        ) {
             (Some(text), Some(start), None) => Some(substring(text, start, None)),
-            (Some(text), Some(start), Some(Some(length))) => Some(substring(text, start, Some(length))),
+            (Some(text), Some(start), Some(Some(length))) => {
+                Some(substring(text, start, Some(length)))
+            }
             _ => None,
         };
         match constant_result {

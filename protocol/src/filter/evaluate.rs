@@ -10,8 +10,12 @@ use std::cell::OnceCell;
 
 use memchr::memmem::Finder;
 
-use super::program::{BoolId, BoolNode, NumberId, NumberNode, PROPERTY_BYTES, Program, TextId, TextNode};
-use super::text::{find, saturating_i64, substring, to_lowercase, to_uppercase, utf16_index, utf16_len};
+use super::program::{
+    BoolId, BoolNode, NumberId, NumberNode, PROPERTY_BYTES, Program, TextId, TextNode,
+};
+use super::text::{
+    find, saturating_i64, substring, to_lowercase, to_uppercase, utf16_index, utf16_len,
+};
 use super::{SUBJECTS_MAX, Subject};
 
 /// Processing this many bytes of a string counts as one *step*, the unit in which the work of an evaluation
@@ -56,7 +60,11 @@ impl Cache<'_> {
             std::iter::repeat_with(OnceCell::new).take(count).collect()
         }
         let text_count = program.texts.len();
-        Self { texts: cells(text_count), numbers: cells(program.numbers.len()), finders: cells(text_count) }
+        Self {
+            texts: cells(text_count),
+            numbers: cells(program.numbers.len()),
+            finders: cells(text_count),
+        }
     }
 }
 
@@ -90,7 +98,12 @@ struct Evaluator<'p, S> {
 }
 
 impl<'p, S: Subject> Evaluator<'p, S> {
-    fn new(program: &'p Program, subjects: &'p [S], members: &'p [u64], cache: &'p Cache<'p>) -> Self {
+    fn new(
+        program: &'p Program,
+        subjects: &'p [S],
+        members: &'p [u64],
+        cache: &'p Cache<'p>,
+    ) -> Self {
         let node_count = program.bool_nodes.len();
         Self {
             program,
@@ -100,7 +113,11 @@ impl<'p, S: Subject> Evaluator<'p, S> {
             evaluated_masks: vec![0; node_count],
             true_masks: vec![0; node_count],
             searched_masks: vec![0; program.literal_sets.len()],
-            match_masks: program.literal_sets.iter().map(|set| vec![0; set.literals.len()]).collect(),
+            match_masks: program
+                .literal_sets
+                .iter()
+                .map(|set| vec![0; set.literals.len()])
+                .collect(),
             // Setup costs one step per boolean node.
             steps: node_count,
         }
@@ -144,11 +161,15 @@ impl<'p, S: Subject> Evaluator<'p, S> {
                 }
                 true_mask
             }
-            BoolNode::BoolEquals(a, b) => mask & !(self.evaluate(*a, mask) ^ self.evaluate(*b, mask)),
+            BoolNode::BoolEquals(a, b) => {
+                mask & !(self.evaluate(*a, mask) ^ self.evaluate(*b, mask))
+            }
             BoolNode::EqualsLiteral(literal_set, literal) => {
                 self.equals_literal(*literal_set, *literal, mask)
             }
-            BoolNode::InGroup(group) => self.members.get(*group).copied().unwrap_or_default() & mask,
+            BoolNode::InGroup(group) => {
+                self.members.get(*group).copied().unwrap_or_default() & mask
+            }
             leaf => {
                 let mut result = 0;
                 for index in set_bit_indexes(mask) {
@@ -190,13 +211,16 @@ impl<'p, S: Subject> Evaluator<'p, S> {
             BoolNode::InGroupNamed(text) => {
                 self.steps += 2;
                 let subject = &self.subjects[index];
-                self.text(*text, index).is_some_and(|name| subject.is_in_group(name))
+                self.text(*text, index)
+                    .is_some_and(|name| subject.is_in_group(name))
             }
             BoolNode::Contains(a, b) => self.find(*a, *b, index).is_some(),
             BoolNode::StartsWith(a, b) => {
                 self.test_strings(*a, *b, index, |text, part| text.starts_with(part))
             }
-            BoolNode::EndsWith(a, b) => self.test_strings(*a, *b, index, |text, part| text.ends_with(part)),
+            BoolNode::EndsWith(a, b) => {
+                self.test_strings(*a, *b, index, |text, part| text.ends_with(part))
+            }
             BoolNode::Constant(_)
             | BoolNode::Not(_)
             | BoolNode::All(_)
@@ -215,7 +239,9 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         index: usize,
         predicate: impl Fn(&str, &str) -> bool,
     ) -> bool {
-        let Some((a, b)) = self.text(a, index).zip(self.text(b, index)) else { return false };
+        let Some((a, b)) = self.text(a, index).zip(self.text(b, index)) else {
+            return false;
+        };
         self.steps += 1 + a.len() / BYTES_PER_STEP;
         predicate(a, b)
     }
@@ -223,12 +249,15 @@ impl<'p, S: Subject> Evaluator<'p, S> {
     /// Searches the string `a` for `b`. Returns the offset in bytes, or `None` if `b` is absent or either is
     /// null. Runs in linear time for any input.
     fn find(&mut self, a: TextId, b: TextId, index: usize) -> Option<usize> {
-        let (text, part) = (self.text(a, index)?.as_bytes(), self.text(b, index)?.as_bytes());
+        let (text, part) = (
+            self.text(a, index)?.as_bytes(),
+            self.text(b, index)?.as_bytes(),
+        );
         self.steps += 1 + text.len() / BYTES_PER_STEP;
         match self.program.texts[b] {
-            TextNode::Literal(_) => {
-                self.cache.finders[b].get_or_init(|| Box::new(Finder::new(part))).find(text)
-            }
+            TextNode::Literal(_) => self.cache.finders[b]
+                .get_or_init(|| Box::new(Finder::new(part)))
+                .find(text),
             _ => find(text, part),
         }
     }
@@ -242,7 +271,9 @@ impl<'p, S: Subject> Evaluator<'p, S> {
             TextNode::ConnectionId => Some(subject.connection_id()),
             TextNode::UserId => subject.user_id(),
             TextNode::Protocol => subject.protocol(),
-            call => cell(&self.cache.texts[id], index).get_or_init(|| self.call(call, index)).as_deref(),
+            call => cell(&self.cache.texts[id], index)
+                .get_or_init(|| self.call(call, index))
+                .as_deref(),
         }
     }
 
@@ -258,13 +289,20 @@ impl<'p, S: Subject> Evaluator<'p, S> {
                     Some(length) => Some(self.number(length, index)?),
                     None => None,
                 };
-                substring(self.read(operand, index)?, self.number(start, index)?, length)?
+                substring(
+                    self.read(operand, index)?,
+                    self.number(start, index)?,
+                    length,
+                )?
             }
             TextNode::Concat(a, b) => match (self.read(a, index), self.read(b, index)) {
                 (Some(first), Some(second)) => [first, second].concat().into(),
                 (first, second) => first.or(second)?.into(),
             },
-            TextNode::Literal(_) | TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => {
+            TextNode::Literal(_)
+            | TextNode::ConnectionId
+            | TextNode::UserId
+            | TextNode::Protocol => {
                 return None;
             }
         })
@@ -272,7 +310,8 @@ impl<'p, S: Subject> Evaluator<'p, S> {
 
     /// Like `text`, and counts the steps for one pass over the string.
     fn read(&mut self, id: TextId, index: usize) -> Option<&'p str> {
-        self.text(id, index).inspect(|text| self.steps += text.len() / BYTES_PER_STEP)
+        self.text(id, index)
+            .inspect(|text| self.steps += text.len() / BYTES_PER_STEP)
     }
 
     /// Evaluates an integer node for the connection at `index`. `None` means null.
@@ -285,7 +324,10 @@ impl<'p, S: Subject> Evaluator<'p, S> {
                 *cell(column, index).get_or_init(|| self.read(text, index).map(utf16_len))
             }
             NumberNode::IndexOf(a, b) => *cell(column, index).get_or_init(|| {
-                Some(utf16_index(self.text(a, index).unwrap_or_default(), self.find(a, b, index)))
+                Some(utf16_index(
+                    self.text(a, index).unwrap_or_default(),
+                    self.find(a, b, index),
+                ))
             }),
         }
     }

@@ -85,7 +85,11 @@ impl Identifier {
 
     /// Returns the identifier's type.
     pub fn result_type(self) -> Type {
-        if self == Self::Groups { Type::Groups } else { Type::String }
+        if self == Self::Groups {
+            Type::Groups
+        } else {
+            Type::String
+        }
     }
 }
 
@@ -220,7 +224,9 @@ impl Function {
     pub fn result_type(self) -> Type {
         match self {
             Self::Length | Self::IndexOf => Type::Int,
-            Self::ToLower | Self::ToUpper | Self::Trim | Self::Substring | Self::Concat => Type::String,
+            Self::ToLower | Self::ToUpper | Self::Trim | Self::Substring | Self::Concat => {
+                Type::String
+            }
             Self::Contains | Self::StartsWith | Self::EndsWith => Type::Bool,
         }
     }

@@ -37,11 +37,19 @@ fn evaluate<'a>(expression: &'a Expression, subject: &'a impl Subject) -> Value<
         Expression::Not(operand) => Value::Bool(!is_true(operand)),
         Expression::Compare(comparison, operands) => {
             let [left, right] = &**operands;
-            Value::Bool(compare(*comparison, &evaluate(left, subject), &evaluate(right, subject)))
+            Value::Bool(compare(
+                *comparison,
+                &evaluate(left, subject),
+                &evaluate(right, subject),
+            ))
         }
         Expression::InList(element, items) => {
             let element = evaluate(element, subject);
-            Value::Bool(items.iter().any(|item| are_equal(&element, &evaluate(item, subject))))
+            Value::Bool(
+                items
+                    .iter()
+                    .any(|item| are_equal(&element, &evaluate(item, subject))),
+            )
         }
         Expression::InGroups(element) => match evaluate(element, subject) {
             Value::String(group) => Value::Bool(subject.is_in_group(&group)),
@@ -81,9 +89,16 @@ fn compare(comparison: Comparison, left: &Value<'_>, right: &Value<'_>) -> bool 
     }
 }
 
-fn call<'a>(function: Function, arguments: &'a [Expression], subject: &'a impl Subject) -> Value<'a> {
-    let argument =
-        |index: usize| arguments.get(index).map_or(Value::Null, |argument| evaluate(argument, subject));
+fn call<'a>(
+    function: Function,
+    arguments: &'a [Expression],
+    subject: &'a impl Subject,
+) -> Value<'a> {
+    let argument = |index: usize| {
+        arguments
+            .get(index)
+            .map_or(Value::Null, |argument| evaluate(argument, subject))
+    };
     let text = |index: usize| match argument(index) {
         Value::String(text) => Some(text),
         _ => None,
@@ -110,7 +125,9 @@ fn call<'a>(function: Function, arguments: &'a [Expression], subject: &'a impl S
             };
             string(part())
         }
-        Function::IndexOf => Value::Int(string_operands().map_or(-1, |(text, part)| index_of(&text, &part))),
+        Function::IndexOf => {
+            Value::Int(string_operands().map_or(-1, |(text, part)| index_of(&text, &part)))
+        }
         Function::Concat => match (text(0), text(1)) {
             (None, None) => Value::Null,
             (first, second) => {

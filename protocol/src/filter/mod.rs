@@ -146,7 +146,9 @@ pub enum FilterErrorKind {
     #[error("expressions are nested deeper than {FILTER_DEPTH_MAX}")]
     TooDeep,
     /// The cost exceeds [`FILTER_COST_MAX`].
-    #[error("the functions and comparisons of the filter cost more than {FILTER_COST_MAX} per connection")]
+    #[error(
+        "the functions and comparisons of the filter cost more than {FILTER_COST_MAX} per connection"
+    )]
     TooCostly,
     /// A syntax error, with a description of the expected token.
     #[error("{0} is expected")]
@@ -184,7 +186,10 @@ impl Filter {
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         let filter = Self::parse_stored(text)?;
         if filter.cost() > FILTER_COST_MAX {
-            return Err(FilterError { position: 0, kind: FilterErrorKind::TooCostly });
+            return Err(FilterError {
+                position: 0,
+                kind: FilterErrorKind::TooCostly,
+            });
         }
         Ok(filter)
     }
@@ -195,7 +200,10 @@ impl Filter {
     /// Fails if the filter is invalid, too long or nested too deeply.
     pub fn parse_stored(text: &str) -> Result<Self, FilterError> {
         let program = Arc::new(compile::compile(&parse::parse(text)?));
-        Ok(Self { text: text.into(), program })
+        Ok(Self {
+            text: text.into(),
+            program,
+        })
     }
 
     /// Returns the filter's cost per connection. See [`FILTER_COST_MAX`].
@@ -236,7 +244,10 @@ impl Filter {
 
     /// Returns true if the filter selects this connection.
     pub fn selects(&self, subject: &impl Subject) -> bool {
-        let members: Vec<u64> = self.groups().map(|group| u64::from(subject.is_in_group(group))).collect();
+        let members: Vec<u64> = self
+            .groups()
+            .map(|group| u64::from(subject.is_in_group(group)))
+            .collect();
         self.select(&[subject], &members).0 != 0
     }
 
@@ -246,9 +257,9 @@ impl Filter {
     pub fn index_lookups(&self) -> Option<Vec<IndexLookup<'_>>> {
         let root = &self.program.bool_nodes[self.program.root];
         match root {
-            BoolNode::All(operands) => {
-                operands.iter().find_map(|operand| self.lookups_for(&self.program.bool_nodes[*operand]))
-            }
+            BoolNode::All(operands) => operands
+                .iter()
+                .find_map(|operand| self.lookups_for(&self.program.bool_nodes[*operand])),
             other => self.lookups_for(other),
         }
     }

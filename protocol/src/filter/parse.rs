@@ -37,7 +37,10 @@ impl ParserError<Input<'_>> for ParseError {
     type Inner = Self;
 
     fn from_input(input: &Input<'_>) -> Self {
-        error_at(input.current_token_start(), FilterErrorKind::Expected("a different token"))
+        error_at(
+            input.current_token_start(),
+            FilterErrorKind::Expected("a different token"),
+        )
     }
 
     fn into_inner(self) -> Result<Self, Self> {
@@ -48,16 +51,25 @@ impl ParserError<Input<'_>> for ParseError {
 /// Parses a complete filter. The positions in an error count characters, not bytes.
 pub fn parse(text: &str) -> Result<Expression, FilterError> {
     let to_filter_error = |ParseError { offset, mut kind }: ParseError| {
-        let position_of = |offset: usize| text.get(..offset).map_or(0, |prefix: &str| prefix.chars().count());
+        let position_of = |offset: usize| {
+            text.get(..offset)
+                .map_or(0, |prefix: &str| prefix.chars().count())
+        };
         if let FilterErrorKind::MissingOperator { token_end } = &mut kind {
             *token_end = position_of(*token_end);
         }
-        FilterError { position: position_of(offset), kind }
+        FilterError {
+            position: position_of(offset),
+            kind,
+        }
     };
     if text.len() > FILTER_BYTES_MAX {
         return Err(to_filter_error(error_at(0, FilterErrorKind::TooLong)));
     }
-    let mut input = Stateful { input: LocatingSlice::new(text), state: 0 };
+    let mut input = Stateful {
+        input: LocatingSlice::new(text),
+        state: 0,
+    };
     complete_filter(&mut input).map_err(to_filter_error)
 }
 
@@ -111,7 +123,11 @@ fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> 
         if comparison.is_ordering() {
             left = left.expect_type(Type::Int)?;
         }
-        let right = if comparison.is_ordering() { right.expect_type(Type::Int)? } else { right };
+        let right = if comparison.is_ordering() {
+            right.expect_type(Type::Int)?
+        } else {
+            right
+        };
         let offset = left.offset;
         let operands = Box::new([left.expression, right.expression]);
         left = TypedExpression::boolean(Expression::Compare(comparison, operands), offset);
@@ -127,7 +143,10 @@ fn not_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
     }
     word(input)?;
     let operand = nested(input, not_expression)?.expect_type(Type::Bool)?;
-    Ok(TypedExpression::boolean(Expression::Not(Box::new(operand.expression)), offset))
+    Ok(TypedExpression::boolean(
+        Expression::Not(Box::new(operand.expression)),
+        offset,
+    ))
 }
 
 fn in_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
@@ -144,7 +163,12 @@ fn in_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
             word(input)?;
             Expression::InGroups(element)
         }
-        (false, _) => return Err(error_at(right_offset, FilterErrorKind::Expected("a list or 'groups'"))),
+        (false, _) => {
+            return Err(error_at(
+                right_offset,
+                FilterErrorKind::Expected("a list or 'groups'"),
+            ));
+        }
     };
     Ok(TypedExpression::boolean(expression, offset))
 }
@@ -184,10 +208,19 @@ fn primary(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
             return Ok(TypedExpression { offset, ..inner });
         }
         Some(c) if is_word_char(c) => word_expression(input, offset)?,
-        Some(c) => return Err(error_at(offset, FilterErrorKind::Unsupported(c.to_string()))),
+        Some(c) => {
+            return Err(error_at(
+                offset,
+                FilterErrorKind::Unsupported(c.to_string()),
+            ));
+        }
         None => return Err(error_at(offset, FilterErrorKind::Expected("an expression"))),
     };
-    Ok(TypedExpression { expression, result_type, offset })
+    Ok(TypedExpression {
+        expression,
+        result_type,
+        offset,
+    })
 }
 
 /// Parses an expression that starts with a word: a literal, an identifier or a call. `offset` is the byte
@@ -197,7 +230,10 @@ fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Express
     if let Some(function) = Function::from_name(name).filter(|_| next_char(input) == Some('(')) {
         consume(input, '(');
         let arguments = nested(input, |input| arguments(input, function, offset))?;
-        return Ok((Expression::Call(function, arguments), function.result_type()));
+        return Ok((
+            Expression::Call(function, arguments),
+            function.result_type(),
+        ));
     }
     Ok(match name {
         "true" => (Expression::Bool(true), Type::Bool),
@@ -209,13 +245,22 @@ fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Express
             // missing operator and not the unknown name. This matches Azure, which checks the syntax before
             // the names.
             None if is_operand_word(next_word(input)) => return Err(missing_operator_error(input)),
-            None => return Err(error_at(offset, FilterErrorKind::Unsupported(truncate_name(name)))),
+            None => {
+                return Err(error_at(
+                    offset,
+                    FilterErrorKind::Unsupported(truncate_name(name)),
+                ));
+            }
         },
     })
 }
 
 /// Parses and type-checks the arguments of the call at `offset`, and its closing parenthesis.
-fn arguments(input: &mut Input<'_>, function: Function, offset: usize) -> ParseResult<Vec<Expression>> {
+fn arguments(
+    input: &mut Input<'_>,
+    function: Function,
+    offset: usize,
+) -> ParseResult<Vec<Expression>> {
     let (parameters, required_count) = function.parameters();
     let mut arguments = Vec::new();
     while peek(input) != Some(')') {
@@ -244,7 +289,11 @@ fn arguments(input: &mut Input<'_>, function: Function, offset: usize) -> ParseR
 
 impl TypedExpression {
     fn boolean(expression: Expression, offset: usize) -> Self {
-        Self { expression, result_type: Type::Bool, offset }
+        Self {
+            expression,
+            result_type: Type::Bool,
+            offset,
+        }
     }
 
     /// Fails unless the expression has the `expected` type. `null` is accepted as an integer.
@@ -253,8 +302,10 @@ impl TypedExpression {
         if self.result_type == expected || is_null_number {
             return Ok(self);
         }
-        let kind =
-            FilterErrorKind::TypeMismatch { actual: self.result_type.name(), expected: expected.name() };
+        let kind = FilterErrorKind::TypeMismatch {
+            actual: self.result_type.name(),
+            expected: expected.name(),
+        };
         Err(error_at(self.offset, kind))
     }
 }
@@ -308,7 +359,9 @@ fn int(input: &mut Input<'_>) -> ParseResult<i32> {
     if following_char.is_some_and(|c| is_word_char(c) || c == '.') {
         return Err(error_at(offset, FilterErrorKind::NotInt32));
     }
-    number.parse().map_err(|_| error_at(offset, FilterErrorKind::NotInt32))
+    number
+        .parse()
+        .map_err(|_| error_at(offset, FilterErrorKind::NotInt32))
 }
 
 /// Returns the next word without consuming it, or an empty string if there is none or a quote directly
@@ -327,20 +380,26 @@ fn word<'s>(input: &mut Input<'s>) -> ParseResult<&'s str> {
     let word = word.map_err(|_| error_at(offset, FilterErrorKind::Expected("a word")))?;
     match next_char(input) {
         // OData's prefixed literals, such as `duration'P1D'`, are not supported.
-        Some('\'') => {
-            Err(error_at(offset, FilterErrorKind::Unsupported(format!("{}'", truncate_name(word)))))
-        }
+        Some('\'') => Err(error_at(
+            offset,
+            FilterErrorKind::Unsupported(format!("{}'", truncate_name(word))),
+        )),
         _ => Ok(word),
     }
 }
 
 fn expect_closing_paren(input: &mut Input<'_>) -> ParseResult<()> {
-    if consume(input, ')') { Ok(()) } else { Err(error_here(input, FilterErrorKind::Expected("')'"))) }
+    if consume(input, ')') {
+        Ok(())
+    } else {
+        Err(error_here(input, FilterErrorKind::Expected("')'")))
+    }
 }
 
 /// Consumes `symbol` if it is the next token. Returns true if it was.
 fn consume(input: &mut Input<'_>, symbol: char) -> bool {
-    let result: ParseResult<Option<char>> = opt(preceded(skip_whitespace, symbol)).parse_next(input);
+    let result: ParseResult<Option<char>> =
+        opt(preceded(skip_whitespace, symbol)).parse_next(input);
     matches!(result, Ok(Some(_)))
 }
 
@@ -356,7 +415,9 @@ fn next_char(input: &Input<'_>) -> Option<char> {
 }
 
 fn skip_whitespace(input: &mut Input<'_>) -> ParseResult<()> {
-    take_while(0.., char::is_whitespace).void().parse_next(input)
+    take_while(0.., char::is_whitespace)
+        .void()
+        .parse_next(input)
 }
 
 /// Skips whitespace and returns the byte offset of the next token.
@@ -385,7 +446,12 @@ fn missing_operator_error(input: &mut Input<'_>) -> ParseError {
         Some(c) if is_word_char(c) => _ = word(input),
         _ => _ = input.next_token(),
     }
-    error_at(offset, FilterErrorKind::MissingOperator { token_end: input.current_token_start() })
+    error_at(
+        offset,
+        FilterErrorKind::MissingOperator {
+            token_end: input.current_token_start(),
+        },
+    )
 }
 
 /// Truncates a name for an error message, because names have no length limit of their own.

@@ -174,8 +174,17 @@ impl Program {
             items.capacity() * size_of::<T>() + items.len() * ITEM_OVERHEAD_BYTES
         }
 
-        let Self { root: _, bool_nodes, texts, text_costs, numbers, literal_sets, groups } = self;
-        let set_bytes = |set: &LiteralSet| list_bytes(&set.literals) + list_bytes(&set.sorted_indexes);
+        let Self {
+            root: _,
+            bool_nodes,
+            texts,
+            text_costs,
+            numbers,
+            literal_sets,
+            groups,
+        } = self;
+        let set_bytes =
+            |set: &LiteralSet| list_bytes(&set.literals) + list_bytes(&set.sorted_indexes);
         list_bytes(bool_nodes)
             + list_bytes(texts)
             + list_bytes(text_costs)
@@ -188,7 +197,9 @@ impl Program {
     /// Returns the cost per connection of a boolean node, including the strings and integers that it needs.
     pub fn bool_cost(&self, node: &BoolNode) -> usize {
         let operand_cost = match *node {
-            BoolNode::EqualsLiteral(literal_set, _) => self.text_cost(self.literal_sets[literal_set].text),
+            BoolNode::EqualsLiteral(literal_set, _) => {
+                self.text_cost(self.literal_sets[literal_set].text)
+            }
             BoolNode::Compare(_, a, b) => self.number_cost(a) + self.number_cost(b),
             BoolNode::InGroupNamed(text) => self.text_cost(text),
             BoolNode::TextEquals(a, b)
@@ -250,12 +261,17 @@ impl Program {
     pub fn compute_text_cost(&self, text: &TextNode) -> TextCost {
         let (own, operand_cost, width) = match *text {
             TextNode::Literal(ref text) => (0, 0, text.len()),
-            TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => (0, 0, PROPERTY_BYTES),
-            TextNode::Lower(a) | TextNode::Upper(a) | TextNode::Trim(a) => {
-                (pass_cost(CHARACTER_WEIGHT * self.width(a)), self.text_cost(a), self.width(a))
+            TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => {
+                (0, 0, PROPERTY_BYTES)
             }
+            TextNode::Lower(a) | TextNode::Upper(a) | TextNode::Trim(a) => (
+                pass_cost(CHARACTER_WEIGHT * self.width(a)),
+                self.text_cost(a),
+                self.width(a),
+            ),
             TextNode::Substring(a, start, length) => {
-                let number_cost = self.number_cost(start) + length.map_or(0, |id| self.number_cost(id));
+                let number_cost =
+                    self.number_cost(start) + length.map_or(0, |id| self.number_cost(id));
                 let width = match length.map(|id| self.numbers[id]) {
                     // A UTF-16 code unit takes at most three bytes.
                     Some(NumberNode::Literal(units @ 0..)) => {
@@ -263,14 +279,26 @@ impl Program {
                     }
                     _ => self.width(a),
                 };
-                (pass_cost(SUBSTRING_WEIGHT * self.width(a)), self.text_cost(a) + number_cost, width)
+                (
+                    pass_cost(SUBSTRING_WEIGHT * self.width(a)),
+                    self.text_cost(a) + number_cost,
+                    width,
+                )
             }
             TextNode::Concat(a, b) => {
                 let width = self.width(a) + self.width(b);
-                (pass_cost(width), self.text_cost(a) + self.text_cost(b), width)
+                (
+                    pass_cost(width),
+                    self.text_cost(a) + self.text_cost(b),
+                    width,
+                )
             }
         };
-        TextCost { own, total: own + operand_cost, width }
+        TextCost {
+            own,
+            total: own + operand_cost,
+            width,
+        }
     }
 
     /// Returns the cost of a string node, including its operands.

@@ -44,8 +44,24 @@ fn connections() -> [(char, Connection); 4] {
         protocol,
     };
     [
-        ('A', connection("c-one", Some("ann"), &["red", "blue"], Some("json.webpubsub.azure.v1"))),
-        ('B', connection("c-two", Some("bob"), &["red"], Some("protobuf.webpubsub.azure.v1"))),
+        (
+            'A',
+            connection(
+                "c-one",
+                Some("ann"),
+                &["red", "blue"],
+                Some("json.webpubsub.azure.v1"),
+            ),
+        ),
+        (
+            'B',
+            connection(
+                "c-two",
+                Some("bob"),
+                &["red"],
+                Some("protobuf.webpubsub.azure.v1"),
+            ),
+        ),
         ('C', connection("c-tre", None, &[], None)),
         (
             'D',
@@ -61,7 +77,11 @@ fn connections() -> [(char, Connection); 4] {
 
 fn selected(filter: &str) -> String {
     let filter = Filter::parse(filter).unwrap_or_else(|error| panic!("{filter}: {error}"));
-    connections().iter().filter(|(_, connection)| filter.selects(connection)).map(|(name, _)| *name).collect()
+    connections()
+        .iter()
+        .filter(|(_, connection)| filter.selects(connection))
+        .map(|(name, _)| *name)
+        .collect()
 }
 
 /// Filters, each with the connections that it selects.
@@ -123,8 +143,14 @@ const SELECTION_CASES: &[(&str, &str)] = &[
     ("trim('  ann ') eq userId", "A"),
     ("startswith(protocol,'json.')", "AD"),
     ("protocol eq null", "C"),
-    ("userId eq null or 'red' in groups and 'blue' in groups", "AC"),
-    ("(userId eq null or 'red' in groups) and 'blue' in groups", "A"),
+    (
+        "userId eq null or 'red' in groups and 'blue' in groups",
+        "AC",
+    ),
+    (
+        "(userId eq null or 'red' in groups) and 'blue' in groups",
+        "A",
+    ),
     ("userId eq 1", ""),
     ("userId ne 1", "ABCD"),
     ("true", "ABCD"),
@@ -164,14 +190,38 @@ const INVALID_FILTERS: &[(&str, usize, &str)] = &[
     ("userId eq \"ann\"", 10, "'\"' is not supported"),
     ("userId eq 'ann", 10, "a closing quote is expected"),
     ("userId eq 'ann''", 10, "a closing quote is expected"),
-    ("groups/any(g: g eq 'red')", 6, "an operator or the end is expected"),
+    (
+        "groups/any(g: g eq 'red')",
+        6,
+        "an operator or the end is expected",
+    ),
     ("invalid filter", 8, "an operator or the end is expected"),
     ("userName eq 'x'", 0, "'userName' is not supported"),
-    ("length(userId) add 1 gt 3", 15, "an operator or the end is expected"),
-    ("length(userId) eq 3L", 18, "the number is not a 32-bit integer"),
-    ("length(userId) eq 3.5", 18, "the number is not a 32-bit integer"),
-    ("length(userId) eq 2147483648", 18, "the number is not a 32-bit integer"),
-    ("length(userId) eq -2147483649", 18, "the number is not a 32-bit integer"),
+    (
+        "length(userId) add 1 gt 3",
+        15,
+        "an operator or the end is expected",
+    ),
+    (
+        "length(userId) eq 3L",
+        18,
+        "the number is not a 32-bit integer",
+    ),
+    (
+        "length(userId) eq 3.5",
+        18,
+        "the number is not a 32-bit integer",
+    ),
+    (
+        "length(userId) eq 2147483648",
+        18,
+        "the number is not a 32-bit integer",
+    ),
+    (
+        "length(userId) eq -2147483649",
+        18,
+        "the number is not a 32-bit integer",
+    ),
     ("length(userId) eq - 1", 18, "a number is expected"),
     ("'x' in userId", 7, "a list or 'groups' is expected"),
     ("'x' in", 6, "a list or 'groups' is expected"),
@@ -179,31 +229,70 @@ const INVALID_FILTERS: &[(&str, usize, &str)] = &[
     ("'x' in ('a'", 11, "',' or ')' is expected"),
     ("userId eq 'ann' and", 19, "an expression is expected"),
     ("userId eq 'ann' and 1", 20, "type 'int', expected 'bool'"),
-    ("true and userId or true", 9, "type 'string', expected 'bool'"),
+    (
+        "true and userId or true",
+        9,
+        "type 'string', expected 'bool'",
+    ),
     ("TRUE", 0, "'TRUE' is not supported"),
     ("(true", 5, "')' is expected"),
     ("true)", 4, "an operator or the end is expected"),
     ("length (userId) eq 3", 0, "'length' is not supported"),
-    ("length(1) eq 3", 7, "type 'int', expected 'string or collection'"),
-    ("length() eq 3", 0, "wrong number of arguments for this function"),
-    ("length(userId,userId) eq 3", 0, "wrong number of arguments for this function"),
-    ("substring(userId) eq ''", 0, "wrong number of arguments for this function"),
-    ("substring(userId,'a') eq ''", 17, "type 'string', expected 'int'"),
+    (
+        "length(1) eq 3",
+        7,
+        "type 'int', expected 'string or collection'",
+    ),
+    (
+        "length() eq 3",
+        0,
+        "wrong number of arguments for this function",
+    ),
+    (
+        "length(userId,userId) eq 3",
+        0,
+        "wrong number of arguments for this function",
+    ),
+    (
+        "substring(userId) eq ''",
+        0,
+        "wrong number of arguments for this function",
+    ),
+    (
+        "substring(userId,'a') eq ''",
+        17,
+        "type 'string', expected 'int'",
+    ),
     ("contains(userId 'a')", 16, "',' or ')' is expected"),
-    ("contains(groups,'a')", 9, "type 'collection', expected 'string'"),
+    (
+        "contains(groups,'a')",
+        9,
+        "type 'collection', expected 'string'",
+    ),
     ("Contains(userId,'a')", 0, "'Contains' is not supported"),
     ("guid'1'", 0, "'guid'' is not supported"),
     ("userId has 'a'", 7, "an operator or the end is expected"),
     ("@p eq 1", 0, "'@' is not supported"),
-    ("'ü\u{1F600}' eq 1 and 'ü' lt 1", 14, "type 'string', expected 'int'"),
+    (
+        "'ü\u{1F600}' eq 1 and 'ü' lt 1",
+        14,
+        "type 'string', expected 'int'",
+    ),
 ];
 
 #[test]
 fn a_parse_error_has_a_position_and_a_reason() {
     for (filter, position, problem) in INVALID_FILTERS {
         let error = Filter::parse(filter).expect_err(filter);
-        assert_eq!((error.position, &*error.kind.to_string()), (*position, *problem), "{filter}");
-        assert_eq!(error.to_string(), format!("Invalid filter at position {position}: {problem}."));
+        assert_eq!(
+            (error.position, &*error.kind.to_string()),
+            (*position, *problem),
+            "{filter}"
+        );
+        assert_eq!(
+            error.to_string(),
+            format!("Invalid filter at position {position}: {problem}.")
+        );
     }
 }
 
@@ -212,7 +301,13 @@ fn the_filter_length_is_limited() {
     let filter_of_length = |bytes: usize| format!("'{}' ne 'x'", "a".repeat(bytes - 9));
     assert!(Filter::parse(&filter_of_length(FILTER_BYTES_MAX)).is_ok());
     let error = Filter::parse(&filter_of_length(FILTER_BYTES_MAX + 1)).unwrap_err();
-    assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooLong });
+    assert_eq!(
+        error,
+        FilterError {
+            position: 0,
+            kind: FilterErrorKind::TooLong
+        }
+    );
 }
 
 #[test]
@@ -221,17 +316,38 @@ fn every_kind_of_nesting_is_limited() {
         |depth| format!("{}true{}", "(".repeat(depth), ")".repeat(depth)),
         |depth| format!("{}true", "not ".repeat(depth)),
         |depth| format!("true{}", " eq true".repeat(depth)),
-        |depth| format!("true and true in {}{}", "(true in ".repeat(depth - 1) + "()", ")".repeat(depth - 1)),
+        |depth| {
+            format!(
+                "true and true in {}{}",
+                "(true in ".repeat(depth - 1) + "()",
+                ")".repeat(depth - 1)
+            )
+        },
     ];
     for build in builders {
         assert!(Filter::parse(&build(12)).is_ok(), "{}", build(12));
-        assert!(Filter::parse(&build(FILTER_DEPTH_MAX)).is_ok(), "{}", build(FILTER_DEPTH_MAX));
+        assert!(
+            Filter::parse(&build(FILTER_DEPTH_MAX)).is_ok(),
+            "{}",
+            build(FILTER_DEPTH_MAX)
+        );
         let error = Filter::parse(&build(FILTER_DEPTH_MAX + 1)).unwrap_err();
         assert_eq!(error.kind, FilterErrorKind::TooDeep);
     }
-    let calls = |depth: usize| format!("{}userId{} eq 'ann'", "concat(".repeat(depth), ",'')".repeat(depth));
+    let calls = |depth: usize| {
+        format!(
+            "{}userId{} eq 'ann'",
+            "concat(".repeat(depth),
+            ",'')".repeat(depth)
+        )
+    };
     assert_eq!(selected(&calls(FILTER_DEPTH_MAX)), "A");
-    assert_eq!(Filter::parse(&calls(FILTER_DEPTH_MAX + 1)).unwrap_err().kind, FilterErrorKind::TooDeep);
+    assert_eq!(
+        Filter::parse(&calls(FILTER_DEPTH_MAX + 1))
+            .unwrap_err()
+            .kind,
+        FilterErrorKind::TooDeep
+    );
 }
 
 #[test]
@@ -274,7 +390,9 @@ fn any_filter() -> impl Strategy<Value = String> {
     condition.prop_recursive(4, 24, 6, |inner| {
         let chain = prop::collection::vec(inner.clone(), 2..6);
         prop_oneof![
-            chain.clone().prop_map(|operands| format!("({})", operands.join(" or "))),
+            chain
+                .clone()
+                .prop_map(|operands| format!("({})", operands.join(" or "))),
             chain.prop_map(|operands| format!("({})", operands.join(" and "))),
             inner.prop_map(|operand| format!("not ({operand})")),
         ]
@@ -283,11 +401,19 @@ fn any_filter() -> impl Strategy<Value = String> {
 
 /// Checks that the interpreter and the compiled filter agree for all connections.
 fn check_matches_interpreter(text: &str) -> Result<(), TestCaseError> {
-    let Ok(plain) = parse::parse(text) else { return Ok(()) };
+    let Ok(plain) = parse::parse(text) else {
+        return Ok(());
+    };
     let filter = Filter::parse(text).unwrap();
     for (name, connection) in connections() {
         let expected = interpreter::is_true(&plain, &connection);
-        prop_assert_eq!(filter.selects(&connection), expected, "{} for {}", text, name);
+        prop_assert_eq!(
+            filter.selects(&connection),
+            expected,
+            "{} for {}",
+            text,
+            name
+        );
     }
     Ok(())
 }
@@ -295,25 +421,52 @@ fn check_matches_interpreter(text: &str) -> Result<(), TestCaseError> {
 #[test]
 fn many_comparisons_of_one_value_compile_to_a_single_search() {
     let chain = |operand: &str, operator: &str| {
-        let operands: Vec<_> = (0..400).map(|n| operand.replace('#', &format!("u{n}"))).collect();
+        let operands: Vec<_> = (0..400)
+            .map(|n| operand.replace('#', &format!("u{n}")))
+            .collect();
         operands.join(operator)
     };
     // Returns the size of each set of literals, and the number of groups that are looked up.
     let lookup_counts = |text: &str| {
         let program = Filter::parse(text).unwrap().program;
-        let values: Vec<_> =
-            program.literal_sets.iter().map(|lookup_counts| lookup_counts.literals.len()).collect();
+        let values: Vec<_> = program
+            .literal_sets
+            .iter()
+            .map(|lookup_counts| lookup_counts.literals.len())
+            .collect();
         (values, program.groups.len())
     };
-    assert_eq!(lookup_counts(&chain("userId eq '#'", " or ")), (vec![400], 0));
-    assert_eq!(lookup_counts(&chain("'#' eq tolower(userId)", " or ")), (vec![400], 0));
-    assert_eq!(lookup_counts(&chain("'#' in groups", " or ")), (vec![], 400));
-    assert_eq!(lookup_counts(&format!("connectionId in ({})", chain("'#'", ", "))), (vec![400], 0));
+    assert_eq!(
+        lookup_counts(&chain("userId eq '#'", " or ")),
+        (vec![400], 0)
+    );
+    assert_eq!(
+        lookup_counts(&chain("'#' eq tolower(userId)", " or ")),
+        (vec![400], 0)
+    );
+    assert_eq!(
+        lookup_counts(&chain("'#' in groups", " or ")),
+        (vec![], 400)
+    );
+    assert_eq!(
+        lookup_counts(&format!("connectionId in ({})", chain("'#'", ", "))),
+        (vec![400], 0)
+    );
     for denied in ["userId ne '#'", "not (userId eq '#')"] {
-        assert_eq!(lookup_counts(&chain(denied, " and ")), (vec![400], 0), "{denied}");
+        assert_eq!(
+            lookup_counts(&chain(denied, " and ")),
+            (vec![400], 0),
+            "{denied}"
+        );
     }
-    assert_eq!(lookup_counts(&chain("not ('#' in groups)", " and ")), (vec![], 400));
-    for both in ["userId eq '#' or 'red' in groups", "connectionId ne '#' and userId eq 'ann'"] {
+    assert_eq!(
+        lookup_counts(&chain("not ('#' in groups)", " and ")),
+        (vec![], 400)
+    );
+    for both in [
+        "userId eq '#' or 'red' in groups",
+        "connectionId ne '#' and userId eq 'ann'",
+    ] {
         check_matches_interpreter(&chain(both, " or ")).unwrap();
         check_matches_interpreter(&chain(both, " and ")).unwrap();
     }
@@ -358,9 +511,11 @@ fn compiled_bytes_accounts_for_the_size_of_a_long_list() {
 
 #[test]
 fn constants_do_not_keep_a_filter_from_using_an_index() {
-    for text in
-        ["(userId eq 'a') eq true", "userId eq 'a' or false", "userId eq 'a' or (false and userId ne 'b')"]
-    {
+    for text in [
+        "(userId eq 'a') eq true",
+        "userId eq 'a' or false",
+        "userId eq 'a' or (false and userId ne 'b')",
+    ] {
         assert_eq!(
             Filter::parse(text).unwrap().index_lookups(),
             Some(vec![IndexLookup::User("a")]),

@@ -16,7 +16,13 @@ pub fn utf16_len(text: &str) -> i64 {
         return saturating_i64(text.len());
     }
     let (words, rest) = text.as_bytes().as_chunks();
-    saturating_i64(words.iter().map(units_in_word).chain(rest.iter().map(units_in_byte)).sum())
+    saturating_i64(
+        words
+            .iter()
+            .map(units_in_word)
+            .chain(rest.iter().map(units_in_byte))
+            .sum(),
+    )
 }
 
 /// Returns the UTF-16 length of the character that starts with this byte of UTF-8, or 0 if none does.
@@ -37,13 +43,21 @@ fn units_in_word(bytes: &[u8; 8]) -> usize {
 /// Converts to lowercase, except for characters whose lowercase form has several characters.
 pub fn to_lowercase(text: &str) -> String {
     static TABLE: CaseTable = [const { OnceLock::new() }; _];
-    if text.is_ascii() { text.to_ascii_lowercase() } else { map_chars(text, &TABLE, char::to_lowercase) }
+    if text.is_ascii() {
+        text.to_ascii_lowercase()
+    } else {
+        map_chars(text, &TABLE, char::to_lowercase)
+    }
 }
 
 /// Converts to uppercase, except for characters whose uppercase form has several characters, such as `ß`.
 pub fn to_uppercase(text: &str) -> String {
     static TABLE: CaseTable = [const { OnceLock::new() }; _];
-    if text.is_ascii() { text.to_ascii_uppercase() } else { map_chars(text, &TABLE, char::to_uppercase) }
+    if text.is_ascii() {
+        text.to_ascii_uppercase()
+    } else {
+        map_chars(text, &TABLE, char::to_uppercase)
+    }
 }
 
 /// The results of a case conversion by code point, because the standard library searches for each character.
@@ -52,7 +66,11 @@ type CaseTable = [OnceLock<Box<[char; PAGE_CHARS]>>; char::MAX as usize / PAGE_C
 const PAGE_CHARS: usize = 1024;
 
 /// Maps each character separately. A character that would expand to several is left unchanged.
-fn map_chars<I: Iterator<Item = char>>(text: &str, table: &CaseTable, map: fn(char) -> I) -> String {
+fn map_chars<I: Iterator<Item = char>>(
+    text: &str,
+    table: &CaseTable,
+    map: fn(char) -> I,
+) -> String {
     let map_char = |c: char| {
         let mut mapped_chars = map(c);
         match (mapped_chars.next(), mapped_chars.next()) {
@@ -64,7 +82,8 @@ fn map_chars<I: Iterator<Item = char>>(text: &str, table: &CaseTable, map: fn(ch
     for c in text.chars() {
         let (page, index) = (c as usize / PAGE_CHARS, c as usize % PAGE_CHARS);
         // Surrogates are not characters, so their entries are never read.
-        let entry = |index| char::from_u32((page * PAGE_CHARS + index) as u32).map_or('\0', map_char);
+        let entry =
+            |index| char::from_u32((page * PAGE_CHARS + index) as u32).map_or('\0', map_char);
         mapped.push(table[page].get_or_init(|| Box::new(std::array::from_fn(entry)))[index]);
     }
     mapped
@@ -78,14 +97,26 @@ pub fn substring(text: &str, start: i64, length: Option<i64>) -> Option<Cow<'_, 
     let (to, is_end_split) = match length {
         None => (rest.len(), false),
         Some(0) => return Some("".into()),
-        Some(length) => skip_units(rest, usize::try_from(length).ok()? - usize::from(is_start_split))?,
+        Some(length) => skip_units(
+            rest,
+            usize::try_from(length).ok()? - usize::from(is_start_split),
+        )?,
     };
     if !is_start_split && !is_end_split {
         return Some(rest[..to].into());
     }
-    let whole_chars = &rest[..to - if is_end_split { char::MAX.len_utf8() } else { 0 }];
+    let whole_chars = &rest[..to
+        - if is_end_split {
+            char::MAX.len_utf8()
+        } else {
+            0
+        }];
     let half = |is_split| if is_split { "\u{FFFD}" } else { "" };
-    Some([half(is_start_split), whole_chars, half(is_end_split)].concat().into())
+    Some(
+        [half(is_start_split), whole_chars, half(is_end_split)]
+            .concat()
+            .into(),
+    )
 }
 
 /// Returns the offset of the first character after `units` code units, and whether the last of those units is

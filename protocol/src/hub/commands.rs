@@ -18,16 +18,17 @@ use super::features::history::{positions, rewind};
 use super::features::reports;
 use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
-    Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, IgnoreReason, LiveContext,
-    MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig, ValidatedRecord, Verdict,
+    Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, IgnoreReason,
+    LiveContext, MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig,
+    ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Audience, Body, IdempotencyKey, Offset, Producer, Record, Refusal, RewindError, RewindPlan, Selection,
-    SubscriptionChange, SubscriptionStart, Transaction,
+    Audience, Body, IdempotencyKey, Offset, Producer, Record, Refusal, RewindError, RewindPlan,
+    Selection, SubscriptionChange, SubscriptionStart, Transaction,
 };
 use crate::session::{
-    Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session, group_name_bytes,
-    membership_bytes, permission_entry_bytes,
+    Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session,
+    group_name_bytes, membership_bytes, permission_entry_bytes,
 };
 use crate::wire::GroupName;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
@@ -36,7 +37,12 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 /// without a record. The exception is a repeatable request that is refused because of the state of the
 /// sessions: that refusal is appended, so that retries get the same response.
 pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Command) {
-    let Command { id: command, idempotency_key, producer, action } = command;
+    let Command {
+        id: command,
+        idempotency_key,
+        producer,
+        action,
+    } = command;
     if !ctx.role.is_live() {
         return respond(ctx, command, Err(CommandError::Unavailable));
     }
@@ -44,9 +50,13 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         if pending.wait_for_original(key, (command, producer)) {
             return;
         }
-        let lookup = ctx.state.requests().look_up(key, ctx.proposer.last_time().max(ctx.now));
+        let lookup = ctx
+            .state
+            .requests()
+            .look_up(key, ctx.proposer.last_time().max(ctx.now));
         if let Some(outcome) = pending.known_outcome(key, lookup) {
-            let outcome = outcome.map(|_| duplicate_outcome(ctx, &into_body(action, None, false), Some(key)));
+            let outcome =
+                outcome.map(|_| duplicate_outcome(ctx, &into_body(action, None, false), Some(key)));
             return respond_without_record(ctx, command, outcome);
         }
     }
@@ -59,7 +69,9 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
             Ok(plan) => into_body(action, plan, ctx.notify_disconnected),
             Err(error) => return respond(ctx, command, Err(CommandError::Rewind(error))),
         },
-        Err(refusal) if idempotency_key.is_some_and(|key| key.is_repeatable()) => Body::Refused(refusal),
+        Err(refusal) if idempotency_key.is_some_and(|key| key.is_repeatable()) => {
+            Body::Refused(refusal)
+        }
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
     let producer = producer.filter(|_| body.published().is_some());
@@ -71,18 +83,33 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
     }
     if let Some(mut admission) =
-        ctx.backpressure.admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory)
+        ctx.backpressure
+            .admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory)
         && let Err((subscription, limit)) = admission.admit(&body, true)
     {
-        let full = BacklogFull { created: subscription.created(), limit };
+        let full = BacklogFull {
+            created: subscription.created(),
+            limit,
+        };
         return respond(ctx, command, Err(CommandError::BacklogFull(full)));
     }
     ctx.backpressure.on_append(ctx.proposer.next_counter());
     if let Some(key) = &idempotency_key {
         pending.insert(key);
     }
-    let options = RecordOptions { request: idempotency_key, producer, sequence_ack: None };
-    ctx.propose_with(body, options, Purpose::Command { command, _memory: reservation });
+    let options = RecordOptions {
+        request: idempotency_key,
+        producer,
+        sequence_ack: None,
+    };
+    ctx.propose_with(
+        body,
+        options,
+        Purpose::Command {
+            command,
+            _memory: reservation,
+        },
+    );
 }
 
 /// Returns the outcome of the command whose record has been read back.
@@ -106,16 +133,32 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
             return Err(CommandError::TooManyProducers);
         }
         Verdict::Ignored(IgnoreReason::ConditionFailed) => return Err(CommandError::Outdated),
-        _ if is_fence => (None, CommandOutcome::NewEpoch { offset: validated.offset, is_duplicate: false }),
-        _ if has_created(ctx, validated.offset) => (None, CommandOutcome::Created { is_duplicate: false }),
-        _ => (body.refusal(), positions::outcome(ctx, body, validated.offset)),
+        _ if is_fence => (
+            None,
+            CommandOutcome::NewEpoch {
+                offset: validated.offset,
+                is_duplicate: false,
+            },
+        ),
+        _ if has_created(ctx, validated.offset) => (
+            None,
+            CommandOutcome::Created {
+                is_duplicate: false,
+            },
+        ),
+        _ => (
+            body.refusal(),
+            positions::outcome(ctx, body, validated.offset),
+        ),
     };
     refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
 }
 
 /// Returns true if the record at `offset` has created a subscription that still exists.
 fn has_created(ctx: &LiveContext, offset: Offset) -> bool {
-    ctx.state.subscriptions().is_some_and(|subscriptions| subscriptions.by_id(offset).is_some())
+    ctx.state
+        .subscriptions()
+        .is_some_and(|subscriptions| subscriptions.by_id(offset).is_some())
 }
 
 fn starts_epoch(producer: &Producer) -> bool {
@@ -132,11 +175,21 @@ fn starts_epoch(producer: &Producer) -> bool {
 ///
 /// The outcome is a plain `Duplicate` if the offset is not known. Below feature level 3, the hub remembers no
 /// offsets of requests and stores 0, so 0 counts as not known.
-fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&IdempotencyKey>) -> CommandOutcome {
+fn duplicate_outcome(
+    ctx: &LiveContext,
+    body: &Body,
+    request: Option<&IdempotencyKey>,
+) -> CommandOutcome {
     let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
-    match offset.or_else(|| ctx.state.offset_of_message_id(body)).filter(|offset| offset.0 > 0) {
+    match offset
+        .or_else(|| ctx.state.offset_of_message_id(body))
+        .filter(|offset| offset.0 > 0)
+    {
         Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
-            CommandOutcome::NewEpoch { offset, is_duplicate: true }
+            CommandOutcome::NewEpoch {
+                offset,
+                is_duplicate: true,
+            }
         }
         Some(offset) if has_created(ctx, offset) => CommandOutcome::Created { is_duplicate: true },
         Some(offset) => positions::outcome(ctx, body, offset).as_duplicate(),
@@ -162,11 +215,25 @@ fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> Co
 ///   one session. That plan delivers nothing, but lets the response report the position of the join.
 /// * If none has a history rule, there is no plan.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
-    let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
-    let session =
-        if let Audience::Connection(id) = &selection.audience { ctx.sessions.find_live(id) } else { None };
+    let Action::Add {
+        selection,
+        groups,
+        rewind,
+    } = action
+    else {
+        return Ok(None);
+    };
+    let session = if let Audience::Connection(id) = &selection.audience {
+        ctx.sessions.find_live(id)
+    } else {
+        None
+    };
     let is_new = |group: &GroupName| session.is_none_or(|session| !session.groups.contains(group));
-    let free = || session.map_or(ctx.config.outbox, |session| session.outbox.lock().free_capacity());
+    let free = || {
+        session.map_or(ctx.config.outbox, |session| {
+            session.outbox.lock().free_capacity()
+        })
+    };
     let plan = ctx.rewind_check().plan(*rewind, groups, is_new, free)?;
     Ok(plan.filter(|plan| plan.is_wanted() || session.is_some()))
 }
@@ -181,7 +248,12 @@ pub fn on_resolved(
     outcome: CommandResult,
 ) {
     respond(ctx, command, outcome);
-    for (duplicate, producer) in record.key.request.iter().flat_map(|key| pending.remove(key)) {
+    for (duplicate, producer) in record
+        .key
+        .request
+        .iter()
+        .flat_map(|key| pending.remove(key))
+    {
         let outcome = match outcome {
             // The original was refused for its producer epoch, but this duplicate presents another one, which
             // may be current. Tell its sender to retry.
@@ -204,9 +276,12 @@ fn respond_without_record(ctx: &mut LiveContext, command: CommandId, outcome: Co
 }
 
 fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
-    ctx.stats.rewinds_compacted +=
-        u64::from(matches!(outcome, Err(CommandError::Rewind(RewindError::Compacted(_)))));
-    ctx.outputs.push_back(Output::CommandDone { command, outcome });
+    ctx.stats.rewinds_compacted += u64::from(matches!(
+        outcome,
+        Err(CommandError::Rewind(RewindError::Compacted(_)))
+    ));
+    ctx.outputs
+        .push_back(Output::CommandDone { command, outcome });
 }
 
 /// Reserves memory for the group memberships or the permission that an action adds. Fails if the budget has
@@ -214,16 +289,28 @@ fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
 /// revocation.
 fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservation>, CommandError> {
     let (audience, bytes) = match action {
-        Action::Add { selection, groups, .. } => {
-            (&selection.audience, check_memberships(ctx.sessions, ctx.budget, selection, groups)?)
-        }
-        Action::ChangePermission { connection_id, group, allow: true, .. } => {
-            (&Audience::Connection(connection_id.clone()), permission_entry_bytes(group))
-        }
+        Action::Add {
+            selection, groups, ..
+        } => (
+            &selection.audience,
+            check_memberships(ctx.sessions, ctx.budget, selection, groups)?,
+        ),
+        Action::ChangePermission {
+            connection_id,
+            group,
+            allow: true,
+            ..
+        } => (
+            &Audience::Connection(connection_id.clone()),
+            permission_entry_bytes(group),
+        ),
         _ => return Ok(None),
     };
     let account = account_for(ctx.sessions, ctx.budget, audience);
-    ctx.budget.reserve(account, bytes).map(Some).ok_or(CommandError::Unavailable)
+    ctx.budget
+        .reserve(account, bytes)
+        .map(Some)
+        .ok_or(CommandError::Unavailable)
 }
 
 /// Returns the memory account that is charged for a command addressed to `audience`. For one user, it is that
@@ -240,9 +327,13 @@ fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audien
 /// Validates an action against the applied state (R4). Only this shard's sessions are considered.
 fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
     match action {
-        Action::Add { selection, groups, .. } => {
+        Action::Add {
+            selection, groups, ..
+        } => {
             if let Audience::Connection(id) = &selection.audience {
-                ctx.sessions.find_live(id).ok_or(Refusal::UnknownConnection)?;
+                ctx.sessions
+                    .find_live(id)
+                    .ok_or(Refusal::UnknownConnection)?;
             }
             check_group_limits(ctx.sessions, ctx.config, selection, groups)
         }
@@ -252,18 +343,30 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
             group,
             allow,
         } => {
-            let session = ctx.sessions.find_live(target_id).ok_or(Refusal::UnknownConnection)?;
+            let session = ctx
+                .sessions
+                .find_live(target_id)
+                .ok_or(Refusal::UnknownConnection)?;
             let pending_changes = ctx.proposals.values().filter(|proposal| {
                 matches!(&proposal.record.body,
                     Body::Granted { connection_id, permission, .. } | Body::Revoked { connection_id, permission, .. }
                     if connection_id == target_id && permission == target_permission)
             });
-            let result =
-                session.permissions.check_change(*target_permission, group, *allow, pending_changes.count());
-            result.map_err(|PermissionError::TooManyPermissionEntries| Refusal::TooManyPermissionEntries)
+            let result = session.permissions.check_change(
+                *target_permission,
+                group,
+                *allow,
+                pending_changes.count(),
+            );
+            result.map_err(|PermissionError::TooManyPermissionEntries| {
+                Refusal::TooManyPermissionEntries
+            })
         }
         Action::Refuse(refusal) => Err(*refusal),
-        Action::Send(_) | Action::Transact { .. } | Action::Remove { .. } | Action::Close { .. } => Ok(()),
+        Action::Send(_)
+        | Action::Transact { .. }
+        | Action::Remove { .. }
+        | Action::Close { .. } => Ok(()),
         Action::DeleteHistory(_) => Ok(()),
         // These actions depend on hub-wide state, which the fold checks when it reads their records.
         Action::PutSubscription { .. } | Action::DeleteSubscription(_) => Ok(()),
@@ -283,10 +386,14 @@ pub fn check_group_limits(
     let requested: BTreeSet<&GroupName> = groups.iter().collect();
     let requested_bytes = group_name_bytes(requested.iter().copied());
     let groups_max = config.groups_per_session_max.saturating_mul(2);
-    let fits = |count: usize, bytes: usize| count <= groups_max && bytes <= 2 * GROUP_NAMES_BYTES_MAX;
+    let fits =
+        |count: usize, bytes: usize| count <= groups_max && bytes <= 2 * GROUP_NAMES_BYTES_MAX;
     let exceeds_limits = |key| {
         let current = &sessions[key].groups;
-        let (count, bytes) = (current.len() + requested.len(), current.name_bytes() + requested_bytes);
+        let (count, bytes) = (
+            current.len() + requested.len(),
+            current.name_bytes() + requested_bytes,
+        );
         if fits(count, bytes) {
             return false;
         }
@@ -294,10 +401,17 @@ pub fn check_group_limits(
             return true;
         }
         let already_joined = current.intersection(&requested);
-        !fits(count - already_joined.len(), bytes - group_name_bytes(already_joined.iter().copied()))
+        !fits(
+            count - already_joined.len(),
+            bytes - group_name_bytes(already_joined.iter().copied()),
+        )
     };
     let too_large = selected_where(sessions, selection, exceeds_limits);
-    if too_large.is_empty() { Ok(()) } else { Err(Refusal::TooManyGroups) }
+    if too_large.is_empty() {
+        Ok(())
+    } else {
+        Err(Refusal::TooManyGroups)
+    }
 }
 
 /// Checks that adding the selected sessions to `groups` stays within `MEMBERSHIPS_PER_REQUEST_MAX` and the
@@ -324,7 +438,11 @@ pub fn check_memberships(
             return Err(CommandError::TooManyMemberships);
         }
         let bytes = bytes_per_session.saturating_mul(count + opening_sessions);
-        if budget.can_reserve(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
+        if budget.can_reserve(account, bytes) {
+            Ok(bytes)
+        } else {
+            Err(CommandError::Unavailable)
+        }
     };
     // Counting the audience without running the selection's filter is cheap but overestimates. Run the filter
     // only near a limit, where the overestimate would refuse the request or reserve memory that others need.
@@ -339,12 +457,20 @@ pub fn check_memberships(
 fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnected: bool) -> Body {
     match action {
         Action::Send(sent) => Body::Sent(sent),
-        Action::Transact { items, settlements } => {
-            Body::Transaction(Transaction { items, settlements, ..Transaction::default() })
-        }
-        Action::PutSubscription { name, settings, start } => {
-            Body::Subscription(Box::new(SubscriptionChange { name, settings: Some(*settings), start }))
-        }
+        Action::Transact { items, settlements } => Body::Transaction(Transaction {
+            items,
+            settlements,
+            ..Transaction::default()
+        }),
+        Action::PutSubscription {
+            name,
+            settings,
+            start,
+        } => Body::Subscription(Box::new(SubscriptionChange {
+            name,
+            settings: Some(*settings),
+            start,
+        })),
         Action::DeleteSubscription(name) => Body::Subscription(Box::new(SubscriptionChange {
             name,
             settings: None,
@@ -353,16 +479,40 @@ fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnecte
         Action::ChangeProducer(producer) => Body::Producer(producer),
         Action::RaiseLevel(level) => Body::Level(level),
         Action::Configure { rules, previous } => Body::Configured { rules, previous },
-        Action::Add { selection, groups, .. } => Body::Added { selection, groups, rewind },
+        Action::Add {
+            selection, groups, ..
+        } => Body::Added {
+            selection,
+            groups,
+            rewind,
+        },
         Action::DeleteHistory(group) => Body::HistoryDeleted(group),
         Action::Remove { selection, groups } => Body::Removed { selection, groups },
-        Action::Close { selection, reason } => Body::Closed { selection, reason, notify_disconnected },
-        Action::ChangePermission { connection_id, permission, group, allow: true } => {
-            Body::Granted { connection_id, permission, group }
-        }
-        Action::ChangePermission { connection_id, permission, group, allow: false } => {
-            Body::Revoked { connection_id, permission, group }
-        }
+        Action::Close { selection, reason } => Body::Closed {
+            selection,
+            reason,
+            notify_disconnected,
+        },
+        Action::ChangePermission {
+            connection_id,
+            permission,
+            group,
+            allow: true,
+        } => Body::Granted {
+            connection_id,
+            permission,
+            group,
+        },
+        Action::ChangePermission {
+            connection_id,
+            permission,
+            group,
+            allow: false,
+        } => Body::Revoked {
+            connection_id,
+            permission,
+            group,
+        },
         Action::Refuse(refusal) => Body::Refused(refusal),
     }
 }

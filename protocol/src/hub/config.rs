@@ -65,7 +65,10 @@ pub struct ShardConfig {
 impl Default for ShardConfig {
     fn default() -> Self {
         Self {
-            outbox: OutboxLimits { messages_max: 30_000, bytes_max: 32 << 20 },
+            outbox: OutboxLimits {
+                messages_max: 30_000,
+                bytes_max: 32 << 20,
+            },
             requests: RequestLimits {
                 requests_max: 1024,
                 request_bytes_max: 4 << 20,

@@ -18,8 +18,8 @@ use super::features::subscriptions::backpressure::Backpressure;
 use super::proposals::Proposal;
 use super::sessions::table::{SessionMut, UncoveredSessions};
 use super::{
-    AppendId, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose, Role, SessionKey,
-    SessionTable, ShardConfig, Stats, Timers, ValidatedRecord,
+    AppendId, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose, Role,
+    SessionKey, SessionTable, ShardConfig, Stats, Timers, ValidatedRecord,
 };
 use crate::log::{
     Body, BootId, EndReason, HistoryMessage, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
@@ -60,7 +60,14 @@ impl<'a> ApplyContext<'a> {
         budget: &'a Arc<MemoryBudget>,
         effects: &'a mut Effects,
     ) -> Self {
-        let ValidatedRecord { offset, ref record, session, ref recipients, gone_boot, .. } = *validated;
+        let ValidatedRecord {
+            offset,
+            ref record,
+            session,
+            ref recipients,
+            gone_boot,
+            ..
+        } = *validated;
         let (time, sessions) = (state.time(), table.uncovered_at(offset));
         Self {
             record,
@@ -102,9 +109,21 @@ impl<'a> ApplyContext<'a> {
     /// Builds one of the record's messages. A record may contain several, and `part` is the index of this
     /// one. `source` refers to them in the record's body. Returns `None` if there is no message at that
     /// index.
-    pub fn build_message(&self, source: MessageSource<'_>, part: u32) -> Option<Arc<SharedMessage>> {
+    pub fn build_message(
+        &self,
+        source: MessageSource<'_>,
+        part: u32,
+    ) -> Option<Arc<SharedMessage>> {
         let has_history = |group: &GroupName| self.rules().history_rule(group.as_str()).is_some();
-        source.build(MessageRef { offset: self.offset, part }, self.record.time, has_history, self.budget)
+        source.build(
+            MessageRef {
+                offset: self.offset,
+                part,
+            },
+            self.record.time,
+            has_history,
+            self.budget,
+        )
     }
 
     /// Delivers the record's message number `part` to `recipients`.
@@ -112,7 +131,8 @@ impl<'a> ApplyContext<'a> {
         if !recipients.is_empty()
             && let Some(message) = self.build_message(source, part)
         {
-            self.effects.deliver(&message, self.sessions.outboxes(recipients));
+            self.effects
+                .deliver(&message, self.sessions.outboxes(recipients));
         }
     }
 
@@ -124,26 +144,41 @@ impl<'a> ApplyContext<'a> {
         group: &GroupName,
         excluded: Option<SessionKey>,
     ) {
-        let message_ref = MessageRef { offset: self.offset, part };
-        let has_history = |group: &GroupName| self.state.rules().history_rule(group.as_str()).is_some();
+        let message_ref = MessageRef {
+            offset: self.offset,
+            part,
+        };
+        let has_history =
+            |group: &GroupName| self.state.rules().history_rule(group.as_str()).is_some();
         if let Some(outboxes) = self.sessions.group_outboxes(group, excluded)
-            && let Some(message) = source.build(message_ref, self.record.time, has_history, self.budget)
+            && let Some(message) =
+                source.build(message_ref, self.record.time, has_history, self.budget)
         {
-            self.effects.deliver(&message, outboxes.filter(|(key, _)| Some(*key) != excluded));
+            self.effects
+                .deliver(&message, outboxes.filter(|(key, _)| Some(*key) != excluded));
         }
     }
 
     /// Delivers a message from a history buffer to one session.
     pub fn deliver_from_history(&mut self, kept: &HistoryMessage, key: SessionKey) {
         let message = self.effects.rewound.share(kept, self.budget);
-        self.effects.deliver(&message, self.sessions.outboxes(&[key]));
+        self.effects
+            .deliver(&message, self.sessions.outboxes(&[key]));
     }
 
     /// Removes a session permanently.
     pub fn end_session(&mut self, key: SessionKey, cause: EndCause) {
-        let Some(session) = self.sessions.get(key).and_then(SessionMut::remove) else { return };
+        let Some(session) = self.sessions.get(key).and_then(SessionMut::remove) else {
+            return;
+        };
         let notifier = session.ownership.holder.or(self.state.nodes().leader());
-        self.report(Change::Ended(Box::new(EndedSession { key, session, cause, time: self.time, notifier })));
+        self.report(Change::Ended(Box::new(EndedSession {
+            key,
+            session,
+            cause,
+            time: self.time,
+            notifier,
+        })));
     }
 
     /// Queues a change for the live side, which reacts once the record has been applied. For a bulk record,
@@ -166,7 +201,10 @@ pub enum Change {
     /// A session has ended, and is no longer in the table.
     Ended(Box<EndedSession>),
     /// A session has a new attachment. Its holder may be the same as before.
-    Attached { key: SessionKey, previous_holder: Option<BootId> },
+    Attached {
+        key: SessionKey,
+        previous_holder: Option<BootId>,
+    },
     /// A session has a new owner, but the same holder.
     OwnerChanged(SessionKey),
     /// A session has no holder any more, because `gone_boot` is gone.
@@ -176,7 +214,11 @@ pub enum Change {
     TakenOver(SessionKey),
     /// A join's rewind was carried out, even if it found no messages. `is_by_client` is false if the
     /// application added the session.
-    Rewound { key: SessionKey, outcome: RewindOutcome, is_by_client: bool },
+    Rewound {
+        key: SessionKey,
+        outcome: RewindOutcome,
+        is_by_client: bool,
+    },
     /// A boot has started, a boot is gone, or a new boot has replaced an old one. Reported after the changes
     /// to the affected sessions.
     BootsChanged { gone_boot: Option<BootId> },
@@ -200,8 +242,13 @@ pub struct EndedSession {
 impl EndedSession {
     /// Returns true if the session was ended because its access token had expired.
     pub fn is_for_token_expiry(&self) -> bool {
-        matches!(self.cause, EndCause::Decided { reason: EndReason::Expired, .. })
-            && self.session.is_token_expired(self.time)
+        matches!(
+            self.cause,
+            EndCause::Decided {
+                reason: EndReason::Expired,
+                ..
+            }
+        ) && self.session.is_token_expired(self.time)
     }
 }
 
@@ -210,7 +257,10 @@ impl EndedSession {
 pub enum EndCause {
     /// A gateway decided to end it, and appended an `Ended` record. `event_number` is the number from which
     /// the `disconnected` event's id is made. It is `None` if the application is not to be notified.
-    Decided { reason: EndReason, event_number: Option<u64> },
+    Decided {
+        reason: EndReason,
+        event_number: Option<u64>,
+    },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },
     /// The boot that held the session is gone, and the session can't be resumed on another boot.
@@ -250,7 +300,9 @@ impl Effects {
                 self.overflowed.push(key);
             }
         }
-        self.stats.outgoing.add(socket_count, socket_count * message.content_bytes());
+        self.stats
+            .outgoing
+            .add(socket_count, socket_count * message.content_bytes());
     }
 }
 
@@ -307,7 +359,11 @@ pub struct RecordOptions {
 impl<'a> LiveContext<'a> {
     /// Returns a checker for rewinds, which uses the current state.
     pub fn rewind_check(&self) -> RewindCheck<'a> {
-        RewindCheck { state: self.state, epoch: self.epoch, now: self.now }
+        RewindCheck {
+            state: self.state,
+            epoch: self.epoch,
+            now: self.now,
+        }
     }
 
     /// Asks the driver to append a record, and tracks the record until it is *resolved*: read back from the
@@ -318,18 +374,40 @@ impl<'a> LiveContext<'a> {
 
     /// Like `propose`, for a record that has optional fields.
     pub fn propose_with(&mut self, body: Body, options: RecordOptions, purpose: Purpose) {
-        let RecordOptions { request, producer, sequence_ack } = options;
+        let RecordOptions {
+            request,
+            producer,
+            sequence_ack,
+        } = options;
         let (key, time) = self.proposer.next_key(self.now, None);
-        let record = Arc::new(Record { key: Key { request, ..key }, time, sequence_ack, producer, body });
-        self.append(AppendId::Proposal(key.append.counter), vec![Arc::clone(&record)]);
-        self.proposals.insert(key.append.counter, Proposal { record, purpose, is_in_doubt: false });
+        let record = Arc::new(Record {
+            key: Key { request, ..key },
+            time,
+            sequence_ack,
+            producer,
+            body,
+        });
+        self.append(
+            AppendId::Proposal(key.append.counter),
+            vec![Arc::clone(&record)],
+        );
+        self.proposals.insert(
+            key.append.counter,
+            Proposal {
+                record,
+                purpose,
+                is_in_doubt: false,
+            },
+        );
     }
 
     /// Asks the driver to append `records`, unless there are none. The driver reports a failure under the id
     /// `append`.
     pub fn append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         debug_assert!(
-            records.iter().all(|record| self.state.may_write(record.version(), &record.body)),
+            records
+                .iter()
+                .all(|record| self.state.may_write(record.version(), &record.body)),
             "a record is above the hub's feature level"
         );
         if !records.is_empty() {
@@ -339,14 +417,21 @@ impl<'a> LiveContext<'a> {
 
     /// Refuses a socket that waits to be attached.
     pub fn refuse_open(&mut self, open_id: OpenId, error: OpenError) {
-        self.stats.rewinds_compacted +=
-            u64::from(matches!(error, OpenError::Rewind(RewindError::Compacted(_))));
-        self.outputs.push_back(Output::Opened { open_id, outcome: Err(error) });
+        self.stats.rewinds_compacted += u64::from(matches!(
+            error,
+            OpenError::Rewind(RewindError::Compacted(_))
+        ));
+        self.outputs.push_back(Output::Opened {
+            open_id,
+            outcome: Err(error),
+        });
     }
 
     /// Returns true if the session exists and this boot makes the decisions for it (R5).
     pub fn is_responsible_for(&self, key: SessionKey) -> bool {
-        self.sessions.get(key).is_some_and(|session| self.role.is_responsible_for(session))
+        self.sessions
+            .get(key)
+            .is_some_and(|session| self.role.is_responsible_for(session))
     }
 
     /// Returns true if the session's client has resumed on this gateway, and the `Attached` record for that
@@ -357,7 +442,8 @@ impl<'a> LiveContext<'a> {
         self.state.is_shared()
             && self.sessions.get(key).is_some_and(|session| {
                 self.handoffs.is_attaching(session)
-                    && (session.ownership.is_held_by(self.boot) || session.outbox.lock().is_attached())
+                    && (session.ownership.is_held_by(self.boot)
+                        || session.outbox.lock().is_attached())
             })
     }
 }

@@ -6,8 +6,8 @@ use super::proposals::Proposal;
 use super::sessions::{end, rate_limit, requests, sockets, token_expiry};
 use super::timer::APPEND_RETRY_MS;
 use super::{
-    AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext, OpenError,
-    Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
+    AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext,
+    OpenError, Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
 };
 use crate::log::{Body, FailureCertainty, Offset};
 
@@ -47,7 +47,13 @@ impl Dispatcher<'_> {
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
-        ctx.role.update(validated, ctx.state, ctx.sessions, ctx.handoffs, ctx.outputs);
+        ctx.role.update(
+            validated,
+            ctx.state,
+            ctx.sessions,
+            ctx.handoffs,
+            ctx.outputs,
+        );
         self.features.subscriptions.on_validated(ctx, validated);
     }
 
@@ -62,14 +68,19 @@ impl Dispatcher<'_> {
     pub fn after_apply(&mut self, validated: &ValidatedRecord) {
         self.react_to_changes();
         if let Body::Streamed(streamed) = &validated.record.body {
-            self.features.streams.after_record(&mut self.ctx, validated, streamed);
+            self.features
+                .streams
+                .after_record(&mut self.ctx, validated, streamed);
         }
         handoff::after_apply(&mut self.ctx, validated);
         if validated.resolves_append_of(self.ctx.proposer) {
             self.resolve_append(validated);
         }
         history::release_rewound(&mut self.ctx, validated);
-        validated.session.into_iter().for_each(|key| retry_guard::schedule_ping(&mut self.ctx, key));
+        validated
+            .session
+            .into_iter()
+            .for_each(|key| retry_guard::schedule_ping(&mut self.ctx, key));
         if self.ctx.state.is_shared() {
             handoff::process_ownership_changes(&mut self.ctx);
         }
@@ -87,7 +98,13 @@ impl Dispatcher<'_> {
     /// * It raises the memory budget by the size of the restored data, for one retention period (R14).
     /// * It proposes the `Ended` records that an earlier boot decided on, but did not get into the log.
     pub fn after_batch(&mut self, was_live: bool, applied: Option<Offset>) {
-        let Self { ctx, features, expiry, eviction, .. } = self;
+        let Self {
+            ctx,
+            features,
+            expiry,
+            eviction,
+            ..
+        } = self;
         if ctx.role.is_live() && !was_live {
             eviction.start(ctx, features.ack_floors.queue());
             end::propose_restored_ends(ctx);
@@ -102,7 +119,13 @@ impl Dispatcher<'_> {
 
     /// Reacts to the changes that the apply side has reported, in order.
     pub fn react_to_changes(&mut self) {
-        let Self { ctx, features, expiry, changes, .. } = self;
+        let Self {
+            ctx,
+            features,
+            expiry,
+            changes,
+            ..
+        } = self;
         if changes.is_empty() {
             return;
         }
@@ -117,11 +140,16 @@ impl Dispatcher<'_> {
                     expiry.remove(ended.key);
                     end::on_session_ended(ctx, *ended);
                 }
-                Change::Attached { key, previous_holder } => handoff::on_attached(ctx, key, previous_holder),
+                Change::Attached {
+                    key,
+                    previous_holder,
+                } => handoff::on_attached(ctx, key, previous_holder),
                 Change::OwnerChanged(key) => ctx.handoffs.mark_changed(key),
                 Change::Orphaned { key, gone_boot } => handoff::on_orphaned(ctx, key, gone_boot),
                 Change::TakenOver(key) => handoff::on_taken_over(ctx, key),
-                Change::BootsChanged { gone_boot: Some(boot) } => ctx.role.remove_concurrent_boot(boot),
+                Change::BootsChanged {
+                    gone_boot: Some(boot),
+                } => ctx.role.remove_concurrent_boot(boot),
                 Change::BootsChanged { gone_boot: None } | Change::Rewound { .. } => {}
             }
         }
@@ -129,7 +157,13 @@ impl Dispatcher<'_> {
 
     /// Handles all timers that have expired.
     pub fn fire_timers(&mut self) {
-        let Self { ctx, features, expiry, eviction, .. } = self;
+        let Self {
+            ctx,
+            features,
+            expiry,
+            eviction,
+            ..
+        } = self;
         while let Some(timer) = ctx.timers.pop_due(ctx.now) {
             match timer {
                 Timer::Expire(key) => expiry.on_timer(ctx, key),
@@ -150,7 +184,9 @@ impl Dispatcher<'_> {
 
     /// Gives up a failed append, or schedules its retry.
     pub fn on_append_failed(&mut self, append: AppendId, certainty: FailureCertainty) {
-        self.features.subscriptions.on_append_failed(self.ctx.now, certainty);
+        self.features
+            .subscriptions
+            .on_append_failed(self.ctx.now, certainty);
         let is_resolved = match append {
             AppendId::Batch { session, number } => {
                 requests::on_batch_failed(&mut self.ctx, session, number, certainty)
@@ -161,7 +197,9 @@ impl Dispatcher<'_> {
             }
         };
         if !is_resolved {
-            self.ctx.timers.set(self.ctx.now.plus_ms(APPEND_RETRY_MS), Timer::Retry(append));
+            self.ctx
+                .timers
+                .set(self.ctx.now.plus_ms(APPEND_RETRY_MS), Timer::Retry(append));
         }
     }
 
@@ -173,13 +211,18 @@ impl Dispatcher<'_> {
     /// waits for it, and returns true.
     fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
         let Self { ctx, features, .. } = self;
-        let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
+        let Some(proposal) = ctx.proposals.get_mut(&counter) else {
+            return true;
+        };
         proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
         // Never give up a record with `Purpose::Background`, the `Ended` record of a session that still
         // exists, or the `Attached` record of a session that this boot already holds.
         let must_retry = match &proposal.purpose {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
-            Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),
+            Purpose::Attach(connection_id) => ctx
+                .sessions
+                .key_if_held_by(connection_id, ctx.boot)
+                .is_some(),
             Purpose::Background => true,
             Purpose::Open { .. } | Purpose::Command { .. } | Purpose::Invoke(..) => false,
             Purpose::Pull(_) | Purpose::Subscription(_) => false,
@@ -188,7 +231,12 @@ impl Dispatcher<'_> {
             return false;
         }
         ctx.proposer.resolve(counter);
-        let Some(Proposal { purpose, record, .. }) = ctx.proposals.remove(&counter) else { return true };
+        let Some(Proposal {
+            purpose, record, ..
+        }) = ctx.proposals.remove(&counter)
+        else {
+            return true;
+        };
         match purpose {
             Purpose::Open { open_id, .. } => ctx.refuse_open(open_id, OpenError::Unavailable),
             Purpose::Attach(connection_id) => {
@@ -197,7 +245,13 @@ impl Dispatcher<'_> {
             }
             Purpose::Command { command, .. } => {
                 let outcome = Err(CommandError::Unavailable);
-                commands::on_resolved(ctx, &mut features.pending_requests, command, &record, outcome);
+                commands::on_resolved(
+                    ctx,
+                    &mut features.pending_requests,
+                    command,
+                    &record,
+                    outcome,
+                );
             }
             Purpose::Invoke(key, invocation) => {
                 invocations::on_resolved(ctx, key, invocation, false);
@@ -212,8 +266,17 @@ impl Dispatcher<'_> {
 
     /// Resolves an append of this shard whose record has been read back.
     fn resolve_append(&mut self, validated: &ValidatedRecord) {
-        let Self { ctx, features, expiry, .. } = self;
-        let ValidatedRecord { ref record, verdict, .. } = *validated;
+        let Self {
+            ctx,
+            features,
+            expiry,
+            ..
+        } = self;
+        let ValidatedRecord {
+            ref record,
+            verdict,
+            ..
+        } = *validated;
         ctx.proposer.resolve(record.key.append.counter);
         if verdict == Verdict::Ignored(IgnoreReason::DuplicateAppend) {
             // A retry stored the record twice, and the first copy has already resolved the append.
@@ -230,13 +293,20 @@ impl Dispatcher<'_> {
                 Some(id) if takes_effect => sockets::attach_first(ctx, id, open_id, token),
                 _ => {
                     let error = history::rewind::refusal(ctx, validated);
-                    ctx.refuse_open(open_id, error.map_or(OpenError::Unavailable, OpenError::Rewind));
+                    ctx.refuse_open(
+                        open_id,
+                        error.map_or(OpenError::Unavailable, OpenError::Rewind),
+                    );
                 }
             },
             Purpose::Attach(connection_id) => {
                 // The `Attached` record is ignored if the session has ended, or can't be resumed with the
                 // socket's subprotocol. No later record can change that, so refuse the resume for good (R10).
-                let outcome = if takes_effect { Ok(()) } else { Err(OpenError::Refused) };
+                let outcome = if takes_effect {
+                    Ok(())
+                } else {
+                    Err(OpenError::Refused)
+                };
                 resume::on_attachment_resolved(ctx, &connection_id, outcome);
             }
             Purpose::End(key) if verdict == Verdict::Ignored(IgnoreReason::ConditionFailed) => {
@@ -244,7 +314,10 @@ impl Dispatcher<'_> {
                 end::on_end_cancelled(ctx, key);
             }
             Purpose::End(_) | Purpose::Background => {}
-            Purpose::Pull(id) => features.subscriptions.pulls.on_resolved(ctx, id, Some(validated)),
+            Purpose::Pull(id) => features
+                .subscriptions
+                .pulls
+                .on_resolved(ctx, id, Some(validated)),
             Purpose::Subscription(id) => features.subscriptions.on_resolved(id),
             Purpose::Invoke(key, invocation) => {
                 invocations::on_resolved(ctx, key, invocation, takes_effect);
@@ -252,7 +325,13 @@ impl Dispatcher<'_> {
             }
             Purpose::Command { command, .. } => {
                 let outcome = commands::outcome_of(ctx, validated);
-                commands::on_resolved(ctx, &mut features.pending_requests, command, record, outcome);
+                commands::on_resolved(
+                    ctx,
+                    &mut features.pending_requests,
+                    command,
+                    record,
+                    outcome,
+                );
             }
         }
     }
@@ -266,9 +345,10 @@ fn retry(ctx: &mut LiveContext, append: AppendId) {
             let queue = queue.filter(|queue| queue.batch_number() == number);
             queue.map(|queue| queue.unresolved_records().cloned().collect())
         }
-        AppendId::Proposal(counter) => {
-            ctx.proposals.get(&counter).map(|proposal| vec![proposal.record.clone()])
-        }
+        AppendId::Proposal(counter) => ctx
+            .proposals
+            .get(&counter)
+            .map(|proposal| vec![proposal.record.clone()]),
         AppendId::AckFloors(_) => None,
     };
     ctx.append(append, records.unwrap_or_default());

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use super::{LogScan, SessionKey};
 use crate::log::{
-    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, LogEpoch, NotificationKey, Offset,
-    Permission, Producer, ProducerEpoch, Record, Refusal, Rewind, Rules, Selection, Sent, SessionIdentity,
-    Settlement, SubscriptionSettings, SubscriptionStart, TransactionItem,
+    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, LogEpoch,
+    NotificationKey, Offset, Permission, Producer, ProducerEpoch, Record, Refusal, Rewind, Rules,
+    Selection, Sent, SessionIdentity, Settlement, SubscriptionSettings, SubscriptionStart,
+    TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{

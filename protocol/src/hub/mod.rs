@@ -56,7 +56,9 @@ pub use features::retention::page::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
 };
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
-pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, RulesStatus, WantedRules};
+pub use features::rules::{
+    LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, RulesStatus, WantedRules,
+};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
 pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
 pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, SCANS_MAX};
@@ -71,15 +73,15 @@ pub use features::subscriptions::workers::WORKERS_MAX;
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
     Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,
-    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, PullRequest, ResumeOptions, ResumeRequest,
-    SessionHandle, SocketEnd,
+    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, PullRequest, ResumeOptions,
+    ResumeRequest, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Member, Page, SessionSummary};
 pub use inspect::stats::{Stats, StreamStats, Traffic};
 pub use inspect::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use output::{
-    Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, PullResult, SessionEnded,
-    UserEvent,
+    Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, PullResult,
+    SessionEnded, UserEvent,
 };
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
@@ -158,7 +160,12 @@ pub struct Shard {
 impl Shard {
     /// Creates an empty shard. It accepts no sockets until this boot's *start record*, `Booted` or
     /// `NodeStarted`, has been applied.
-    pub fn new(config: ShardConfig, id: ShardId, boot: BootId, process_budget: Arc<MemoryBudget>) -> Self {
+    pub fn new(
+        config: ShardConfig,
+        id: ShardId,
+        boot: BootId,
+        process_budget: Arc<MemoryBudget>,
+    ) -> Self {
         let budget = process_budget.for_shard();
         Self {
             sessions: SessionTable::new(id, boot, &config, &budget),
@@ -207,7 +214,12 @@ impl Shard {
         start_record(
             boot,
             now,
-            Body::Booted { notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix },
+            Body::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                downtime_ms,
+                ended_epoch_prefix,
+            },
         )
     }
 
@@ -224,7 +236,12 @@ impl Shard {
         now: Time,
         notify_disconnected: bool,
     ) -> Record {
-        let started = NodeStarted { node, observed_end, record_version: RECORD_VERSION, notify_disconnected };
+        let started = NodeStarted {
+            node,
+            observed_end,
+            record_version: RECORD_VERSION,
+            notify_disconnected,
+        };
         start_record(boot, now, Body::NodeStarted(started))
     }
 
@@ -246,17 +263,27 @@ impl Shard {
     /// earlier than the log's timestamps. Before that record, `now` has no effect.
     pub fn handle(&mut self, now: Time, input: Input) {
         let mut dispatcher = self.dispatcher(now);
-        let Dispatcher { ctx, features, expiry, eviction, .. } = &mut dispatcher;
+        let Dispatcher {
+            ctx,
+            features,
+            expiry,
+            eviction,
+            ..
+        } = &mut dispatcher;
         match input {
             Input::Open(request) => sockets::open(ctx, *request),
             Input::Resume(request) => resume::resume(ctx, request),
-            Input::Requests { session, requests } => requests::receive(ctx, eviction, session, requests),
+            Input::Requests { session, requests } => {
+                requests::receive(ctx, eviction, session, requests)
+            }
             Input::Pong(session, ping) => {
                 retry_guard::on_pong(ctx, session, ping);
                 streams::on_pong(ctx, session, ping);
             }
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
-            Input::Command(command) => commands::execute(ctx, &mut features.pending_requests, *command),
+            Input::Command(command) => {
+                commands::execute(ctx, &mut features.pending_requests, *command)
+            }
             Input::Pull(request) => features.subscriptions.pulls.start(ctx, *request),
             Input::CancelPull(id) => features.subscriptions.pulls.end_wait(ctx, id),
             Input::Scanned(scan) => features.subscriptions.on_scanned(ctx, *scan),
@@ -275,7 +302,9 @@ impl Shard {
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
             Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
             Input::PresenceEventsDone(keys) => features.presence.on_events_done(ctx, keys),
-            Input::SetNotifyDisconnected(is_enabled) => features.notifications.set_enabled(is_enabled),
+            Input::SetNotifyDisconnected(is_enabled) => {
+                features.notifications.set_enabled(is_enabled)
+            }
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
             Input::SetEpoch(epoch) => {
                 features.subscriptions.has_epoch = true;
@@ -287,7 +316,9 @@ impl Shard {
                 features.ack_floors.flush(ctx);
                 reports::flush(ctx);
             }
-            Input::AppendFailed { append, certainty } => dispatcher.on_append_failed(append, certainty),
+            Input::AppendFailed { append, certainty } => {
+                dispatcher.on_append_failed(append, certainty)
+            }
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
             Input::SetIsolated(is_isolated) => {
                 expiry.set_isolated(ctx, is_isolated);
@@ -332,7 +363,9 @@ impl Shard {
         for session in self.sessions.values() {
             let mut outbox = session.outbox.lock();
             outbox.free();
-            self.effects.wakers.extend(outbox.close(CloseRequest::Now(Close::RECOVERY_REFUSED)));
+            self.effects
+                .wakers
+                .extend(outbox.close(CloseRequest::Now(Close::RECOVERY_REFUSED)));
         }
         self.wake_writers();
     }
@@ -363,13 +396,18 @@ impl Shard {
             } else if self.state.needs_pruning() {
                 steps = steps.saturating_sub(self.state.prune_history());
             } else {
-                let next = self.scheduler.next_record(&self.state, &self.sessions, &mut steps);
-                let Some((offset, record, recipients)) = next else { break };
+                let next = self
+                    .scheduler
+                    .next_record(&self.state, &self.sessions, &mut steps);
+                let Some((offset, record, recipients)) = next else {
+                    break;
+                };
                 if !self.state.is_validated(offset) {
                     self.fold_record(now, offset, record, recipients);
                 }
-                steps =
-                    steps.saturating_sub(RECORD_STEPS + self.sessions.take_steps() + self.state.take_steps());
+                steps = steps.saturating_sub(
+                    RECORD_STEPS + self.sessions.take_steps() + self.state.take_steps(),
+                );
             }
             has_applied |= self.scheduler.bulk.is_none();
         }
@@ -383,18 +421,37 @@ impl Shard {
     /// sessions or delivers many messages, is only validated and started here, and `fold` applies it in
     /// batches. If the record selects sessions, as the application's sends do, `recipients` are the selected
     /// sessions in this shard.
-    fn fold_record(&mut self, now: Time, offset: Offset, record: Arc<Record>, recipients: Vec<SessionKey>) {
+    fn fold_record(
+        &mut self,
+        now: Time,
+        offset: Offset,
+        record: Arc<Record>,
+        recipients: Vec<SessionKey>,
+    ) {
         let previous_offset = self.state.applied();
-        let validated = apply::validate(&mut self.state, &mut self.sessions, offset, record, recipients);
+        let validated = apply::validate(
+            &mut self.state,
+            &mut self.sessions,
+            offset,
+            record,
+            recipients,
+        );
         self.proposer.advance_time(self.state.time());
         let takes_effect = validated.takes_effect();
         self.dispatcher(now).before_apply(&validated);
         if takes_effect && let Some(progress) = Progress::start(classify(&validated.record.body)) {
             apply::apply_ack_floor(&mut self.apply_context(&validated).0);
-            self.scheduler.bulk = Some(Box::new(BulkApply { validated, previous_offset, progress }));
+            self.scheduler.bulk = Some(Box::new(BulkApply {
+                validated,
+                previous_offset,
+                progress,
+            }));
             return;
         }
-        let observer = self.observer.as_deref().filter(|_| takes_effect && self.role.is_live());
+        let observer = self
+            .observer
+            .as_deref()
+            .filter(|_| takes_effect && self.role.is_live());
         let trace = observer.and_then(|observer| {
             inspect::trace::observe(observer, &validated, &self.sessions, &self.proposer)
         });
@@ -407,16 +464,46 @@ impl Shard {
     }
 
     /// Borrows the parts of the shard that the apply side may use.
-    fn apply_context<'a>(&'a mut self, record: &'a ValidatedRecord) -> (ApplyContext<'a>, &'a mut Features) {
-        let Self { state, sessions, budget, effects, features, .. } = self;
-        (ApplyContext::new(record, state, sessions, budget, effects), features)
+    fn apply_context<'a>(
+        &'a mut self,
+        record: &'a ValidatedRecord,
+    ) -> (ApplyContext<'a>, &'a mut Features) {
+        let Self {
+            state,
+            sessions,
+            budget,
+            effects,
+            features,
+            ..
+        } = self;
+        (
+            ApplyContext::new(record, state, sessions, budget, effects),
+            features,
+        )
     }
 
     /// Borrows the parts of the shard that the live side may use.
     #[inline]
     fn dispatcher(&mut self, now: Time) -> Dispatcher<'_> {
-        let Self { config, rate_limits, budget, state, sessions, features, expiry, eviction, .. } = self;
-        let Effects { outputs, wakers, changes, overflowed, stats, .. } = &mut self.effects;
+        let Self {
+            config,
+            rate_limits,
+            budget,
+            state,
+            sessions,
+            features,
+            expiry,
+            eviction,
+            ..
+        } = self;
+        let Effects {
+            outputs,
+            wakers,
+            changes,
+            overflowed,
+            stats,
+            ..
+        } = &mut self.effects;
         let ctx = LiveContext {
             now,
             boot: self.proposer.boot(),
@@ -439,10 +526,22 @@ impl Shard {
             overflowed,
             stats,
         };
-        Dispatcher { ctx, features, expiry, eviction, changes }
+        Dispatcher {
+            ctx,
+            features,
+            expiry,
+            eviction,
+            changes,
+        }
     }
 }
 
 fn start_record(boot: BootId, time: Time, body: Body) -> Record {
-    Record { key: Proposer::first_key(boot), time, sequence_ack: None, producer: None, body }
+    Record {
+        key: Proposer::first_key(boot),
+        time,
+        sequence_ack: None,
+        producer: None,
+        body,
+    }
 }

@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
-    AppendId, CallId, CommandId, LogScan, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle,
+    AppendId, CallId, CommandId, LogScan, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX,
+    SessionHandle,
 };
 use crate::log::{
-    Disconnected, EndReason, EventId, EventSubject, Offset, Position, PresenceNotification, Record, Refusal,
-    RewindError, SubscriptionError, Time,
+    Disconnected, EndReason, EventId, EventSubject, Offset, Position, PresenceNotification, Record,
+    Refusal, RewindError, SubscriptionError, Time,
 };
 use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
-use crate::wire::{ConnectionId, EventName, Message, Metadata, Payload, RewindOutcome, Upstream, UserId};
+use crate::wire::{
+    ConnectionId, EventName, Message, Metadata, Payload, RewindOutcome, Upstream, UserId,
+};
 
 /// An action or event for the driver.
 #[derive(Debug)]
@@ -210,10 +213,17 @@ impl CommandOutcome {
         match self {
             Self::Executed | Self::Duplicate => Self::Duplicate,
             Self::Created { .. } => Self::Created { is_duplicate: true },
-            Self::NewEpoch { offset, .. } => Self::NewEpoch { offset, is_duplicate: true },
-            Self::Positioned { position, rewind, .. } => {
-                Self::Positioned { position, rewind, is_duplicate: true }
-            }
+            Self::NewEpoch { offset, .. } => Self::NewEpoch {
+                offset,
+                is_duplicate: true,
+            },
+            Self::Positioned {
+                position, rewind, ..
+            } => Self::Positioned {
+                position,
+                rewind,
+                is_duplicate: true,
+            },
         }
     }
 }
@@ -278,7 +288,9 @@ impl From<Refusal> for CommandError {
         match refusal {
             Refusal::UnknownConnection => Self::UnknownConnection,
             Refusal::UnknownUser => Self::UnknownUser,
-            Refusal::TooManyPermissionEntries => Self::Permission(PermissionError::TooManyPermissionEntries),
+            Refusal::TooManyPermissionEntries => {
+                Self::Permission(PermissionError::TooManyPermissionEntries)
+            }
             Refusal::TooManyGroups => Self::TooManyGroups,
         }
     }

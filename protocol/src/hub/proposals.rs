@@ -29,7 +29,11 @@ pub struct Proposal {
 pub enum Purpose {
     /// Opens a session. `open_id` identifies the socket that waits for the outcome. That socket gets `token`
     /// in its `connected` message.
-    Open { open_id: OpenId, token: Option<ReconnectionToken>, _reservation: SessionReservation },
+    Open {
+        open_id: OpenId,
+        token: Option<ReconnectionToken>,
+        _reservation: SessionReservation,
+    },
     /// Ends a session. After a failed append, it is retried as long as the session exists.
     End(SessionKey),
     /// Attaches a socket that resumes the session, in a shared log (R6). The `Attached` record makes this
@@ -38,7 +42,10 @@ pub enum Purpose {
     Attach(ConnectionId),
     /// Executes a command, that is, a request of the application, whose caller waits for the outcome.
     /// `_memory` reserves memory for the data that the command adds to sessions.
-    Command { command: CommandId, _memory: Option<Reservation> },
+    Command {
+        command: CommandId,
+        _memory: Option<Reservation>,
+    },
     /// Stores the response to a session's invocation. The `AckKey` identifies the invocation.
     Invoke(SessionKey, AckKey),
     /// Registers a pull, an HTTP request that waits for a subscription's messages, as a worker of that

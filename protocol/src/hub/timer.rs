@@ -78,7 +78,10 @@ impl Timers {
     /// if that is later. Requests that are expensive to validate thus get a bounded share of the shard's
     /// time, however many sessions send them.
     pub fn set_pause(&mut self, now: Time, session: SessionKey) {
-        let deadline = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
+        let deadline = self
+            .last_pause_end
+            .map_or(now, |last| last.max(now))
+            .plus_ms(PAUSE_MS);
         self.last_pause_end = Some(deadline);
         self.set(deadline, Timer::Pause(session));
     }
@@ -93,7 +96,10 @@ impl Timers {
     /// when the timer fires.
     pub fn set_earlier(&mut self, current: &mut Option<Time>, deadline: Time, timer: Timer) {
         if current.is_none_or(|current| deadline < current) {
-            current.replace(deadline).into_iter().for_each(|later| self.cancel(later, timer));
+            current
+                .replace(deadline)
+                .into_iter()
+                .for_each(|later| self.cancel(later, timer));
             self.set(deadline, timer);
         }
     }
@@ -114,7 +120,10 @@ impl Timers {
 
     #[cfg(test)]
     pub fn count_of(&self, timer: Timer) -> usize {
-        self.entries.iter().filter(|(_, candidate)| *candidate == timer).count()
+        self.entries
+            .iter()
+            .filter(|(_, candidate)| *candidate == timer)
+            .count()
     }
 
     pub fn next_deadline(&self) -> Option<Time> {
@@ -123,7 +132,9 @@ impl Timers {
 
     /// Removes and returns the earliest timer, if it has expired.
     pub fn pop_due(&mut self, now: Time) -> Option<Timer> {
-        self.entries.first().filter(|(deadline, _)| *deadline <= now)?;
+        self.entries
+            .first()
+            .filter(|(deadline, _)| *deadline <= now)?;
         self.entries.pop_first().map(|(_, timer)| timer)
     }
 }

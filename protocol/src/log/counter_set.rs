@@ -15,7 +15,9 @@ impl CounterSet {
             self.0.push_back(counter);
             return true;
         }
-        let Err(index) = self.0.binary_search(&counter) else { return false };
+        let Err(index) = self.0.binary_search(&counter) else {
+            return false;
+        };
         self.0.insert(index, counter);
         true
     }
@@ -33,7 +35,8 @@ impl CounterSet {
     }
 
     pub fn remove_below(&mut self, limit: u64) {
-        self.0.drain(..self.0.partition_point(|counter| *counter < limit));
+        self.0
+            .drain(..self.0.partition_point(|counter| *counter < limit));
     }
 
     /// Iterates in ascending order.

@@ -26,7 +26,9 @@ impl HubTime {
     /// Starts the hub's time at the later of the boot's clock, `boot_clock`, and the last timestamp in the
     /// log or its checkpoint, `last_logged`.
     pub fn start(boot_clock: Time, last_logged: Time) -> Self {
-        Self { ahead_ms: last_logged.0.saturating_sub(boot_clock.0) }
+        Self {
+            ahead_ms: last_logged.0.saturating_sub(boot_clock.0),
+        }
     }
 
     /// Converts a reading of the boot's clock to the hub's time.
@@ -46,9 +48,11 @@ mod tests {
 
     #[test]
     fn hub_time_starts_at_the_later_of_clock_and_log_and_advances_with_the_clock() {
-        for (boot_clock, last_logged, at_start, later) in
-            [(1_000, 0, 1_000, 1_500), (1_000, 1_000, 1_000, 1_500), (1_000, 9_000, 9_000, 9_500)]
-        {
+        for (boot_clock, last_logged, at_start, later) in [
+            (1_000, 0, 1_000, 1_500),
+            (1_000, 1_000, 1_000, 1_500),
+            (1_000, 9_000, 9_000, 9_500),
+        ] {
             let time = HubTime::start(Time(boot_clock), Time(last_logged));
             assert_eq!(time.at(Time(boot_clock)), Time(at_start));
             assert_eq!(time.at(Time(boot_clock + 500)), Time(later));

@@ -17,16 +17,18 @@ mod rewind;
 
 pub use checkpoint::{
     AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
-    ChunkCheckpoint, DeadReason, HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Mark,
-    MessageCheckpoint, MessageRef, NodeCheckpoint, OpenMessage, OpenState, PermissionRulesCheckpoint,
-    REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
-    RequestRange, RequestsCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint, SubscriptionCheckpoint,
-    Worker, chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
+    ChunkCheckpoint, DeadReason, HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint,
+    Mark, MessageCheckpoint, MessageRef, NodeCheckpoint, OpenMessage, OpenState,
+    PermissionRulesCheckpoint, REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest,
+    RequestKind, RequestPage, RequestRange, RequestsCheckpoint, SequenceIdsCheckpoint,
+    SessionCheckpoint, SubscriptionCheckpoint, Worker, chunk_of, decode_history_page,
+    decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use generated::{
-    Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceEventRule,
-    PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
+    Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus,
+    PresenceEventRule, PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules,
+    RulesCheckpoint,
 };
 pub use generated::{Downtime, LogSpan, OffsetRange, RetainedLogCheckpoint, SubscriptionCounts};
 pub use hub_time::HubTime;
@@ -35,14 +37,15 @@ pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
     AckFloor, AckKey, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body, BodyInfo,
-    DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
-    HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN, NodeGone, NodeName,
-    NodeNameError, NodeStarted, NotificationKey, NotificationsSent, OpenStream, OpenStreamsById, Opened,
-    Permission, PresenceKind, PresenceMessage, PresenceNotification, ProducerName, Published, QueuedMessage,
-    RECORD_VERSION, Record, RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass,
-    RewindPlan, RewindStart, Selection, Sent, SessionIdentity, Settlement, SettlementError, Stream,
-    StreamChange, Streamed, SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart,
-    TokenExpiry, Transaction, TransactionItem, WorkerChange,
+    DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject,
+    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN,
+    NodeGone, NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, OpenStream,
+    OpenStreamsById, Opened, Permission, PresenceKind, PresenceMessage, PresenceNotification,
+    ProducerName, Published, QueuedMessage, RECORD_VERSION, Record, RecordError, Refusal, Release,
+    RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart, Selection, Sent,
+    SessionIdentity, Settlement, SettlementError, Stream, StreamChange, Streamed,
+    SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart, TokenExpiry,
+    Transaction, TransactionItem, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

@@ -35,7 +35,12 @@ pub struct Ownership {
 impl Ownership {
     /// Returns the ownership in which `boot` is holder and owner from `offset` on.
     pub fn new(boot: BootId, offset: Offset) -> Self {
-        Self { holder: Some(boot), attach_offset: offset, owner: Some(boot), owner_since: offset }
+        Self {
+            holder: Some(boot),
+            attach_offset: offset,
+            owner: Some(boot),
+            owner_since: offset,
+        }
     }
 
     /// Returns true if `boot` is both holder and owner. A gateway needs both roles to start appending a new
@@ -112,7 +117,11 @@ mod tests {
     fn the_new_holder_becomes_owner_after_the_release() {
         let mut ownership = Ownership::new(A, Offset(0));
         assert!(ownership.attach(B, Offset(1)));
-        assert!(ownership.is_held_by(B) && ownership.is_owned_by(A) && !ownership.is_held_and_owned_by(B));
+        assert!(
+            ownership.is_held_by(B)
+                && ownership.is_owned_by(A)
+                && !ownership.is_held_and_owned_by(B)
+        );
         assert!(ownership.release(A, Offset(1), Offset(2)));
         assert!(ownership.is_held_and_owned_by(B));
         assert!(!ownership.release(A, Offset(1), Offset(3)), "a duplicate");
@@ -138,7 +147,10 @@ mod tests {
         let mut ownership = Ownership::new(A, Offset(0));
         assert!(ownership.remove_boot(A, Offset(1)));
         assert_eq!((ownership.holder, ownership.owner), (None, None));
-        assert!(ownership.attach(B, Offset(2)) && ownership.is_held_and_owned_by(B), "nobody has to release");
+        assert!(
+            ownership.attach(B, Offset(2)) && ownership.is_held_and_owned_by(B),
+            "nobody has to release"
+        );
 
         let mut moved = Ownership::new(A, Offset(0));
         moved.attach(B, Offset(1));
@@ -147,7 +159,11 @@ mod tests {
         let mut orphan = Ownership::new(A, Offset(0));
         orphan.attach(B, Offset(1));
         assert!(orphan.remove_boot(B, Offset(2)));
-        assert_eq!((orphan.holder, orphan.owner), (None, Some(A)), "A has yet to release");
+        assert_eq!(
+            (orphan.holder, orphan.owner),
+            (None, Some(A)),
+            "A has yet to release"
+        );
         assert!(orphan.attach(A, Offset(3)) && orphan.is_held_and_owned_by(A));
         assert!(!orphan.remove_boot(B, Offset(4)));
     }

@@ -22,14 +22,24 @@ impl Position {
     }
 
     pub(super) fn from_prefix(epoch_prefix: u64, offset: Offset) -> Self {
-        Self { epoch_prefix, offset }
+        Self {
+            epoch_prefix,
+            offset,
+        }
     }
 
     /// Parses a position. Returns `None` unless `text` is exactly as `Display` writes it.
     pub fn parse(text: &str) -> Option<Self> {
         let (epoch, revision) = text.split_once('.')?;
-        let (epoch_prefix, offset) = (u64::from_str_radix(epoch, 16).ok()?, Offset(revision.parse().ok()?));
-        Some(Self { epoch_prefix, offset }).filter(|position| position.to_string() == text)
+        let (epoch_prefix, offset) = (
+            u64::from_str_radix(epoch, 16).ok()?,
+            Offset(revision.parse().ok()?),
+        );
+        Some(Self {
+            epoch_prefix,
+            offset,
+        })
+        .filter(|position| position.to_string() == text)
     }
 
     /// Returns the offset, whatever the epoch.

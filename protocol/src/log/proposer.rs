@@ -19,12 +19,27 @@ pub struct Proposer {
 impl Proposer {
     /// Creates a shard's proposer. Counters start at 1, because 0 is reserved for the boot's first record.
     pub fn new(boot: BootId, shard: u16) -> Self {
-        Self { boot, shard, next_counter: 1, unresolved: CounterSet::default(), last_time: Time(0) }
+        Self {
+            boot,
+            shard,
+            next_counter: 1,
+            unresolved: CounterSet::default(),
+            last_time: Time(0),
+        }
     }
 
     /// Returns the key of the record that starts a boot.
     pub fn first_key(boot: BootId) -> Key {
-        Key { append: AppendKey { boot, shard: 0, counter: 0, resolved_below: 0 }, ack: None, request: None }
+        Key {
+            append: AppendKey {
+                boot,
+                shard: 0,
+                counter: 0,
+                resolved_below: 0,
+            },
+            ack: None,
+            request: None,
+        }
     }
 
     /// Returns the proposer's boot.
@@ -44,8 +59,20 @@ impl Proposer {
         self.unresolved.insert(counter);
         let resolved_below = self.unresolved.iter().next().unwrap_or(counter);
         self.advance_time(now);
-        let append = AppendKey { boot: self.boot, shard: self.shard, counter, resolved_below };
-        (Key { append, ack, request: None }, self.last_time)
+        let append = AppendKey {
+            boot: self.boot,
+            shard: self.shard,
+            counter,
+            resolved_below,
+        };
+        (
+            Key {
+                append,
+                ack,
+                request: None,
+            },
+            self.last_time,
+        )
     }
 
     /// Returns the counter of the key that `next_key` returns next.

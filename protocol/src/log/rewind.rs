@@ -33,7 +33,9 @@ impl Rewind {
             (Some(seconds), "s") => Ok(Self::Since(seconds)),
             (Some(minutes), "m") => Ok(Self::Since(minutes.saturating_mul(60))),
             (Some(hours), "h") => Ok(Self::Since(hours.saturating_mul(3_600))),
-            _ => Position::parse(text).map(Self::After).ok_or(RewindError::Invalid),
+            _ => Position::parse(text)
+                .map(Self::After)
+                .ok_or(RewindError::Invalid),
         }
     }
 }
@@ -95,7 +97,9 @@ mod tests {
 
     #[test]
     fn other_texts_are_invalid() {
-        for text in ["", " 1", "1 ", "+1", "-1", "1.5", "s", "1d", "1S", "1ms", "1e3", "١", "12.7", "all"] {
+        for text in [
+            "", " 1", "1 ", "+1", "-1", "1.5", "s", "1d", "1S", "1ms", "1e3", "١", "12.7", "all",
+        ] {
             assert_eq!(Rewind::parse(text), Err(RewindError::Invalid), "{text}");
         }
     }

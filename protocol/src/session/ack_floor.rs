@@ -120,7 +120,10 @@ pub struct AckFloorTracker {
 impl AckFloorTracker {
     /// Creates the tracker for the session opened at offset `session`, which it adds to `queue` when needed.
     pub fn new(session: Offset, queue: Arc<AckFloorQueue>) -> Self {
-        Self { queue: Some((session, queue)), ..Self::default() }
+        Self {
+            queue: Some((session, queue)),
+            ..Self::default()
+        }
     }
 
     /// Counts the payload and metadata bytes of a message whose time-to-live has run out. The outbox drops
@@ -166,7 +169,9 @@ impl AckFloorTracker {
     /// Adds the session to the shard's queue unless it is there already, and marks the queue as urgent if the
     /// session's update has just become urgent (`is_urgent`). Does nothing if the tracker has no queue.
     fn enqueue(&mut self, is_urgent: bool) {
-        let Some((session, queue)) = &self.queue else { return };
+        let Some((session, queue)) = &self.queue else {
+            return;
+        };
         let becomes_urgent = is_urgent && !self.is_urgent;
         if !self.is_queued || becomes_urgent {
             queue.push((!self.is_queued).then_some(*session), is_urgent);
@@ -180,7 +185,10 @@ impl AckFloorTracker {
 mod tests {
     use super::*;
 
-    const LIMITS: OutboxLimits = OutboxLimits { messages_max: 40, bytes_max: 4_000 };
+    const LIMITS: OutboxLimits = OutboxLimits {
+        messages_max: 40,
+        bytes_max: 4_000,
+    };
 
     fn queue_and_tracker() -> (Arc<AckFloorQueue>, AckFloorTracker) {
         let queue = Arc::new(AckFloorQueue::default());
@@ -188,7 +196,9 @@ mod tests {
     }
 
     fn was_notified(queue: &AckFloorQueue) -> bool {
-        queue.poll_notified(&mut Context::from_waker(Waker::noop())).is_ready()
+        queue
+            .poll_notified(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
     }
 
     #[test]
@@ -236,9 +246,12 @@ mod tests {
     #[test]
     fn take_returns_the_oldest_sessions_up_to_the_limit() {
         let queue = Arc::new(AckFloorQueue::default());
-        let mut sessions: Vec<_> =
-            (0..5).map(|number| AckFloorTracker::new(Offset(number), Arc::clone(&queue))).collect();
-        sessions.iter_mut().for_each(|tracker| tracker.on_freed(1, 1, &LIMITS));
+        let mut sessions: Vec<_> = (0..5)
+            .map(|number| AckFloorTracker::new(Offset(number), Arc::clone(&queue)))
+            .collect();
+        sessions
+            .iter_mut()
+            .for_each(|tracker| tracker.on_freed(1, 1, &LIMITS));
         assert_eq!(queue.take(2), [Offset(0), Offset(1)]);
         assert_eq!(queue.len(), 3);
     }

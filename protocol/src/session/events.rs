@@ -31,9 +31,25 @@ impl SessionEvents {
     /// Returns the handler call for a request, or `None` if the request is not a user event (an event that
     /// the client sends). Allocates an event number if the request has no ack id.
     pub(super) fn build_call(&mut self, message: Upstream) -> Option<EventCall> {
-        let Upstream::Event { event, payload, metadata, ack_id } = message else { return None };
-        let id = ack_id.map_or_else(|| EventId::FromCounter(self.next_number()), EventId::FromAckId);
-        Some(EventCall { id, event, payload, metadata })
+        let Upstream::Event {
+            event,
+            payload,
+            metadata,
+            ack_id,
+        } = message
+        else {
+            return None;
+        };
+        let id = ack_id.map_or_else(
+            || EventId::FromCounter(self.next_number()),
+            EventId::FromAckId,
+        );
+        Some(EventCall {
+            id,
+            event,
+            payload,
+            metadata,
+        })
     }
 
     /// Allocates the next event number.

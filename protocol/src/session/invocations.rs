@@ -70,13 +70,22 @@ impl Invocations {
     pub fn restore(executed: &[AckKey], responses: VecDeque<(u64, ResponseBody)>) -> Self {
         let response_bytes = responses.iter().map(|(_, body)| content_bytes(body)).sum();
         let executed = AckWindow::restore(INVOCATION_IDS_MAX, executed);
-        Self { executed, responses, response_bytes, running: Vec::new(), call_count: 0 }
+        Self {
+            executed,
+            responses,
+            response_bytes,
+            running: Vec::new(),
+            call_count: 0,
+        }
     }
 
     /// Returns the executed invocations and the stored responses, for a checkpoint. Each response is a pair:
     /// the hash of its invocation id, and the place of its body in the log, or `None` if it has no body.
     pub fn to_checkpoint(&self) -> (Vec<AckKey>, Vec<(u64, Option<MessageRef>)>) {
-        let responses = self.responses.iter().map(|(id, body)| (*id, body.as_ref().map(|b| b.message_ref())));
+        let responses = self
+            .responses
+            .iter()
+            .map(|(id, body)| (*id, body.as_ref().map(|b| b.message_ref())));
         (self.executed.iter().collect(), responses.collect())
     }
 
@@ -100,7 +109,10 @@ impl Invocations {
     /// flight. `id` is the hash of the invocation id.
     pub fn is_answered(&self, id: u64) -> bool {
         self.executed.contains(id)
-            || self.running.iter().any(|running| running.key.ack_id == id && running.call.is_none())
+            || self
+                .running
+                .iter()
+                .any(|running| running.key.ack_id == id && running.call.is_none())
     }
 
     /// Looks up an invocation among those that have been executed.
@@ -108,10 +120,12 @@ impl Invocations {
         match self.executed.lookup(key.ack_id, key.fingerprint) {
             AckIdStatus::New => InvocationStatus::New,
             AckIdStatus::Mismatch => InvocationStatus::Mismatch,
-            AckIdStatus::Duplicate => match self.responses.iter().rfind(|(id, _)| *id == key.ack_id) {
-                Some((_, body)) => InvocationStatus::Answered(body.clone()),
-                None => InvocationStatus::NotKept,
-            },
+            AckIdStatus::Duplicate => {
+                match self.responses.iter().rfind(|(id, _)| *id == key.ack_id) {
+                    Some((_, body)) => InvocationStatus::Answered(body.clone()),
+                    None => InvocationStatus::NotKept,
+                }
+            }
         }
     }
 
@@ -124,7 +138,8 @@ impl Invocations {
         }
         self.executed.insert(key.ack_id, key.fingerprint);
         self.response_bytes += response.as_ref().map_or(0, content_bytes);
-        self.responses.extend(response.map(|body| (key.ack_id, body)));
+        self.responses
+            .extend(response.map(|body| (key.ack_id, body)));
         // Also drop a response when its id is forgotten. If the response stayed and the id were used again,
         // the old response could be replayed for the new invocation.
         while let Some((oldest, body)) = self.responses.front()

@@ -56,7 +56,10 @@ impl Memberships {
     where
         GroupName: Borrow<N>,
     {
-        self.first.as_ref().is_some_and(|first| first.borrow() == group) || self.others.contains(group)
+        self.first
+            .as_ref()
+            .is_some_and(|first| first.borrow() == group)
+            || self.others.contains(group)
     }
 
     /// Iterates over the groups, sorted by name.
@@ -80,9 +83,15 @@ impl Memberships {
         groups: &'a BTreeSet<N>,
     ) -> Vec<&'a GroupName> {
         if self.len() < groups.len() {
-            self.iter().filter(|group| groups.contains::<GroupName>(group)).collect()
+            self.iter()
+                .filter(|group| groups.contains::<GroupName>(group))
+                .collect()
         } else {
-            groups.iter().map(Borrow::borrow).filter(|group| self.contains::<GroupName>(group)).collect()
+            groups
+                .iter()
+                .map(Borrow::borrow)
+                .filter(|group| self.contains::<GroupName>(group))
+                .collect()
         }
     }
 

@@ -35,27 +35,28 @@ mod user_sessions;
 pub use ack_floor::{AckFloorQueue, AckFloorTracker};
 pub use events::{CallOutcome, EventCall, SessionEvents};
 pub use invocations::{
-    INVOCATION_IDS_MAX, InvocationStatus, Invocations, RESPONSES_BYTES_MAX, RESPONSES_MAX, RunningInvocation,
+    INVOCATION_IDS_MAX, InvocationStatus, Invocations, RESPONSES_BYTES_MAX, RESPONSES_MAX,
+    RunningInvocation,
 };
 pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{Memberships, group_name_bytes, is_within_group_limits, membership_bytes};
 pub use memory::{
-    Abort, Account, EvictionCandidate, EvictionParticipant, EvictionWork, HubId, MemoryBudget, MemoryCharge,
-    PartialCharge, Principal, Reservation, SessionCharge, ShareCharge, Usage, UsageReport,
-    history_share_bytes, tagged_connection_id,
+    Abort, Account, EvictionCandidate, EvictionParticipant, EvictionWork, HubId, MemoryBudget,
+    MemoryCharge, PartialCharge, Principal, Reservation, SessionCharge, ShareCharge, Usage,
+    UsageReport, history_share_bytes, tagged_connection_id,
 };
 pub use outbox::{
-    AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping,
-    SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
+    AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox,
+    Ping, SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};
 pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BacklogCheck, BatchWork, HubChecks,
-    Join, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest,
-    STRICT_RETRY_WAIT_MS, Slot, ack_for_applied,
+    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BacklogCheck, BatchWork,
+    HubChecks, Join, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue,
+    ResolvedRequest, STRICT_RETRY_WAIT_MS, Slot, ack_for_applied,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};

@@ -26,20 +26,37 @@ impl Receipts {
     /// Stores the receipt of the request whose ack id was last inserted into `window`.
     pub fn insert_for_ack(&mut self, window: &AckWindow, receipt: Receipt) {
         let numbers = window.insertion_numbers();
-        while self.acks.front().is_some_and(|(number, _)| *number < numbers.start) {
+        while self
+            .acks
+            .front()
+            .is_some_and(|(number, _)| *number < numbers.start)
+        {
             self.acks.pop_front();
         }
-        self.acks.extend(numbers.last().map(|number| (number, receipt)));
+        self.acks
+            .extend(numbers.last().map(|number| (number, receipt)));
     }
 
     /// Returns the receipt of the request with this ack id, or `None` if it has none or the id has left
     /// `window`.
     pub fn for_ack(&self, window: &AckWindow, ack_id: AckId) -> Option<Receipt> {
         let number = window.insertion_number(ack_id)?;
-        let search = || self.acks.get(self.acks.binary_search_by_key(&number, |(number, _)| *number).ok()?);
+        let search = || {
+            self.acks.get(
+                self.acks
+                    .binary_search_by_key(&number, |(number, _)| *number)
+                    .ok()?,
+            )
+        };
         // Try the newest receipt first. That avoids the search, unless the request is a duplicate of an older
         // one.
-        Some(self.acks.back().filter(|(last, _)| *last == number).or_else(search)?.1)
+        Some(
+            self.acks
+                .back()
+                .filter(|(last, _)| *last == number)
+                .or_else(search)?
+                .1,
+        )
     }
 
     /// Stores the receipt of a join that has no ack id.
@@ -52,7 +69,10 @@ impl Receipts {
 
     /// Returns the receipt of the join without an ack id whose record is at `offset`.
     pub fn join_without_ack_at(&self, offset: Offset) -> Option<Receipt> {
-        self.joins_without_ack.iter().rfind(|receipt| receipt.offset == offset).copied()
+        self.joins_without_ack
+            .iter()
+            .rfind(|receipt| receipt.offset == offset)
+            .copied()
     }
 
     /// Returns the approximate size in memory, in bytes.
@@ -66,8 +86,10 @@ impl Receipts {
     /// numbers are shifted so that the window's oldest id has number 0.
     pub fn to_checkpoint(&self, window: &AckWindow) -> ReceiptsCheckpoint {
         let first = window.insertion_numbers().start;
-        let acks =
-            self.acks.iter().filter_map(|&(number, receipt)| Some((number.checked_sub(first)?, receipt)));
+        let acks = self
+            .acks
+            .iter()
+            .filter_map(|&(number, receipt)| Some((number.checked_sub(first)?, receipt)));
         ReceiptsCheckpoint {
             acks: acks.collect(),
             joins_without_ack: self.joins_without_ack.iter().copied().collect(),
@@ -78,7 +100,10 @@ impl Receipts {
     /// numbers its ids from 0, and the stored insertion numbers already match that.
     pub fn restore(stored: ReceiptsCheckpoint) -> Option<Box<Self>> {
         (stored != ReceiptsCheckpoint::default()).then(|| {
-            Box::new(Self { acks: stored.acks.into(), joins_without_ack: stored.joins_without_ack.into() })
+            Box::new(Self {
+                acks: stored.acks.into(),
+                joins_without_ack: stored.joins_without_ack.into(),
+            })
         })
     }
 }

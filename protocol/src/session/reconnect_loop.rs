@@ -40,8 +40,12 @@ impl ReconnectLoopDetector {
     /// Records that a socket has resumed the session. `first_unacknowledged` is the id of the oldest message
     /// in the outbox, if any.
     pub fn on_resume(&mut self, now: Time, first_unacknowledged: Option<SequenceId>) {
-        let resumed_socket =
-            |first_unacknowledged| Box::new(ResumedSocket { resumed_at: now, first_unacknowledged });
+        let resumed_socket = |first_unacknowledged| {
+            Box::new(ResumedSocket {
+                resumed_at: now,
+                first_unacknowledged,
+            })
+        };
         self.socket = first_unacknowledged.map(resumed_socket);
     }
 
@@ -59,15 +63,22 @@ impl ReconnectLoopDetector {
                 && first_unacknowledged == Some(socket.first_unacknowledged)
                 && now.0.saturating_sub(socket.resumed_at.0) < STABLE_SOCKET_MS
         });
-        self.resumes_without_progress =
-            if made_no_progress { self.resumes_without_progress.saturating_add(1) } else { 0 };
+        self.resumes_without_progress = if made_no_progress {
+            self.resumes_without_progress.saturating_add(1)
+        } else {
+            0
+        };
     }
 
     /// Returns the delay for the next resume in milliseconds, and a flag that is true if this is the loop's
     /// first delay. Returns `None` if there is no delay.
     pub fn resume_delay(&self) -> Option<(u64, bool)> {
-        let excess = self.resumes_without_progress.checked_sub(RESUMES_WITHOUT_PROGRESS_MAX)?;
-        let ms = RESUME_DELAY_MS_MIN.checked_shl(excess.min(16)).unwrap_or(RESUME_DELAY_MS_MAX);
+        let excess = self
+            .resumes_without_progress
+            .checked_sub(RESUMES_WITHOUT_PROGRESS_MAX)?;
+        let ms = RESUME_DELAY_MS_MIN
+            .checked_shl(excess.min(16))
+            .unwrap_or(RESUME_DELAY_MS_MAX);
         Some((ms.min(RESUME_DELAY_MS_MAX), excess == 0))
     }
 }
@@ -114,7 +125,11 @@ mod tests {
             (0..4).for_each(|n| resume_and_close(&mut detector, n, 0, [Some(7); 2]));
             assert_eq!(detector.resume_delay(), Some((RESUME_DELAY_MS_MIN, true)));
             resume_and_close(&mut detector, 10, ms, first_unacknowledged);
-            assert_eq!(detector.resume_delay(), None, "{ms} {first_unacknowledged:?}");
+            assert_eq!(
+                detector.resume_delay(),
+                None,
+                "{ms} {first_unacknowledged:?}"
+            );
         }
     }
 

@@ -71,17 +71,34 @@ impl RetryGuard {
     /// UNCONFIRMED_MAX`, because a checkpoint lists up to `UNCONFIRMED_MAX` suspects and as many requests of
     /// the last socket. None can be claimed until `switch_socket` has been called for a new socket.
     pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
-        let suspects: BTreeMap<_, _> = requests.into_iter().rev().take(2 * UNCONFIRMED_MAX).collect();
-        let list =
-            (!suspects.is_empty()).then(|| Box::new(Unconfirmed { suspects, ..Unconfirmed::default() }));
-        Self { list, ..Self::default() }
+        let suspects: BTreeMap<_, _> = requests
+            .into_iter()
+            .rev()
+            .take(2 * UNCONFIRMED_MAX)
+            .collect();
+        let list = (!suspects.is_empty()).then(|| {
+            Box::new(Unconfirmed {
+                suspects,
+                ..Unconfirmed::default()
+            })
+        });
+        Self {
+            list,
+            ..Self::default()
+        }
     }
 
     /// Returns the unconfirmed requests, including the suspects, oldest first. Each has the offset of its
     /// record.
     pub fn to_checkpoint(&self) -> Vec<(Offset, AckKey)> {
-        let Some(list) = &self.list else { return Vec::new() };
-        list.suspects.iter().map(|(offset, ack)| (*offset, *ack)).chain(list.recent.iter().copied()).collect()
+        let Some(list) = &self.list else {
+            return Vec::new();
+        };
+        list.suspects
+            .iter()
+            .map(|(offset, ack)| (*offset, *ack))
+            .chain(list.recent.iter().copied())
+            .collect()
     }
 
     /// Returns true if no request is unconfirmed or a suspect.
@@ -92,7 +109,8 @@ impl RetryGuard {
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.list.as_ref().map_or(0, |list| {
-            list.suspects.len() * SUSPECT_BYTES + list.recent.capacity() * size_of::<(Offset, AckKey)>()
+            list.suspects.len() * SUSPECT_BYTES
+                + list.recent.capacity() * size_of::<(Offset, AckKey)>()
         })
     }
 
@@ -108,14 +126,21 @@ impl RetryGuard {
 
     /// Forgets the requests whose records are in a range of offsets.
     pub fn remove(&mut self, offsets: RangeInclusive<Offset>) {
-        let Some(list) = self.list.as_mut().filter(|_| !offsets.is_empty()) else { return };
-        let start = list.recent.partition_point(|(offset, _)| offset < offsets.start());
-        let end = list.recent.partition_point(|(offset, _)| offset <= offsets.end());
+        let Some(list) = self.list.as_mut().filter(|_| !offsets.is_empty()) else {
+            return;
+        };
+        let start = list
+            .recent
+            .partition_point(|(offset, _)| offset < offsets.start());
+        let end = list
+            .recent
+            .partition_point(|(offset, _)| offset <= offsets.end());
         list.recent.drain(start..end);
         for (offset, ack) in list.suspects.extract_if(offsets, |_, _| true) {
             list.unclaimed.remove(&(ack.fingerprint, offset));
         }
-        self.list.take_if(|list| list.suspects.is_empty() && list.recent.is_empty());
+        self.list
+            .take_if(|list| list.suspects.is_empty() && list.recent.is_empty());
     }
 
     /// Starts the guard period, because a socket has resumed the session.
@@ -127,7 +152,11 @@ impl RetryGuard {
     /// Returns the last time at which a request may arrive and still claim a suspect, or time 0 if the guard
     /// is off. `period_ms` is the length of the guard period.
     fn period_end(&self, period_ms: u64) -> Time {
-        if self.is_off { Time(0) } else { self.period_start.plus_ms(period_ms) }
+        if self.is_off {
+            Time(0)
+        } else {
+            self.period_start.plus_ms(period_ms)
+        }
     }
 
     /// Returns true if `socket` is the one whose requests are being executed.
@@ -147,7 +176,9 @@ impl RetryGuard {
                 list.suspects.pop_first();
             }
             let suspects = list.suspects.iter();
-            list.unclaimed = suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)).collect();
+            list.unclaimed = suspects
+                .map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id))
+                .collect();
         }
     }
 
@@ -161,7 +192,13 @@ impl RetryGuard {
         arrived_at: Time,
         period_ms: u64,
     ) -> Option<Offset> {
-        let key = self.claimable(request, || ack.fingerprint, arrived_at, period_ms, &BTreeSet::new())?;
+        let key = self.claimable(
+            request,
+            || ack.fingerprint,
+            arrived_at,
+            period_ms,
+            &BTreeSet::new(),
+        )?;
         self.list.as_mut()?.unclaimed.remove(&key).map(|_| key.1)
     }
 
@@ -179,7 +216,13 @@ impl RetryGuard {
         self.is_serving(arrival.socket)
             && request.ack_id().is_some()
             && self
-                .claimable(request, || Fingerprint::of(request), arrival.time, period_ms, claimed_ahead)
+                .claimable(
+                    request,
+                    || Fingerprint::of(request),
+                    arrival.time,
+                    period_ms,
+                    claimed_ahead,
+                )
                 .is_some_and(|(_, offset)| claimed_ahead.insert(offset))
     }
 
@@ -195,7 +238,10 @@ impl RetryGuard {
         period_ms: u64,
         excluded: &BTreeSet<Offset>,
     ) -> Option<(Fingerprint, Offset)> {
-        let list = self.list.as_ref().filter(|list| !list.unclaimed.is_empty())?;
+        let list = self
+            .list
+            .as_ref()
+            .filter(|list| !list.unclaimed.is_empty())?;
         if arrived_at > self.period_end(period_ms) {
             return None;
         }
@@ -206,10 +252,15 @@ impl RetryGuard {
             *no_echo = !*no_echo;
         }
         let oldest = |fingerprint| {
-            list.unclaimed_with(fingerprint).map(|(key, _)| key).find(|key| !excluded.contains(&key.1))
+            list.unclaimed_with(fingerprint)
+                .map(|(key, _)| key)
+                .find(|key| !excluded.contains(&key.1))
         };
         let fingerprints = [fingerprint(), Fingerprint::of(&with_other_echo)];
-        fingerprints.into_iter().filter_map(oldest).min_by_key(|(_, offset)| *offset)
+        fingerprints
+            .into_iter()
+            .filter_map(oldest)
+            .min_by_key(|(_, offset)| *offset)
     }
 
     /// Handles a request that was resent with its original ack id. If the original is a suspect, it can no
@@ -230,7 +281,8 @@ impl RetryGuard {
     pub fn on_append_failed(&mut self, now: Time, claimed: impl Iterator<Item = Offset>) {
         if let Some(list) = &mut self.list {
             let suspects = claimed.filter_map(|offset| list.suspects.get_key_value(&offset));
-            list.unclaimed.extend(suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)));
+            list.unclaimed
+                .extend(suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)));
             self.on_resume(now);
         }
     }
@@ -240,18 +292,32 @@ impl RetryGuard {
     pub fn set_reading_stopped(&mut self, now: Time, is_stopped: bool, period_ms: u64) {
         let Some(list) = &mut self.list else { return };
         if let Some(stopped_at) = list.stopped_at.take() {
-            self.period_start = self.period_start.plus_ms(now.0.saturating_sub(stopped_at.0));
+            self.period_start = self
+                .period_start
+                .plus_ms(now.0.saturating_sub(stopped_at.0));
         }
-        list.stopped_at = (is_stopped && now <= self.period_start.plus_ms(period_ms)).then_some(now);
+        list.stopped_at =
+            (is_stopped && now <= self.period_start.plus_ms(period_ms)).then_some(now);
     }
 
     /// Returns the ping to send now, or `None` if a pong would not let the guard forget any request.
     /// `period_ms` is the length of the guard period.
     pub fn next_ping(&self, now: Time, period_ms: u64) -> Option<Ping> {
         let list = self.list.as_ref()?;
-        let last_suspect = list.suspects.keys().next_back().filter(|_| now > self.period_end(period_ms));
-        let through = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;
-        Some(Ping { through: *through, sent_at: now })
+        let last_suspect = list
+            .suspects
+            .keys()
+            .next_back()
+            .filter(|_| now > self.period_end(period_ms));
+        let through = list
+            .recent
+            .back()
+            .map(|(offset, _)| offset)
+            .or(last_suspect)?;
+        Some(Ping {
+            through: *through,
+            sent_at: now,
+        })
     }
 
     /// Returns the range of record offsets whose requests can be forgotten now that the pong to `ping` has
@@ -269,10 +335,17 @@ impl RetryGuard {
     ) -> Option<RangeInclusive<Offset>> {
         let list = self.list.as_ref()?;
         let period_end = self.period_end(period_ms);
-        let is_over = ping.sent_at > period_end && oldest_pending.is_none_or(|time| time > period_end);
+        let is_over =
+            ping.sent_at > period_end && oldest_pending.is_none_or(|time| time > period_end);
         let last_suspect = list.suspects.keys().next_back();
-        let last = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;
-        let first = last_suspect.filter(|_| !is_over).map_or(1, |offset| offset.0.saturating_add(1));
+        let last = list
+            .recent
+            .back()
+            .map(|(offset, _)| offset)
+            .or(last_suspect)?;
+        let first = last_suspect
+            .filter(|_| !is_over)
+            .map_or(1, |offset| offset.0.saturating_add(1));
         Some(Offset(first)..=ping.through.min(*last)).filter(|offsets| !offsets.is_empty())
     }
 }
@@ -283,7 +356,9 @@ impl Unconfirmed {
         &self,
         fingerprint: Fingerprint,
     ) -> impl Iterator<Item = ((Fingerprint, Offset), AckId)> {
-        let entries = self.unclaimed.range((fingerprint, Offset(0))..=(fingerprint, Offset(u64::MAX)));
+        let entries = self
+            .unclaimed
+            .range((fingerprint, Offset(0))..=(fingerprint, Offset(u64::MAX)));
         entries.map(|(key, ack_id)| (*key, *ack_id))
     }
 }

@@ -9,16 +9,16 @@ use super::requests::rewind_refusal;
 use super::requests::validation::{PendingGroups, RequestValidator, raw_refusal_close, refusal};
 use super::streams::{StreamBatch, StreamStep};
 use super::{
-    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations, Join,
-    JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits,
-    Receipts, ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue, RetryGuard, SessionCharge,
-    SessionEvents, SessionLimits, SessionStreams, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit,
-    membership_bytes,
+    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations,
+    Join, JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal,
+    RateLimits, Receipts, ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue,
+    RetryGuard, SessionCharge, SessionEvents, SessionLimits, SessionStreams, SharedMessage,
+    SharedOutbox, Slot, Throttle, UserPermit, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
-    HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record, Rewind,
-    SessionCheckpoint, SessionIdentity, Time, TokenExpiry, chunk_of,
+    HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer,
+    Record, Rewind, SessionCheckpoint, SessionIdentity, Time, TokenExpiry, chunk_of,
 };
 use crate::wire::{AckError, Close, Downstream, Encoding, ErrorName, ReconnectionToken, Upstream};
 
@@ -160,7 +160,10 @@ impl Session {
             was_end_cancelled: false,
             has_workers: false,
             phase: Phase::Live,
-            events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
+            events: SessionEvents {
+                state: opened.state.clone(),
+                ..SessionEvents::default()
+            },
             invocations: None,
             streams: None,
             resume_token: None,
@@ -186,12 +189,28 @@ impl Session {
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.ack_window.memory_bytes()
-            + self.receipts.as_ref().map_or(0, |receipts| receipts.memory_bytes())
+            + self
+                .receipts
+                .as_ref()
+                .map_or(0, |receipts| receipts.memory_bytes())
             + self.retry_guard.memory_bytes()
-            + self.invocations.as_ref().map_or(0, |invocations| invocations.memory_bytes())
-            + self.streams.as_ref().map_or(0, |streams| streams.memory_bytes())
-            + self.retry_order.as_ref().map_or(0, |order| order.memory_bytes())
-            + self.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
+            + self
+                .invocations
+                .as_ref()
+                .map_or(0, |invocations| invocations.memory_bytes())
+            + self
+                .streams
+                .as_ref()
+                .map_or(0, |streams| streams.memory_bytes())
+            + self
+                .retry_order
+                .as_ref()
+                .map_or(0, |order| order.memory_bytes())
+            + self
+                .identity
+                .user_id
+                .as_ref()
+                .map_or(0, |user_id| user_id.as_str().len())
             + state;
         self.charge.set(bytes);
     }
@@ -201,7 +220,11 @@ impl Session {
     pub fn initial_state_bytes(opened: &Opened) -> usize {
         opened.groups.iter().map(membership_bytes).sum::<usize>()
             + Permissions::from_roles(&opened.roles).memory_bytes()
-            + opened.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
+            + opened
+                .identity
+                .user_id
+                .as_ref()
+                .map_or(0, |user_id| user_id.as_str().len())
             + opened.state.as_ref().map_or(0, |state| state.0.len())
     }
 
@@ -228,22 +251,39 @@ impl Session {
         let is_reliable = self.identity.subprotocol.is_reliable();
         let outbox = self.outbox.lock();
         let messages = outbox.unacknowledged().filter(|_| is_reliable);
-        let unacknowledged: Vec<_> = messages.map(|(id, message)| (id, message.message_ref())).collect();
-        let has_revision =
-            || outbox.unacknowledged().map(|(_, message)| message.message().revision.is_some());
+        let unacknowledged: Vec<_> = messages
+            .map(|(id, message)| (id, message.message_ref()))
+            .collect();
+        let has_revision = || {
+            outbox
+                .unacknowledged()
+                .map(|(_, message)| message.message().revision.is_some())
+        };
         let has_any_revision = is_reliable && has_revision().any(|has_revision| has_revision);
-        let receipts = self.receipts.as_ref().map(|receipts| receipts.to_checkpoint(&self.ack_window));
+        let receipts = self
+            .receipts
+            .as_ref()
+            .map(|receipts| receipts.to_checkpoint(&self.ack_window));
         let counts = owed.map(|owed| {
-            let mut counts = DeliveryCounts { owed, ..outbox.counts() };
+            let mut counts = DeliveryCounts {
+                owed,
+                ..outbox.counts()
+            };
             let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
             // The checkpoint leaves out some messages of the outbox. The counts must still balance, so these
             // no longer count as waiting. A reliable session omits only expired messages. An unreliable one
             // omits all, and they count as acknowledged.
-            *(if is_reliable { &mut counts.expired } else { &mut counts.acknowledged }) += omitted;
+            *(if is_reliable {
+                &mut counts.expired
+            } else {
+                &mut counts.acknowledged
+            }) += omitted;
             counts
         });
         let invocations = self.invocations.as_deref().filter(|_| is_reliable);
-        let (invocations, responses) = invocations.map(Invocations::to_checkpoint).unwrap_or_default();
+        let (invocations, responses) = invocations
+            .map(Invocations::to_checkpoint)
+            .unwrap_or_default();
         SessionCheckpoint {
             identity: self.identity.clone(),
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
@@ -255,7 +295,11 @@ impl Session {
             retention_seconds: self.retention_seconds,
             token_expiry: self.token_expiry,
             unacknowledged,
-            sequence_ids: if is_reliable { outbox.sequence_ids() } else { Default::default() },
+            sequence_ids: if is_reliable {
+                outbox.sequence_ids()
+            } else {
+                Default::default()
+            },
             end_reason: match self.phase {
                 Phase::Ending(reason) => Some(reason),
                 Phase::Live | Phase::Finishing(_) => None,
@@ -269,9 +313,17 @@ impl Session {
             unconfirmed: self.retry_guard.to_checkpoint(),
             invocations,
             responses,
-            has_revision: if has_any_revision { has_revision().collect() } else { Vec::new() },
+            has_revision: if has_any_revision {
+                has_revision().collect()
+            } else {
+                Vec::new()
+            },
             receipts: receipts.unwrap_or_default(),
-            ended_streams: self.streams.as_deref().map(SessionStreams::to_checkpoint).unwrap_or_default(),
+            ended_streams: self
+                .streams
+                .as_deref()
+                .map(SessionStreams::to_checkpoint)
+                .unwrap_or_default(),
         }
     }
 
@@ -284,21 +336,35 @@ impl Session {
         request_limits: RequestLimits,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
-        let SessionCheckpoint { identity, groups, retention_seconds, .. } = stored;
+        let SessionCheckpoint {
+            identity,
+            groups,
+            retention_seconds,
+            ..
+        } = stored;
         let principal = Self::principal_of(&identity);
         let mut outbox = Outbox::restore(
             identity.subprotocol,
             limits,
             request_limits,
             stored.sequence_ids,
-            stored.unacknowledged.iter().filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
+            stored
+                .unacknowledged
+                .iter()
+                .filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
         );
         // A checkpoint below feature level 3 has no delivery counts. The delivery audit then starts with the
         // messages in the outbox.
-        let owed = stored.counts.map_or(outbox.message_count() as u64, |counts| counts.owed);
+        let owed = stored
+            .counts
+            .map_or(outbox.message_count() as u64, |counts| counts.owed);
         outbox.restore_counts(&stored.counts.unwrap_or_default());
         outbox.charge_to(budget);
-        let responses = stored.responses.iter().map(|(id, body)| (*id, body.and_then(&find))).collect();
+        let responses = stored
+            .responses
+            .iter()
+            .map(|(id, body)| (*id, body.and_then(&find)))
+            .collect();
         let has_invocations = !stored.invocations.is_empty();
         if stored.end_reason.is_some() {
             outbox.free();
@@ -308,7 +374,11 @@ impl Session {
             opened_offset: stored.opened_offset,
             ownership: stored.ownership,
             identity,
-            permissions: Permissions::restore(stored.join_leave, stored.send, &stored.subscription_roles),
+            permissions: Permissions::restore(
+                stored.join_leave,
+                stored.send,
+                &stored.subscription_roles,
+            ),
             groups: groups.into_iter().collect(),
             ack_window: AckWindow::restore(stored.ack_window_size as usize, &stored.executed_acks),
             receipts: Receipts::restore(stored.receipts),
@@ -319,7 +389,11 @@ impl Session {
             expires_at: None,
             was_end_cancelled: false,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
-            events: SessionEvents { state: stored.state, boot_count: stored.boot_count, event_count: 0 },
+            events: SessionEvents {
+                state: stored.state,
+                boot_count: stored.boot_count,
+                event_count: 0,
+            },
             invocations: has_invocations
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
             streams: SessionStreams::restore(stored.ended_streams),
@@ -344,25 +418,35 @@ impl Session {
     /// counted already.
     pub fn acquire_user_permit(&mut self, limits: &SessionLimits) {
         if let (Some(users), Some(user_id)) = (&limits.per_user, &self.identity.user_id) {
-            self.user_permit.get_or_insert_with(|| users.force_acquire(user_id));
+            self.user_permit
+                .get_or_insert_with(|| users.force_acquire(user_id));
         }
     }
 
     /// Returns true if the session must end with its access token, and that has expired by `time`.
     pub fn is_token_expired(&self, time: Time) -> bool {
-        self.token_expiry.is_some_and(|expiry| expiry.time() <= time)
+        self.token_expiry
+            .is_some_and(|expiry| expiry.time() <= time)
     }
 
     /// Returns the number of requests delayed by a rate limit.
     pub fn throttled_count(&self) -> usize {
-        self.throttle.as_ref().map_or(0, |throttle| throttle.delayed_count())
+        self.throttle
+            .as_ref()
+            .map_or(0, |throttle| throttle.delayed_count())
     }
 
     /// Returns the arrival time of the oldest request that is delayed, queued or in flight, not counting
     /// invocations that have passed the rate limits.
     pub fn oldest_pending_arrival(&self) -> Option<Time> {
-        let delayed = self.throttle.as_ref().and_then(|throttle| Some(throttle.oldest_arrival()?.time));
-        self.requests.oldest_arrival().map(|arrival| arrival.time).or(delayed)
+        let delayed = self
+            .throttle
+            .as_ref()
+            .and_then(|throttle| Some(throttle.oldest_arrival()?.time));
+        self.requests
+            .oldest_arrival()
+            .map(|arrival| arrival.time)
+            .or(delayed)
     }
 
     /// Returns true if `attach_id` identifies the socket that is currently attached.
@@ -378,18 +462,28 @@ impl Session {
     ///   retries of can be matched again.
     pub fn expect_retries(&mut self, now: Time) {
         let batch = self.requests.batch_number();
-        let attempt = |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
-        let attempts: Vec<_> = self.requests.unresolved_records().filter_map(attempt).collect();
-        let claimed = self.requests.unresolved_records().filter_map(|record| match record.body {
-            Body::RetrySuppressed { original, .. } => Some(original),
-            _ => None,
-        });
+        let attempt =
+            |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
+        let attempts: Vec<_> = self
+            .requests
+            .unresolved_records()
+            .filter_map(attempt)
+            .collect();
+        let claimed = self
+            .requests
+            .unresolved_records()
+            .filter_map(|record| match record.body {
+                Body::RetrySuppressed { original, .. } => Some(original),
+                _ => None,
+            });
         self.retry_guard.on_append_failed(now, claimed);
         if attempts.is_empty() {
             return;
         }
         let socket = self.requests.oldest_arrival().unwrap_or_default().socket;
-        let order = self.retry_order.get_or_insert_with(|| new_retry_order(&self.outbox, socket, now));
+        let order = self
+            .retry_order
+            .get_or_insert_with(|| new_retry_order(&self.outbox, socket, now));
         order.on_append_failed(now, attempts);
         self.charge_state();
     }
@@ -415,7 +509,9 @@ impl Session {
         }
         if !rates.is_unlimited() {
             let user = &self.identity.user_id;
-            let throttle = self.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+            let throttle = self
+                .throttle
+                .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
             throttle.on_resume(now, self.last_active_at);
         }
     }
@@ -442,7 +538,8 @@ impl Session {
         let mut close = None;
         let had_retry_order = self.retry_order.is_some();
         let socket = self.requests.oldest_arrival().unwrap_or_default().socket;
-        self.retry_order.take_if(|order| order.is_finished(now, socket));
+        self.retry_order
+            .take_if(|order| order.is_finished(now, socket));
         let Self {
             requests,
             identity,
@@ -457,22 +554,45 @@ impl Session {
             resume_token,
             ..
         } = self;
-        requests.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
+        requests
+            .oldest_arrival()
+            .iter()
+            .for_each(|arrival| retry_guard.switch_socket(arrival.socket));
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
         // Only the first record of a batch carries the ack floor.
         let mut ack_floor_source = Some(outbox);
-        let validator = RequestValidator { identity, permissions, ack_window, outbox };
+        let validator = RequestValidator {
+            identity,
+            permissions,
+            ack_window,
+            outbox,
+        };
         let mut append = |ack, body: Body| {
             let (key, time) = proposer.next_key(now, ack);
-            let sequence_ack = ack_floor_source.take().and_then(|outbox| outbox.lock().take_ack_floor());
+            let sequence_ack = ack_floor_source
+                .take()
+                .and_then(|outbox| outbox.lock().take_ack_floor());
             let producer = producer.filter(|_| body.published().is_some());
-            let record = Arc::new(Record { key, time, sequence_ack, producer, body });
-            Slot::Append { record, outcome: AppendOutcome::Pending }
+            let record = Arc::new(Record {
+                key,
+                time,
+                sequence_ack,
+                producer,
+                body,
+            });
+            Slot::Append {
+                record,
+                outcome: AppendOutcome::Pending,
+            }
         };
         let mut pending_groups = PendingGroups::new(groups);
         let mut stream_batch = None;
-        let steps = |message: &Upstream| validator.permissions.match_cost_steps(message, hub.open_streams);
+        let steps = |message: &Upstream| {
+            validator
+                .permissions
+                .match_cost_steps(message, hub.open_streams)
+        };
         let BatchWork { records, call } =
             requests.next_batch(steps, |message, arrived_at, ack_ids_in_batch, queue| {
                 if close.is_some() {
@@ -488,9 +608,17 @@ impl Session {
                         .then_some(Close::UNKNOWN_SEQUENCE_ID);
                     return Slot::Response(None);
                 }
-                let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
+                let ack_key = |ack_id| AckKey {
+                    ack_id,
+                    fingerprint: Fingerprint::of(message),
+                };
                 let ack = message.ack_id().map(ack_key);
-                if let Upstream::Stream { stream_id, action, ack_id } = message {
+                if let Upstream::Stream {
+                    stream_id,
+                    action,
+                    ack_id,
+                } = message
+                {
                     // `resume_token` is kept for a second `Connected` message, which is needed only for
                     // streams that an earlier socket started. If this request is from the current socket, all
                     // requests of earlier sockets are resolved, so the message has been sent if it was
@@ -527,9 +655,17 @@ impl Session {
                         retry_guard.on_resent(ack);
                         return slot;
                     }
-                    if let Some(original) = retry_guard.claim(message, ack, arrived_at, hub.guard_period_ms) {
+                    if let Some(original) =
+                        retry_guard.claim(message, ack, arrived_at, hub.guard_period_ms)
+                    {
                         let connection_id = identity.connection_id.clone();
-                        return append(Some(ack), Body::RetrySuppressed { connection_id, original });
+                        return append(
+                            Some(ack),
+                            Body::RetrySuppressed {
+                                connection_id,
+                                original,
+                            },
+                        );
                     }
                 }
                 if is_event {
@@ -546,10 +682,21 @@ impl Session {
                     }
                 };
                 match message {
-                    Upstream::JoinGroup { group, rewind, ack_id } => {
+                    Upstream::JoinGroup {
+                        group,
+                        rewind,
+                        ack_id,
+                    } => {
                         let is_new = !pending_groups.contains(group);
-                        let plan = (rewind.as_deref().map(Rewind::parse).transpose())
-                            .and_then(|rewind| (hub.plan_rewind)(Join { group, rewind, is_new, outbox }));
+                        let plan =
+                            (rewind.as_deref().map(Rewind::parse).transpose()).and_then(|rewind| {
+                                (hub.plan_rewind)(Join {
+                                    group,
+                                    rewind,
+                                    is_new,
+                                    outbox,
+                                })
+                            });
                         match (plan, &mut body) {
                             (Ok(plan), Body::Joined { rewind, .. }) => *rewind = plan,
                             (Ok(_), _) => {}
@@ -562,9 +709,10 @@ impl Session {
                         }
                     }
                     Upstream::LeaveGroup { group, .. } => pending_groups.leave(group),
-                    Upstream::Transaction { sequence_id: Some(id), .. }
-                        if outbox.lock().rejects_sequence_ack(*id) =>
-                    {
+                    Upstream::Transaction {
+                        sequence_id: Some(id),
+                        ..
+                    } if outbox.lock().rejects_sequence_ack(*id) => {
                         close = Some(Close::UNKNOWN_SEQUENCE_ID);
                         return Slot::Response(None);
                     }
@@ -573,7 +721,11 @@ impl Session {
                 let is_strict = || outbox.lock().is_order_strict;
                 let attempt = || {
                     let attempt = Attempt::new(ack?.ack_id, &body, batch)?;
-                    Some(if is_strict() { attempt.ignoring_content() } else { attempt })
+                    Some(if is_strict() {
+                        attempt.ignoring_content()
+                    } else {
+                        attempt
+                    })
                 };
                 let new_order = || new_retry_order(outbox, socket, now);
                 if let Some(order) = retry_order
@@ -582,8 +734,13 @@ impl Session {
                     return Slot::Response(refusal(message, order.refusal()));
                 }
                 let Err(rejection) = (hub.check)(&body) else {
-                    let verdict = hub.check_backlog.as_mut().map(|check| check(&body, ack.is_some()));
-                    let Some(Err(error)) = verdict else { return append(ack, body) };
+                    let verdict = hub
+                        .check_backlog
+                        .as_mut()
+                        .map(|check| check(&body, ack.is_some()));
+                    let Some(Err(error)) = verdict else {
+                        return append(ack, body);
+                    };
                     // A subscription's backlog is full, so the publish is refused. Normally, later publishes
                     // are then refused until this one is retried, to keep their order.
                     //
@@ -594,7 +751,9 @@ impl Session {
                     // waiting for the retry of another publish.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()
-                        || retry_order.as_ref().is_some_and(|order| !order.is_finished(now, socket));
+                        || retry_order
+                            .as_ref()
+                            .is_some_and(|order| !order.is_finished(now, socket));
                     if let Some(attempt) = attempt().filter(|_| holds_order) {
                         retry_order.get_or_insert_with(new_order).on_backlog_full(
                             now,
@@ -607,30 +766,48 @@ impl Session {
                 };
                 if let (Rejection::NoMemory, Some(attempt)) = (rejection, attempt()) {
                     // The client will retry, so later publishes must wait for that, as after a failed append.
-                    retry_order.get_or_insert_with(new_order).on_append_failed(now, vec![attempt]);
+                    retry_order
+                        .get_or_insert_with(new_order)
+                        .on_append_failed(now, vec![attempt]);
                 }
-                close =
-                    (is_raw && rejection == Rejection::CompanionGroup).then(|| raw_refusal_close(message));
+                close = (is_raw && rejection == Rejection::CompanionGroup)
+                    .then(|| raw_refusal_close(message));
                 let original = (hub.original_position)(&body, rejection);
-                Slot::Response(message.ack_id().map(|ack_id| rejection.to_ack(ack_id, original)))
+                Slot::Response(
+                    message
+                        .ack_id()
+                        .map(|ack_id| rejection.to_ack(ack_id, original)),
+                )
             });
         requests.reservation = pending_groups.reservation;
         if had_retry_order || self.retry_order.is_some() {
             self.charge_state();
         }
         let call = call.and_then(|message| self.events.build_call(message));
-        NextBatch { records, call, close }
+        NextBatch {
+            records,
+            call,
+            close,
+        }
     }
 
     /// Returns the session details that are sent to event handlers.
     pub fn event_subject(&self) -> EventSubject {
-        EventSubject { identity: self.identity.clone(), state: self.events.state.clone() }
+        EventSubject {
+            identity: self.identity.clone(),
+            state: self.events.state.clone(),
+        }
     }
 
     /// Builds the session's `disconnected` event. `number` is its number among the session's events, from
     /// which its id is derived.
     pub fn disconnected_event(&self, number: u64, time: Time, reason: String) -> Disconnected {
-        Disconnected { subject: self.event_subject(), number, time, reason }
+        Disconnected {
+            subject: self.event_subject(),
+            number,
+            time,
+            reason,
+        }
     }
 
     /// Processes the event handler's response to the event in batch `batch_number`. A successful `response`
@@ -656,10 +833,26 @@ impl Session {
                 Ok((None, None)) if ack.is_none() => (Slot::Response(None), CallOutcome::Resolved),
                 Ok((reply, state)) => {
                     let (key, time) = proposer.next_key(now, ack);
-                    let body = Body::Handled { connection_id: connection_id.clone(), reply, state };
-                    let record = Arc::new(Record { key, time, sequence_ack: None, producer: None, body });
+                    let body = Body::Handled {
+                        connection_id: connection_id.clone(),
+                        reply,
+                        state,
+                    };
+                    let record = Arc::new(Record {
+                        key,
+                        time,
+                        sequence_ack: None,
+                        producer: None,
+                        body,
+                    });
                     let append = CallOutcome::Append(Arc::clone(&record));
-                    (Slot::Append { record, outcome: AppendOutcome::Pending }, append)
+                    (
+                        Slot::Append {
+                            record,
+                            outcome: AppendOutcome::Pending,
+                        },
+                        append,
+                    )
                 }
                 Err(error) => {
                     let refusal = |AckKey { ack_id, .. }| Downstream::Ack {
@@ -681,7 +874,11 @@ impl Session {
 /// from.
 fn new_retry_order(outbox: &SharedOutbox, socket: AttachId, now: Time) -> Box<RetryOrder> {
     let outbox = outbox.lock();
-    Box::new(RetryOrder::new(now, outbox.is_attached(), outbox.is_order_strict.then_some(socket)))
+    Box::new(RetryOrder::new(
+        now,
+        outbox.is_attached(),
+        outbox.is_order_strict.then_some(socket),
+    ))
 }
 
 /// The result of [`Session::next_batch`].

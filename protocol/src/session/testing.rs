@@ -9,15 +9,21 @@ use super::{AttachId, MemoryBudget, Outbox, Ping, SharedMessage, TransmitStatus}
 use crate::log::{MessageRef, Time};
 use crate::wire::limits::FRAME_PAYLOAD_BYTES_MAX;
 use crate::wire::{
-    Downstream, Encoding, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind, PositionFields,
-    Sender, ServerMessage, decode_downstream,
+    Downstream, Encoding, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind,
+    PositionFields, Sender, ServerMessage, decode_downstream,
 };
 
 /// Returns a text message to the group `g`.
 pub(crate) fn text_message(payload: &str) -> Message {
     Message {
-        sender: Sender::Group { group: GroupName::new("g").unwrap(), user_id: None },
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(payload.as_bytes()) },
+        sender: Sender::Group {
+            group: GroupName::new("g").unwrap(),
+            user_id: None,
+        },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::copy_from_slice(payload.as_bytes()),
+        },
         metadata: Metadata::default(),
         revision: None,
         detail: None,
@@ -46,13 +52,27 @@ pub(crate) fn expiring_message(payload: &str, expires_at: Time) -> Arc<SharedMes
 
 /// Transmits until nothing is left. Returns a summary of each message, as `read_frames` describes, and the
 /// last status.
-pub(crate) fn drain(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> (Vec<String>, TransmitStatus) {
+pub(crate) fn drain(
+    outbox: &mut Outbox,
+    attach_id: AttachId,
+    now: Time,
+) -> (Vec<String>, TransmitStatus) {
     let mut received = Vec::new();
     loop {
         let mut out = BytesMut::new();
-        let progress = outbox.transmit(attach_id, now, 1 << 16, &mut out, &mut Vec::new(), Waker::noop());
+        let progress = outbox.transmit(
+            attach_id,
+            now,
+            1 << 16,
+            &mut out,
+            &mut Vec::new(),
+            Waker::noop(),
+        );
         received.extend(read_frames(&out));
-        if !matches!(progress, TransmitStatus::Frames | TransmitStatus::LastFrames) {
+        if !matches!(
+            progress,
+            TransmitStatus::Frames | TransmitStatus::LastFrames
+        ) {
             return (received, progress);
         }
     }
@@ -111,11 +131,21 @@ pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
 fn split_frame(bytes: &[u8]) -> (u8, &[u8], &[u8]) {
     let (header, payload) = match bytes[1] {
         126 => (4, usize::from(u16::from_be_bytes([bytes[2], bytes[3]]))),
-        127 => (10, u64::from_be_bytes(bytes[2..10].try_into().unwrap()) as usize),
+        127 => (
+            10,
+            u64::from_be_bytes(bytes[2..10].try_into().unwrap()) as usize,
+        ),
         length => (2, usize::from(length)),
     };
-    assert!(payload <= FRAME_PAYLOAD_BYTES_MAX, "the frame is too large for Netty");
-    (bytes[0], &bytes[header..header + payload], &bytes[header + payload..])
+    assert!(
+        payload <= FRAME_PAYLOAD_BYTES_MAX,
+        "the frame is too large for Netty"
+    );
+    (
+        bytes[0],
+        &bytes[header..header + payload],
+        &bytes[header + payload..],
+    )
 }
 
 fn summarize(kind: FrameKind, payload: &[u8]) -> String {
@@ -123,36 +153,66 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         return String::from_utf8_lossy(payload).into_owned();
     }
     match decode_downstream(Encoding::Json, kind, &Bytes::copy_from_slice(payload)).unwrap() {
-        ServerMessage::Message { message, sequence_id } => {
+        ServerMessage::Message {
+            message,
+            sequence_id,
+        } => {
             let mut text = String::from_utf8_lossy(&message.payload.bytes).into_owned();
             if let Some(part) = message.stream().cloned() {
-                let error = part.error.map_or(String::new(), |error| format!(" {}", error.name.as_str()));
+                let error = part
+                    .error
+                    .map_or(String::new(), |error| format!(" {}", error.name.as_str()));
                 let end = if part.is_end { "end" } else { "" };
                 text = format!("{}#{} {text}{end}{error}", part.stream_id, part.number);
             }
             if let Some(delivery) = message.delivery() {
                 text = format!("{}/{} {text}", delivery.subscription, delivery.attempt);
             }
-            let text = message.revision.map_or(text.clone(), |revision| format!("{text}@{revision}"));
+            let text = message
+                .revision
+                .map_or(text.clone(), |revision| format!("{text}@{revision}"));
             sequence_id.map_or(text.clone(), |id| format!("{id} {text}"))
         }
-        ServerMessage::Control(Downstream::Ack { ack_id, error, position }) => {
+        ServerMessage::Control(Downstream::Ack {
+            ack_id,
+            error,
+            position,
+        }) => {
             let error = error.map_or(String::new(), |error| format!(" {}", error.name.as_str()));
-            format!("ack {ack_id}{error}{}", summarize_position(position.as_deref()))
+            format!(
+                "ack {ack_id}{error}{}",
+                summarize_position(position.as_deref())
+            )
         }
         ServerMessage::Control(Downstream::InvokeResponse(response)) => {
-            let kind = if response.is_duplicate { "replay" } else { "response" };
-            let text =
-                response.payload.as_ref().map_or("-".into(), |data| String::from_utf8_lossy(&data.bytes));
+            let kind = if response.is_duplicate {
+                "replay"
+            } else {
+                "response"
+            };
+            let text = response
+                .payload
+                .as_ref()
+                .map_or("-".into(), |data| String::from_utf8_lossy(&data.bytes));
             format!("{kind} {} {text}", response.invocation_id)
         }
-        ServerMessage::Control(Downstream::InvokeFailed { invocation_id, error }) => {
+        ServerMessage::Control(Downstream::InvokeFailed {
+            invocation_id,
+            error,
+        }) => {
             format!("response {invocation_id} {}", error.name.as_str())
         }
-        ServerMessage::Control(Downstream::StreamAck { stream_id, next_number }) => {
+        ServerMessage::Control(Downstream::StreamAck {
+            stream_id,
+            next_number,
+        }) => {
             format!("next {stream_id} {next_number}")
         }
-        ServerMessage::Control(Downstream::StreamNack { stream_id, next_number, .. }) => {
+        ServerMessage::Control(Downstream::StreamNack {
+            stream_id,
+            next_number,
+            ..
+        }) => {
             format!("nack {stream_id} {next_number}")
         }
         ServerMessage::Control(Downstream::StreamClosed { stream_id, error }) => {
@@ -163,15 +223,27 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         ServerMessage::Control(Downstream::Connected { position, .. }) => {
             format!("connected{}", summarize_position(position.as_deref()))
         }
-        ServerMessage::Control(Downstream::Disconnected { message }) => format!("disconnected {message}"),
+        ServerMessage::Control(Downstream::Disconnected { message }) => {
+            format!("disconnected {message}")
+        }
         other => format!("{other:?}"),
     }
 }
 
 fn summarize_position(fields: Option<&PositionFields>) -> String {
-    let Some(PositionFields { position, rewind }) = fields else { return String::new() };
+    let Some(PositionFields { position, rewind }) = fields else {
+        return String::new();
+    };
     let rewind = rewind.map_or(String::new(), |rewind| {
-        format!(" +{}{}", rewind.rewound, if rewind.is_complete { "" } else { " incomplete" })
+        format!(
+            " +{}{}",
+            rewind.rewound,
+            if rewind.is_complete {
+                ""
+            } else {
+                " incomplete"
+            }
+        )
     });
     format!(" @{}{rewind}", position.split_once('.').unwrap().1)
 }

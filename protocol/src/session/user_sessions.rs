@@ -22,7 +22,11 @@ pub struct SessionLimits {
 
 impl Default for SessionLimits {
     fn default() -> Self {
-        Self { sessions_max: usize::MAX, per_user: None, user_rates: Arc::default() }
+        Self {
+            sessions_max: usize::MAX,
+            per_user: None,
+            user_rates: Arc::default(),
+        }
     }
 }
 
@@ -36,12 +40,18 @@ pub struct UserSessions {
 impl UserSessions {
     /// Creates a counter that allows `max` sessions per user.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, counts: Mutex::default() })
+        Arc::new(Self {
+            max,
+            counts: Mutex::default(),
+        })
     }
 
     /// Returns true if the user is at the limit.
     pub fn is_full(&self, user_id: &UserId) -> bool {
-        self.counts.lock().get(user_id).is_some_and(|count| *count >= self.max)
+        self.counts
+            .lock()
+            .get(user_id)
+            .is_some_and(|count| *count >= self.max)
     }
 
     /// Counts a new session of the user. Returns `None`, and counts nothing, if the user is at the limit.
@@ -51,13 +61,19 @@ impl UserSessions {
             return None;
         }
         *counts.entry(user_id.clone()).or_default() += 1;
-        Some(UserPermit { users: Arc::clone(self), user_id: user_id.clone() })
+        Some(UserPermit {
+            users: Arc::clone(self),
+            user_id: user_id.clone(),
+        })
     }
 
     /// Counts an existing session of the user, even if that exceeds the limit.
     pub fn force_acquire(self: &Arc<Self>, user_id: &UserId) -> UserPermit {
         *self.counts.lock().entry(user_id.clone()).or_default() += 1;
-        UserPermit { users: Arc::clone(self), user_id: user_id.clone() }
+        UserPermit {
+            users: Arc::clone(self),
+            user_id: user_id.clone(),
+        }
     }
 }
 
@@ -94,10 +110,16 @@ mod tests {
         assert!(other.is_some(), "another user has places of its own");
         let over_limit = users.force_acquire(&ada);
         drop(second);
-        assert!(users.try_acquire(&ada).is_none(), "what exists counts, also beyond the bound");
+        assert!(
+            users.try_acquire(&ada).is_none(),
+            "what exists counts, also beyond the bound"
+        );
         drop(over_limit);
         assert!(users.try_acquire(&ada).is_some());
         drop((first, other));
-        assert!(users.counts.lock().is_empty(), "nothing is kept of users without sessions");
+        assert!(
+            users.counts.lock().is_empty(),
+            "nothing is kept of users without sessions"
+        );
     }
 }

@@ -47,69 +47,102 @@ impl Close {
     /// on another gateway.
     pub const GOING_AWAY: Self = Self::new(CloseCode::GoingAway, "The server is shutting down.");
     /// The client's frames violate RFC 6455.
-    pub const BROKEN_FRAMING: Self = Self::new(CloseCode::ProtocolError, "The client frame is invalid.");
+    pub const BROKEN_FRAMING: Self =
+        Self::new(CloseCode::ProtocolError, "The client frame is invalid.");
     /// The client sent a binary frame on a JSON subprotocol.
-    pub const JSON_REQUIRES_TEXT: Self =
-        Self::new(CloseCode::WrongFrameType, "The JSON subprotocol requires text messages.");
+    pub const JSON_REQUIRES_TEXT: Self = Self::new(
+        CloseCode::WrongFrameType,
+        "The JSON subprotocol requires text messages.",
+    );
     /// The client sent a text frame on a protobuf subprotocol.
     pub const PROTOBUF_REQUIRES_BINARY: Self = Self::new(
         CloseCode::WrongFrameType,
         "The protobuf.webpubsub.azure.v1 subprotocol requires binary messages.",
     );
     /// The client's message is not valid in the JSON subprotocol.
-    pub const INVALID_JSON_MESSAGE: Self =
-        Self::new(CloseCode::InvalidMessage, "The client message is not a valid JSON protocol message.");
+    pub const INVALID_JSON_MESSAGE: Self = Self::new(
+        CloseCode::InvalidMessage,
+        "The client message is not a valid JSON protocol message.",
+    );
     /// The client's message is not valid in the protobuf subprotocol.
     pub const INVALID_PROTOBUF_MESSAGE: Self = Self::new(
         CloseCode::InvalidMessage,
         "The client message is not a valid protobuf.webpubsub.azure.v1 protocol message.",
     );
     /// A client without a subprotocol sent text that is not UTF-8.
-    pub const INVALID_TEXT: Self =
-        Self::new(CloseCode::InvalidMessage, "The client message is not valid UTF-8.");
+    pub const INVALID_TEXT: Self = Self::new(
+        CloseCode::InvalidMessage,
+        "The client message is not valid UTF-8.",
+    );
     /// The session can never be resumed (R10).
-    pub const RECOVERY_REFUSED: Self =
-        Self::new(CloseCode::PolicyViolation, "The connection could not be recovered.");
+    pub const RECOVERY_REFUSED: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The connection could not be recovered.",
+    );
     /// A resumed client acknowledged a sequence id that the log never assigned (R12).
-    pub const UNKNOWN_SEQUENCE_ID: Self =
-        Self::new(CloseCode::PolicyViolation, "The acknowledged sequence id was never sent.");
+    pub const UNKNOWN_SEQUENCE_ID: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The acknowledged sequence id was never sent.",
+    );
     /// The session's unacknowledged messages exceed the outbox limits.
-    pub const OUTBOX_FULL: Self =
-        Self::new(CloseCode::PolicyViolation, "The reliable message buffer is full.");
+    pub const OUTBOX_FULL: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The reliable message buffer is full.",
+    );
     /// The client reads too slowly, and its subprotocol does not support resuming.
-    pub const SLOW_CONSUMER: Self =
-        Self::new(CloseCode::PolicyViolation, "The outbound message queue is full.");
+    pub const SLOW_CONSUMER: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The outbound message queue is full.",
+    );
     /// The session was evicted because the process exceeded its memory budget.
-    pub const MEMORY_EXHAUSTED: Self =
-        Self::new(CloseCode::PolicyViolation, "The gateway is short of memory.");
+    pub const MEMORY_EXHAUSTED: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The gateway is short of memory.",
+    );
     /// The session's access token has expired, on a hub that ends sessions then.
-    pub const TOKEN_EXPIRED: Self = Self::new(CloseCode::PolicyViolation, "The access token has expired.");
+    pub const TOKEN_EXPIRED: Self =
+        Self::new(CloseCode::PolicyViolation, "The access token has expired.");
     /// The client is so far above its rate limit that its requests can't be delayed any further.
-    pub const RATE_LIMIT_EXCEEDED: Self =
-        Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
+    pub const RATE_LIMIT_EXCEEDED: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The client sends faster than it may.",
+    );
     /// A raw client has no permission to publish to its group, or that group is a companion group, to which
     /// no client may publish.
-    pub const RAW_SEND_FORBIDDEN: Self =
-        Self::new(CloseCode::PolicyViolation, "The connection is not authorized for raw sendToGroup mode.");
+    pub const RAW_SEND_FORBIDDEN: Self = Self::new(
+        CloseCode::PolicyViolation,
+        "The connection is not authorized for raw sendToGroup mode.",
+    );
     /// The client's message exceeds the size limit.
-    pub const MESSAGE_TOO_LARGE: Self =
-        Self::new(CloseCode::MessageTooLarge, "The client message is too large.");
+    pub const MESSAGE_TOO_LARGE: Self = Self::new(
+        CloseCode::MessageTooLarge,
+        "The client message is too large.",
+    );
     /// A request was not executed, and closing is the only way to report that to the client.
     pub const INTERNAL_ERROR: Self = Self::new(CloseCode::InternalError, "Internal server error");
     /// No event handler is configured for the client's event.
-    pub const NO_EVENT_HANDLER: Self =
-        Self::new(CloseCode::InternalError, "No event handler of the hub takes this event.");
+    pub const NO_EVENT_HANDLER: Self = Self::new(
+        CloseCode::InternalError,
+        "No event handler of the hub takes this event.",
+    );
     /// The event's handler has too many calls in flight.
-    pub const EVENT_HANDLER_BUSY: Self =
-        Self::new(CloseCode::InternalError, "The event handler is busy. The event was not handled.");
+    pub const EVENT_HANDLER_BUSY: Self = Self::new(
+        CloseCode::InternalError,
+        "The event handler is busy. The event was not handled.",
+    );
     /// The event's handler failed.
-    pub const EVENT_FAILED: Self =
-        Self::new(CloseCode::InternalError, "The event handler failed. The event was not handled.");
+    pub const EVENT_FAILED: Self = Self::new(
+        CloseCode::InternalError,
+        "The event handler failed. The event was not handled.",
+    );
     /// The client's partially received message was aborted to free memory.
-    pub const NO_MEMORY_FOR_MESSAGE: Self =
-        Self::new(CloseCode::TryAgainLater, "The gateway has no room for the message now. Send it again.");
+    pub const NO_MEMORY_FOR_MESSAGE: Self = Self::new(
+        CloseCode::TryAgainLater,
+        "The gateway has no room for the message now. Send it again.",
+    );
     /// A raw client's frame could not be appended to the log, or a subscription's full backlog refused it.
-    pub const NOT_STORED: Self = Self::new(CloseCode::InternalError, "The message could not be stored.");
+    pub const NOT_STORED: Self =
+        Self::new(CloseCode::InternalError, "The message could not be stored.");
     /// The application ended the session, or the gateway is responding to the client's close.
     pub const NORMAL: Self = Self::new(CloseCode::Normal, "");
 }

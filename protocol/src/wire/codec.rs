@@ -4,8 +4,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    DecodeError, Downstream, Encoding, FrameKind, Message, Opcode, ServerMessage, SharedBody, Upstream, json,
-    protobuf, raw,
+    DecodeError, Downstream, Encoding, FrameKind, Message, Opcode, ServerMessage, SharedBody,
+    Upstream, json, protobuf, raw,
 };
 
 /// Decodes one message from a client. A raw client's frame becomes an event for the application's event
@@ -14,7 +14,11 @@ use super::{
 /// # Errors
 ///
 /// Fails if the frame kind is wrong for the encoding, or if `data` is not a valid request.
-pub fn decode_upstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Result<Upstream, DecodeError> {
+pub fn decode_upstream(
+    encoding: Encoding,
+    kind: FrameKind,
+    data: &Bytes,
+) -> Result<Upstream, DecodeError> {
     match (encoding, kind) {
         (Encoding::Json, FrameKind::Text) => json::decode_upstream(data),
         (Encoding::Json, FrameKind::Binary) => Err(DecodeError::JsonRequiresText),
@@ -60,7 +64,11 @@ pub fn encode_upstream(encoding: Encoding, message: &Upstream) -> Bytes {
 pub fn encode_downstream(encoding: Encoding, message: &Downstream, out: &mut BytesMut) {
     let (opcode, payload) = match encoding {
         Encoding::Json => match message {
-            &Downstream::Ack { ack_id, error: None, position: None } => {
+            &Downstream::Ack {
+                ack_id,
+                error: None,
+                position: None,
+            } => {
                 return json::write_success_ack(ack_id, out);
             }
             _ => (Opcode::Text, json::encode_downstream(message)),

@@ -159,8 +159,10 @@ pub struct TransactionMessage {
 impl Upstream {
     /// Returns true if the request subscribes, unsubscribes, or settles a delivery.
     pub fn is_from_worker(&self) -> bool {
-        matches!(self, Self::Subscribe { .. } | Self::Unsubscribe { .. } | Self::Settle { .. })
-            || matches!(self, Self::Transaction { settlements, .. } if !settlements.is_empty())
+        matches!(
+            self,
+            Self::Subscribe { .. } | Self::Unsubscribe { .. } | Self::Settle { .. }
+        ) || matches!(self, Self::Transaction { settlements, .. } if !settlements.is_empty())
     }
 
     /// Returns the request's ack id, if the client wants an ack.
@@ -176,9 +178,10 @@ impl Upstream {
             | Self::Event { ack_id, .. }
             | Self::Stream { ack_id, .. }
             | Self::GroupState { ack_id, .. } => *ack_id,
-            Self::SequenceAck { .. } | Self::Ping | Self::Invoke { .. } | Self::CancelInvocation { .. } => {
-                None
-            }
+            Self::SequenceAck { .. }
+            | Self::Ping
+            | Self::Invoke { .. }
+            | Self::CancelInvocation { .. } => None,
         }
     }
 
@@ -195,9 +198,10 @@ impl Upstream {
             | Self::Event { ack_id, .. }
             | Self::Stream { ack_id, .. }
             | Self::GroupState { ack_id, .. } => Some(ack_id),
-            Self::SequenceAck { .. } | Self::Ping | Self::Invoke { .. } | Self::CancelInvocation { .. } => {
-                None
-            }
+            Self::SequenceAck { .. }
+            | Self::Ping
+            | Self::Invoke { .. }
+            | Self::CancelInvocation { .. } => None,
         }
     }
 }
@@ -289,8 +293,14 @@ impl PositionFields {
         rewound: Option<u32>,
         complete: Option<bool>,
     ) -> Option<Box<Self>> {
-        let rewind = rewound.map(|rewound| RewindOutcome { rewound, is_complete: complete == Some(true) });
-        Some(Box::new(Self { position: position?, rewind }))
+        let rewind = rewound.map(|rewound| RewindOutcome {
+            rewound,
+            is_complete: complete == Some(true),
+        });
+        Some(Box::new(Self {
+            position: position?,
+            rewind,
+        }))
     }
 }
 
@@ -320,8 +330,9 @@ impl InvokeResponse {
     /// Returns the payload to encode, or `None` if there is none or it is JSON `null`. The official
     /// JavaScript client drops a response whose data is JSON `null`, and its call then hangs.
     pub(super) fn wire_payload(&self) -> Option<&Payload> {
-        let is_null =
-            |payload: &Payload| payload.kind == PayloadKind::Json && payload.bytes.trim_ascii() == b"null";
+        let is_null = |payload: &Payload| {
+            payload.kind == PayloadKind::Json && payload.bytes.trim_ascii() == b"null"
+        };
         self.payload.as_ref().filter(|payload| !is_null(payload))
     }
 }
@@ -379,8 +390,14 @@ pub enum MessageDetail {
 impl MessageDetail {
     /// Builds the detail from a message's decoded fields, or returns `None` if it has neither. No message has
     /// both, because subscriptions don't queue the messages of streams.
-    pub(crate) fn decode(stream: Option<StreamPart>, delivery: Option<Delivery>) -> Option<Box<Self>> {
-        stream.map(Self::Stream).or(delivery.map(Self::Delivery)).map(Box::new)
+    pub(crate) fn decode(
+        stream: Option<StreamPart>,
+        delivery: Option<Delivery>,
+    ) -> Option<Box<Self>> {
+        stream
+            .map(Self::Stream)
+            .or(delivery.map(Self::Delivery))
+            .map(Box::new)
     }
 
     /// Returns the length of the ids, names and error texts, in bytes.
@@ -395,13 +412,22 @@ impl MessageDetail {
 impl Message {
     /// Creates a message that has no revision and no detail.
     pub fn new(sender: Sender, payload: Payload, metadata: Metadata) -> Self {
-        Self { sender, payload, metadata, revision: None, detail: None }
+        Self {
+            sender,
+            payload,
+            metadata,
+            revision: None,
+            detail: None,
+        }
     }
 
     /// Returns the message with this detail.
     #[must_use]
     pub fn with_detail(self, detail: MessageDetail) -> Self {
-        Self { detail: Some(Box::new(detail)), ..self }
+        Self {
+            detail: Some(Box::new(detail)),
+            ..self
+        }
     }
 
     /// Returns the message's stream id and part number, if it belongs to a stream.
@@ -429,8 +455,12 @@ impl Message {
     /// group and user, and the texts of its detail.
     pub fn name_bytes(&self) -> usize {
         let detail_bytes = self.detail.as_ref().map_or(0, |detail| detail.text_bytes());
-        let Sender::Group { group, user_id } = &self.sender else { return detail_bytes };
-        group.as_str().len() + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len()) + detail_bytes
+        let Sender::Group { group, user_id } = &self.sender else {
+            return detail_bytes;
+        };
+        group.as_str().len()
+            + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
+            + detail_bytes
     }
 }
 

@@ -26,7 +26,9 @@ mod subscription;
 mod tests;
 
 pub use close::{Close, CloseCode};
-pub use codec::{decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream};
+pub use codec::{
+    decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
+};
 pub use error::{AckError, DecodeError, ErrorName};
 pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
 pub use json::{decode_json_content, encode_rest_message};
@@ -37,7 +39,9 @@ pub use message::{
 };
 #[cfg(test)]
 pub use names::name_read_count;
-pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, StreamId, SubscriptionName, UserId};
+pub use names::{
+    ConnectionId, EventName, GroupName, HubName, NameError, StreamId, SubscriptionName, UserId,
+};
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
 pub use shared_body::{SharedBody, UnwrittenBytes};
 pub use stream::{StreamAction, StreamError, StreamOptions, StreamPart};

@@ -200,8 +200,14 @@ fn validate_name(
         return Err(NameError::TooLong);
     }
     let is_invalid = |c: &char| !c.is_ascii_alphanumeric() && !extra_chars.contains(*c);
-    let invalid_char = if first.is_ascii_alphabetic() { name.chars().find(is_invalid) } else { Some(first) };
-    invalid_char.map_or(Ok(()), |character| Err(NameError::BadCharacter { character, allowed }))
+    let invalid_char = if first.is_ascii_alphabetic() {
+        name.chars().find(is_invalid)
+    } else {
+        Some(first)
+    };
+    invalid_char.map_or(Ok(()), |character| {
+        Err(NameError::BadCharacter { character, allowed })
+    })
 }
 
 #[cfg(test)]
@@ -212,10 +218,16 @@ mod tests {
     fn group_length_counts_utf16_units() {
         let two_units_each = "\u{1F600}".repeat(GROUP_NAME_UTF16_MAX / 2);
         assert!(GroupName::new(&two_units_each).is_ok());
-        assert_eq!(GroupName::new(&format!("{two_units_each}x")), Err(NameError::TooLong));
+        assert_eq!(
+            GroupName::new(&format!("{two_units_each}x")),
+            Err(NameError::TooLong)
+        );
         let one_unit_two_bytes = "é".repeat(GROUP_NAME_UTF16_MAX);
         assert!(GroupName::new(&one_unit_two_bytes).is_ok());
-        assert_eq!(GroupName::new(&format!("{one_unit_two_bytes}é")), Err(NameError::TooLong));
+        assert_eq!(
+            GroupName::new(&format!("{one_unit_two_bytes}é")),
+            Err(NameError::TooLong)
+        );
     }
 
     #[test]
@@ -232,16 +244,41 @@ mod tests {
             NameError::BadCharacter { character, .. } => character,
             error => panic!("{error}"),
         };
-        for (bad, character) in [("1st", '1'), ("_a", '_'), ("a b", ' '), ("a/b-", '/'), ("é", 'é')] {
-            assert_eq!(EventName::new(bad).map_err(bad_character), Err(character), "{bad}");
+        for (bad, character) in [
+            ("1st", '1'),
+            ("_a", '_'),
+            ("a b", ' '),
+            ("a/b-", '/'),
+            ("é", 'é'),
+        ] {
+            assert_eq!(
+                EventName::new(bad).map_err(bad_character),
+                Err(character),
+                "{bad}"
+            );
         }
         for (bad, character) in [("a-b", '-'), ("a\nb", '\n'), ("[a]", '[')] {
-            assert_eq!(HubName::new(bad).map_err(bad_character), Err(character), "{bad}");
+            assert_eq!(
+                HubName::new(bad).map_err(bad_character),
+                Err(character),
+                "{bad}"
+            );
         }
-        assert!(HubName::new("a\nb").unwrap_err().to_string().starts_with("'\\n' is not allowed"));
+        assert!(
+            HubName::new("a\nb")
+                .unwrap_err()
+                .to_string()
+                .starts_with("'\\n' is not allowed")
+        );
         assert!(EventName::new(&"a".repeat(EVENT_NAME_CHARS_MAX)).is_ok());
-        assert_eq!(EventName::new(&"a".repeat(EVENT_NAME_CHARS_MAX + 1)), Err(NameError::TooLong));
-        assert_eq!(HubName::new("Chat[1],`x`.y").map(|hub| hub.to_string()), Ok("chat[1],`x`.y".to_owned()));
+        assert_eq!(
+            EventName::new(&"a".repeat(EVENT_NAME_CHARS_MAX + 1)),
+            Err(NameError::TooLong)
+        );
+        assert_eq!(
+            HubName::new("Chat[1],`x`.y").map(|hub| hub.to_string()),
+            Ok("chat[1],`x`.y".to_owned())
+        );
         assert_eq!(HubName::new(""), Err(NameError::Blank));
     }
 }

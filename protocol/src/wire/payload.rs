@@ -39,12 +39,18 @@ impl Payload {
     /// Creates a JSON payload from the application's text, kept verbatim. Returns `None` if the text is not
     /// JSON or is nested too deeply for a message.
     pub fn json(text: Bytes) -> Option<Self> {
-        super::json::is_document(&text).then_some(Self { kind: PayloadKind::Json, bytes: text })
+        super::json::is_document(&text).then_some(Self {
+            kind: PayloadKind::Json,
+            bytes: text,
+        })
     }
 
     /// Creates a text payload from the application's bytes. Returns `None` if they are not UTF-8.
     pub fn text(text: Bytes) -> Option<Self> {
-        std::str::from_utf8(&text).is_ok().then_some(Self { kind: PayloadKind::Text, bytes: text })
+        std::str::from_utf8(&text).is_ok().then_some(Self {
+            kind: PayloadKind::Text,
+            bytes: text,
+        })
     }
 
     /// Returns the size of this payload plus that of the keys and values of `metadata`, in bytes.
@@ -54,7 +60,10 @@ impl Payload {
 
     /// Returns the payload of a message that was published with metadata only.
     pub(crate) const fn empty_text() -> Self {
-        Self { kind: PayloadKind::Text, bytes: Bytes::new() }
+        Self {
+            kind: PayloadKind::Text,
+            bytes: Bytes::new(),
+        }
     }
 }
 
@@ -82,8 +91,13 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
 ///   so a further copy is not needed.
 #[inline]
 pub fn unshare(bytes: Bytes, buffer_bytes: usize) -> Bytes {
-    let is_wasteful = bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);
-    if is_wasteful { Bytes::copy_from_slice(&bytes) } else { bytes }
+    let is_wasteful =
+        bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);
+    if is_wasteful {
+        Bytes::copy_from_slice(&bytes)
+    } else {
+        bytes
+    }
 }
 
 /// The reason why metadata is invalid.
@@ -157,20 +171,26 @@ impl Metadata {
 
     /// Iterates over the entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        let (text, ends): (&str, &[u16]) =
-            self.0.as_ref().map_or(("", &[]), |block| (&block.text, &block.ends));
+        let (text, ends): (&str, &[u16]) = self
+            .0
+            .as_ref()
+            .map_or(("", &[]), |block| (&block.text, &block.ends));
         let mut start = 0;
         let mut next_part = move |end: u16| {
-            text.get(std::mem::replace(&mut start, end.into())..end.into()).unwrap_or_default()
+            text.get(std::mem::replace(&mut start, end.into())..end.into())
+                .unwrap_or_default()
         };
-        ends.chunks_exact(2).map(move |ends| (next_part(ends[0]), next_part(ends[1])))
+        ends.chunks_exact(2)
+            .map(move |ends| (next_part(ends[0]), next_part(ends[1])))
     }
 
     /// Returns the value of the first key, in key order, that equals `key` apart from ASCII case.
     pub fn get_ignoring_case(&self, key: &str) -> Option<&str> {
         // The exact comparison is several times faster, and usually succeeds.
         let is_match = |candidate: &str| candidate == key || candidate.eq_ignore_ascii_case(key);
-        self.iter().find(|(candidate, _)| is_match(candidate)).map(|(_, value)| value)
+        self.iter()
+            .find(|(candidate, _)| is_match(candidate))
+            .map(|(_, value)| value)
     }
 
     /// Returns the total length of the keys and values, in bytes.
@@ -203,14 +223,19 @@ pub struct MetadataBuilder {
 impl MetadataBuilder {
     /// Returns a builder with the limits of [`Metadata::delivered`].
     pub(super) fn delivered() -> Self {
-        Self { extra_bytes: METADATA_ADDED_BYTES_MAX, ..Self::default() }
+        Self {
+            extra_bytes: METADATA_ADDED_BYTES_MAX,
+            ..Self::default()
+        }
     }
 
     fn build_with<K: AsRef<str>, V: AsRef<str>>(
         mut self,
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Metadata, MetadataError> {
-        entries.into_iter().try_for_each(|(key, value)| self.insert(key.as_ref(), value.as_ref()))?;
+        entries
+            .into_iter()
+            .try_for_each(|(key, value)| self.insert(key.as_ref(), value.as_ref()))?;
         Ok(self.build())
     }
 
@@ -254,7 +279,10 @@ impl MetadataBuilder {
             // The cast is lossless: `insert` limits the length.
             ends.push(text.len() as u16);
         }
-        Metadata(Some(Arc::new(PackedEntries { text: text.into(), ends: ends.into() })))
+        Metadata(Some(Arc::new(PackedEntries {
+            text: text.into(),
+            ends: ends.into(),
+        })))
     }
 }
 
@@ -275,8 +303,12 @@ mod tests {
     #[test]
     fn a_large_slice_is_copied_unless_it_fills_half_of_its_buffer() {
         let buffer = Bytes::from(vec![0; 20_000]);
-        let is_shared = |len| unshare(buffer.slice(..len), buffer.len()).as_ptr() == buffer.as_ptr();
-        assert_eq!([4_096, 4_097, 9_999, 10_000].map(is_shared), [true, false, false, true]);
+        let is_shared =
+            |len| unshare(buffer.slice(..len), buffer.len()).as_ptr() == buffer.as_ptr();
+        assert_eq!(
+            [4_096, 4_097, 9_999, 10_000].map(is_shared),
+            [true, false, false, true]
+        );
     }
 
     #[test]
@@ -286,7 +318,10 @@ mod tests {
             assert_eq!(metadata(&[(bad, "v")]), Err(MetadataError::Key), "{bad:?}");
         }
         assert!(metadata(&[(&"k".repeat(METADATA_KEY_BYTES_MAX), "v")]).is_ok());
-        assert_eq!(metadata(&[(&"k".repeat(METADATA_KEY_BYTES_MAX + 1), "v")]), Err(MetadataError::Key));
+        assert_eq!(
+            metadata(&[(&"k".repeat(METADATA_KEY_BYTES_MAX + 1), "v")]),
+            Err(MetadataError::Key)
+        );
     }
 
     #[test]
@@ -294,7 +329,10 @@ mod tests {
         assert!(metadata(&[("k", "\u{0}\n\u{7f}")]).is_ok());
         assert_eq!(metadata(&[("k", "\u{80}")]), Err(MetadataError::Value));
         assert!(metadata(&[("k", &"v".repeat(METADATA_VALUE_BYTES_MAX))]).is_ok());
-        assert_eq!(metadata(&[("k", &"v".repeat(METADATA_VALUE_BYTES_MAX + 1))]), Err(MetadataError::Value));
+        assert_eq!(
+            metadata(&[("k", &"v".repeat(METADATA_VALUE_BYTES_MAX + 1))]),
+            Err(MetadataError::Value)
+        );
     }
 
     #[test]
@@ -305,20 +343,34 @@ mod tests {
             assert_eq!(metadata.insert(key, &"v".repeat(full)), Ok(()));
         }
         let remaining_bytes = METADATA_BYTES_MAX - 7 * (1 + full);
-        assert_eq!(metadata.insert("h", &"v".repeat(remaining_bytes)), Err(MetadataError::TooLarge));
-        assert_eq!(metadata.insert("h", &"v".repeat(remaining_bytes - 1)), Ok(()));
+        assert_eq!(
+            metadata.insert("h", &"v".repeat(remaining_bytes)),
+            Err(MetadataError::TooLarge)
+        );
+        assert_eq!(
+            metadata.insert("h", &"v".repeat(remaining_bytes - 1)),
+            Ok(())
+        );
         let metadata = metadata.build();
         assert_eq!((metadata.bytes(), metadata.len()), (METADATA_BYTES_MAX, 8));
     }
 
     #[test]
     fn four_thousand_short_keys_use_less_than_32_kib() {
-        let keys: Vec<_> = (0..4096_usize).map(|n| format!("{}{}", tchar(n / 64), tchar(n % 64))).collect();
+        let keys: Vec<_> = (0..4096_usize)
+            .map(|n| format!("{}{}", tchar(n / 64), tchar(n % 64)))
+            .collect();
         let metadata = Metadata::new(keys.iter().map(|key| (key, ""))).unwrap();
-        assert_eq!((metadata.len(), metadata.bytes()), (4096, METADATA_BYTES_MAX));
+        assert_eq!(
+            (metadata.len(), metadata.bytes()),
+            (4096, METADATA_BYTES_MAX)
+        );
         assert!(metadata.memory_bytes() < 32 * 1024);
         let copy = metadata.clone();
-        assert!(Arc::ptr_eq(metadata.0.as_ref().unwrap(), copy.0.as_ref().unwrap()));
+        assert!(Arc::ptr_eq(
+            metadata.0.as_ref().unwrap(),
+            copy.0.as_ref().unwrap()
+        ));
         let mut sorted = keys;
         sorted.sort();
         assert!(copy.iter().eq(sorted.iter().map(|key| (key.as_str(), ""))));
@@ -332,7 +384,10 @@ mod tests {
     #[test]
     fn keys_are_unique_and_case_sensitive() {
         assert!(metadata(&[("k", "1"), ("K", "1")]).is_ok());
-        assert_eq!(metadata(&[("k", "1"), ("l", "1"), ("k", "1")]), Err(MetadataError::DuplicateKey));
+        assert_eq!(
+            metadata(&[("k", "1"), ("l", "1"), ("k", "1")]),
+            Err(MetadataError::DuplicateKey)
+        );
     }
 
     #[test]

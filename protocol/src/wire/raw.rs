@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::payload::should_share_frame;
 use super::{
-    DecodeError, EventName, FrameKind, GroupName, Message, Metadata, Opcode, Payload, PayloadKind, Sender,
-    ServerMessage, SharedBody, Upstream,
+    DecodeError, EventName, FrameKind, GroupName, Message, Metadata, Opcode, Payload, PayloadKind,
+    Sender, ServerMessage, SharedBody, Upstream,
 };
 
 /// The destination of all frames from a raw client that publishes.
@@ -56,7 +56,10 @@ pub fn decode_send_to_group(
 
 /// Decodes a frame that a raw client receives. The frame does not name its origin, so the message is reported
 /// as sent by the server. A JSON payload is reported as text.
-pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerMessage, DecodeError> {
+pub(super) fn decode_downstream(
+    kind: FrameKind,
+    data: &Bytes,
+) -> Result<ServerMessage, DecodeError> {
     let payload = payload(kind, data)?;
     let message = Message {
         sender: Sender::Server,
@@ -65,14 +68,19 @@ pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerM
         revision: None,
         detail: None,
     };
-    Ok(ServerMessage::Message { message, sequence_id: None })
+    Ok(ServerMessage::Message {
+        message,
+        sequence_id: None,
+    })
 }
 
 /// Returns the request's bare payload. Requests other than publishes and events have no raw form, and yield
 /// no bytes.
 pub(super) fn encode_upstream(message: &Upstream) -> Bytes {
     match message {
-        Upstream::SendToGroup { payload, .. } | Upstream::Event { payload, .. } => payload.bytes.clone(),
+        Upstream::SendToGroup { payload, .. } | Upstream::Event { payload, .. } => {
+            payload.bytes.clone()
+        }
         _ => Bytes::new(),
     }
 }
@@ -95,5 +103,12 @@ fn payload(kind: FrameKind, data: &Bytes) -> Result<Payload, DecodeError> {
     };
     // Copy a small frame, because it may be a slice of a larger buffer, which it would keep allocated.
     let is_shared = should_share_frame(data.len(), data.len());
-    Ok(Payload { kind, bytes: if is_shared { data.clone() } else { Bytes::copy_from_slice(data) } })
+    Ok(Payload {
+        kind,
+        bytes: if is_shared {
+            data.clone()
+        } else {
+            Bytes::copy_from_slice(data)
+        },
+    })
 }

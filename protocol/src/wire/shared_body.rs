@@ -47,15 +47,24 @@ const PREFIX_BYTES_MAX: usize = 10 + JSON_SEQUENCE_ID.len() + 20 + 1;
 
 impl SharedBody {
     pub(super) fn json(object: Bytes) -> Self {
-        Self { format: BodyFormat::Json, bytes: object }
+        Self {
+            format: BodyFormat::Json,
+            bytes: object,
+        }
     }
 
     pub(super) fn protobuf(data_message: Bytes) -> Self {
-        Self { format: BodyFormat::Protobuf, bytes: data_message }
+        Self {
+            format: BodyFormat::Protobuf,
+            bytes: data_message,
+        }
     }
 
     pub(super) fn raw(opcode: Opcode, payload: Bytes) -> Self {
-        Self { format: BodyFormat::Raw(opcode), bytes: payload }
+        Self {
+            format: BodyFormat::Raw(opcode),
+            bytes: payload,
+        }
     }
 
     /// Returns the size of the shared body, in bytes.
@@ -72,7 +81,8 @@ impl SharedBody {
     /// `sequence_id` is `None` unless the receiver uses a reliable subprotocol.
     pub fn write_message(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
         let shared = self.shared_slice(sequence_id);
-        let payload_bytes = self.prefix_bytes(sequence_id) + shared.len() + self.suffix_bytes(sequence_id);
+        let payload_bytes =
+            self.prefix_bytes(sequence_id) + shared.len() + self.suffix_bytes(sequence_id);
         if payload_bytes > FRAME_PAYLOAD_BYTES_MAX {
             let pieces = self.pieces(sequence_id);
             out.reserve(pieces.iter().map(Bytes::len).sum());
@@ -98,7 +108,9 @@ impl SharedBody {
         sequence_id: Option<SequenceId>,
         remaining_bytes: usize,
     ) -> UnwrittenBytes {
-        let mut message = UnwrittenBytes { pieces: self.pieces(sequence_id) };
+        let mut message = UnwrittenBytes {
+            pieces: self.pieces(sequence_id),
+        };
         message.advance(message.remaining().saturating_sub(remaining_bytes));
         message
     }
@@ -177,14 +189,21 @@ impl SharedBody {
         self.write_prefix(sequence_id, &mut prefix);
         self.write_suffix(sequence_id, &mut suffix);
         let shared = self.bytes.slice(self.skipped_bytes(sequence_id)..);
-        let mut payload = UnwrittenBytes { pieces: [prefix.freeze(), shared, suffix.freeze()].into() };
+        let mut payload = UnwrittenBytes {
+            pieces: [prefix.freeze(), shared, suffix.freeze()].into(),
+        };
         let mut pieces = VecDeque::new();
         let mut opcode = self.opcode();
         loop {
             let remaining_bytes = payload.remaining();
             let mut header = BytesMut::new();
             let frame_bytes = remaining_bytes.min(FRAME_PAYLOAD_BYTES_MAX);
-            write_fragment_header(opcode, frame_bytes == remaining_bytes, frame_bytes, &mut header);
+            write_fragment_header(
+                opcode,
+                frame_bytes == remaining_bytes,
+                frame_bytes,
+                &mut header,
+            );
             pieces.push_back(header.freeze());
             payload.move_to(frame_bytes, &mut pieces);
             if frame_bytes == remaining_bytes {
@@ -221,7 +240,9 @@ impl UnwrittenBytes {
 
 impl From<Bytes> for UnwrittenBytes {
     fn from(bytes: Bytes) -> Self {
-        Self { pieces: VecDeque::from([bytes]) }
+        Self {
+            pieces: VecDeque::from([bytes]),
+        }
     }
 }
 
@@ -231,12 +252,19 @@ impl Buf for UnwrittenBytes {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.pieces.iter().find(|piece| !piece.is_empty()).map_or(&[], |piece| piece)
+        self.pieces
+            .iter()
+            .find(|piece| !piece.is_empty())
+            .map_or(&[], |piece| piece)
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let pieces = self.pieces.iter().filter(|piece| !piece.is_empty());
-        slices.iter_mut().zip(pieces).map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
+        slices
+            .iter_mut()
+            .zip(pieces)
+            .map(|(slice, piece)| *slice = IoSlice::new(piece))
+            .count()
     }
 
     fn advance(&mut self, bytes: usize) {
@@ -260,7 +288,12 @@ fn decimal_digits(number: u64) -> usize {
 
 impl std::fmt::Debug for SharedBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SharedBody({:?}, {} bytes)", self.format, self.bytes.len())
+        write!(
+            f,
+            "SharedBody({:?}, {} bytes)",
+            self.format,
+            self.bytes.len()
+        )
     }
 }
 
@@ -275,10 +308,17 @@ mod tests {
         let frame = &out[6..];
         let (header_bytes, payload_bytes) = match frame[1] {
             126 => (4, usize::from(u16::from_be_bytes([frame[2], frame[3]]))),
-            127 => (10, u64::from_be_bytes(frame[2..10].try_into().unwrap()) as usize),
+            127 => (
+                10,
+                u64::from_be_bytes(frame[2..10].try_into().unwrap()) as usize,
+            ),
             short => (2, usize::from(short)),
         };
-        assert_eq!(frame.len(), header_bytes + payload_bytes, "the header tells the length");
+        assert_eq!(
+            frame.len(),
+            header_bytes + payload_bytes,
+            "the header tells the length"
+        );
         frame.to_vec()
     }
 
@@ -296,8 +336,14 @@ mod tests {
         let mut frames = Vec::new();
         while let [first, length, after_header @ ..] = written {
             let (length_bytes, payload_bytes) = match length {
-                126 => (2, usize::from(u16::from_be_bytes(after_header[..2].try_into().unwrap()))),
-                127 => (8, u64::from_be_bytes(after_header[..8].try_into().unwrap()) as usize),
+                126 => (
+                    2,
+                    usize::from(u16::from_be_bytes(after_header[..2].try_into().unwrap())),
+                ),
+                127 => (
+                    8,
+                    u64::from_be_bytes(after_header[..8].try_into().unwrap()) as usize,
+                ),
                 short => (0, usize::from(*short)),
             };
             let (payload, next) = after_header[length_bytes..].split_at(payload_bytes);
@@ -315,7 +361,11 @@ mod tests {
                 for remaining_bytes in 0..=message.len() {
                     let mut message_remainder = body.message_remainder(id, remaining_bytes);
                     let end = message_remainder.copy_to_bytes(remaining_bytes);
-                    assert_eq!(end, message[message.len() - remaining_bytes..], "{body:?} {id:?}");
+                    assert_eq!(
+                        end,
+                        message[message.len() - remaining_bytes..],
+                        "{body:?} {id:?}"
+                    );
                     assert!(!message_remainder.has_remaining());
                 }
             }
@@ -332,12 +382,26 @@ mod tests {
                     let frames = frames(&out);
                     let ((_, first, _), others) = frames.split_first().unwrap();
                     assert_eq!(*first, body.opcode() as u8);
-                    assert!(others.iter().all(|(_, opcode, _)| *opcode == Opcode::Continuation as u8));
+                    assert!(
+                        others
+                            .iter()
+                            .all(|(_, opcode, _)| *opcode == Opcode::Continuation as u8)
+                    );
                     let finals: Vec<_> = frames.iter().map(|(is_final, ..)| *is_final).collect();
-                    assert_eq!(finals.iter().rposition(|is_final| !is_final), finals.len().checked_sub(2));
+                    assert_eq!(
+                        finals.iter().rposition(|is_final| !is_final),
+                        finals.len().checked_sub(2)
+                    );
                     assert!(finals[finals.len() - 1]);
-                    assert!(frames.iter().all(|(.., payload)| payload.len() <= FRAME_PAYLOAD_BYTES_MAX));
-                    let total_bytes = frames.iter().map(|(.., payload)| payload.len()).sum::<usize>();
+                    assert!(
+                        frames
+                            .iter()
+                            .all(|(.., payload)| payload.len() <= FRAME_PAYLOAD_BYTES_MAX)
+                    );
+                    let total_bytes = frames
+                        .iter()
+                        .map(|(.., payload)| payload.len())
+                        .sum::<usize>();
                     assert_eq!(
                         frames.len(),
                         total_bytes.div_ceil(FRAME_PAYLOAD_BYTES_MAX),
@@ -376,15 +440,24 @@ mod tests {
     fn json_takes_the_sequence_id_as_first_property() {
         let body = SharedBody::json(Bytes::from_static(b"{\"a\":1}"));
         assert_eq!(write_frame(&body, None), b"\x81\x07{\"a\":1}");
-        assert_eq!(write_frame(&body, Some(12)), b"\x81\x17{\"sequenceId\":12,\"a\":1}");
+        assert_eq!(
+            write_frame(&body, Some(12)),
+            b"\x81\x17{\"sequenceId\":12,\"a\":1}"
+        );
     }
 
     #[test]
     fn protobuf_takes_the_sequence_id_as_last_field() {
         let body = SharedBody::protobuf(Bytes::from_static(b"\x0a\x01x"));
         assert_eq!(write_frame(&body, None), b"\x82\x05\x12\x03\x0a\x01x");
-        assert_eq!(write_frame(&body, Some(300)), b"\x82\x08\x12\x06\x0a\x01x\x20\xac\x02");
-        assert_eq!(write_frame(&body, Some(0)), b"\x82\x07\x12\x05\x0a\x01x\x20\x00");
+        assert_eq!(
+            write_frame(&body, Some(300)),
+            b"\x82\x08\x12\x06\x0a\x01x\x20\xac\x02"
+        );
+        assert_eq!(
+            write_frame(&body, Some(0)),
+            b"\x82\x07\x12\x05\x0a\x01x\x20\x00"
+        );
     }
 
     #[test]
@@ -401,8 +474,12 @@ mod tests {
     fn the_header_length_is_correct_at_each_encoding_boundary() {
         let decimal_steps = (0..20).flat_map(|n| [10u64.pow(n) - 1, 10u64.pow(n)]);
         let varint_steps = (1..10).flat_map(|n| [(1u64 << (7 * n)) - 1, 1u64 << (7 * n)]);
-        let ids: Vec<_> =
-            decimal_steps.chain(varint_steps).chain([u64::MAX]).map(Some).chain([None]).collect();
+        let ids: Vec<_> = decimal_steps
+            .chain(varint_steps)
+            .chain([u64::MAX])
+            .map(Some)
+            .chain([None])
+            .collect();
         for bytes in (2..140).chain(16_370..16_390).chain(65_480..65_500) {
             let bytes = Bytes::from(vec![b' '; bytes]);
             for &id in &ids {

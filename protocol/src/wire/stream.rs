@@ -52,7 +52,13 @@ impl StreamOptions {
     /// Returns the default options for a stream to `group`.
     pub fn new(group: GroupName) -> Self {
         let (metadata, idle_timeout_ms) = (Metadata::default(), STREAM_IDLE_MS_DEFAULT);
-        Self { group, no_echo: false, ttl_seconds: 0, metadata, idle_timeout_ms }
+        Self {
+            group,
+            no_echo: false,
+            ttl_seconds: 0,
+            metadata,
+            idle_timeout_ms,
+        }
     }
 }
 
@@ -91,12 +97,19 @@ pub struct StreamError {
 impl StreamError {
     /// Creates an error without a `user_error_code`.
     pub fn new(name: ErrorName, message: impl Into<String>) -> Self {
-        Self { name, message: message.into(), user_error_code: None }
+        Self {
+            name,
+            message: message.into(),
+            user_error_code: None,
+        }
     }
 
     /// Returns the error as the publisher receives it: with its name and message, but no `user_error_code`.
     pub fn to_ack_error(&self) -> AckError {
-        AckError { name: self.name, message: self.message.clone() }
+        AckError {
+            name: self.name,
+            message: self.message.clone(),
+        }
     }
 
     /// Returns the length of the message and the code, in bytes.

@@ -55,9 +55,18 @@ impl Subprotocol {
 
     /// Finds a subprotocol by name, ignoring case.
     pub fn from_name(name: &str) -> Option<Self> {
-        [Self::Json, Self::JsonReliable, Self::Protobuf, Self::ProtobufReliable]
-            .into_iter()
-            .find(|candidate| candidate.name().is_some_and(|spelling| spelling.eq_ignore_ascii_case(name)))
+        [
+            Self::Json,
+            Self::JsonReliable,
+            Self::Protobuf,
+            Self::ProtobufReliable,
+        ]
+        .into_iter()
+        .find(|candidate| {
+            candidate
+                .name()
+                .is_some_and(|spelling| spelling.eq_ignore_ascii_case(name))
+        })
     }
 }
 
@@ -68,10 +77,17 @@ impl Subprotocol {
 /// Also returns the client's spelling of the name, which the response must echo because browsers compare it
 /// case-sensitively. Returns `None` if no name is known; the client is then raw.
 pub fn negotiate(offer: &str, is_resume: bool) -> Option<(Subprotocol, &str)> {
-    let supported_offers =
-        || offer.split(',').map(str::trim).filter_map(|name| Some((Subprotocol::from_name(name)?, name)));
+    let supported_offers = || {
+        offer
+            .split(',')
+            .map(str::trim)
+            .filter_map(|name| Some((Subprotocol::from_name(name)?, name)))
+    };
     let first_reliable = || supported_offers().find(|(subprotocol, _)| subprotocol.is_reliable());
-    is_resume.then(first_reliable).flatten().or_else(|| supported_offers().next())
+    is_resume
+        .then(first_reliable)
+        .flatten()
+        .or_else(|| supported_offers().next())
 }
 
 #[cfg(test)]
@@ -85,14 +101,27 @@ mod tests {
             Some((Subprotocol::Json, "json.webpubsub.azure.v1"))
         );
         assert_eq!(
-            negotiate(" graphql-ws ,\tJSON.Reliable.webpubsub.azure.v1 , json.webpubsub.azure.v1", false),
-            Some((Subprotocol::JsonReliable, "JSON.Reliable.webpubsub.azure.v1"))
+            negotiate(
+                " graphql-ws ,\tJSON.Reliable.webpubsub.azure.v1 , json.webpubsub.azure.v1",
+                false
+            ),
+            Some((
+                Subprotocol::JsonReliable,
+                "JSON.Reliable.webpubsub.azure.v1"
+            ))
         );
     }
 
     #[test]
     fn unknown_names_alone_leave_the_client_raw() {
-        for offer in ["", ",", "graphql-ws", "json.webpubsub.azure.v2", "json.webpubsub.azure.v1x", "null"] {
+        for offer in [
+            "",
+            ",",
+            "graphql-ws",
+            "json.webpubsub.azure.v2",
+            "json.webpubsub.azure.v1x",
+            "null",
+        ] {
             assert_eq!(negotiate(offer, false), None, "{offer}");
             assert_eq!(negotiate(offer, true), None, "{offer}");
         }
@@ -100,12 +129,20 @@ mod tests {
 
     #[test]
     fn a_recovery_prefers_the_first_reliable_subprotocol() {
-        let offer =
-            "json.webpubsub.azure.v1, protobuf.reliable.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1";
-        assert_eq!(negotiate(offer, false).map(|(chosen, _)| chosen), Some(Subprotocol::Json));
-        assert_eq!(negotiate(offer, true).map(|(chosen, _)| chosen), Some(Subprotocol::ProtobufReliable));
+        let offer = "json.webpubsub.azure.v1, protobuf.reliable.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1";
+        assert_eq!(
+            negotiate(offer, false).map(|(chosen, _)| chosen),
+            Some(Subprotocol::Json)
+        );
+        assert_eq!(
+            negotiate(offer, true).map(|(chosen, _)| chosen),
+            Some(Subprotocol::ProtobufReliable)
+        );
         let unreliable_offer = "x, json.webpubsub.azure.v1";
-        assert_eq!(negotiate(unreliable_offer, true), Some((Subprotocol::Json, "json.webpubsub.azure.v1")));
+        assert_eq!(
+            negotiate(unreliable_offer, true),
+            Some((Subprotocol::Json, "json.webpubsub.azure.v1"))
+        );
     }
 
     #[test]
@@ -119,7 +156,10 @@ mod tests {
             let name = subprotocol.name().unwrap();
             assert_eq!(Subprotocol::from_name(name), Some(subprotocol));
             assert_eq!(name.contains("reliable"), is_reliable);
-            assert_eq!((subprotocol.encoding(), subprotocol.is_reliable()), (encoding, is_reliable));
+            assert_eq!(
+                (subprotocol.encoding(), subprotocol.is_reliable()),
+                (encoding, is_reliable)
+            );
         }
         assert_eq!(Subprotocol::Raw.name(), None);
         assert!(!Subprotocol::Raw.is_reliable());

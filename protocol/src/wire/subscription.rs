@@ -67,6 +67,8 @@ impl Outcome {
 
     /// Parses a name from JSON, ignoring case. Returns `None` for an unknown name.
     pub fn from_wire(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|outcome| outcome.as_str().eq_ignore_ascii_case(name))
+        Self::ALL
+            .into_iter()
+            .find(|outcome| outcome.as_str().eq_ignore_ascii_case(name))
     }
 }

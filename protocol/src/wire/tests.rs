@@ -10,14 +10,21 @@ use super::*;
 const ENCODINGS: [Encoding; 2] = [Encoding::Json, Encoding::Protobuf];
 
 fn decode(encoding: Encoding, frame: impl Into<Bytes>) -> Result<Upstream, DecodeError> {
-    let kind = if encoding == Encoding::Json { FrameKind::Text } else { FrameKind::Binary };
+    let kind = if encoding == Encoding::Json {
+        FrameKind::Text
+    } else {
+        FrameKind::Binary
+    };
     decode_upstream(encoding, kind, &frame.into())
 }
 
 fn item(kind: PayloadKind, bytes: impl Into<Bytes>) -> TransactionMessage {
     TransactionMessage {
         group: GroupName::new("g").unwrap(),
-        payload: Payload { kind, bytes: bytes.into() },
+        payload: Payload {
+            kind,
+            bytes: bytes.into(),
+        },
         metadata: Metadata::default(),
         no_echo: false,
         ttl_seconds: 0,
@@ -25,28 +32,49 @@ fn item(kind: PayloadKind, bytes: impl Into<Bytes>) -> TransactionMessage {
 }
 
 fn transaction(messages: Vec<TransactionMessage>) -> Upstream {
-    Upstream::Transaction { messages, sequence_id: None, settlements: Vec::new(), ack_id: None }
+    Upstream::Transaction {
+        messages,
+        sequence_id: None,
+        settlements: Vec::new(),
+        ack_id: None,
+    }
 }
 
 fn settle(outcome: Outcome, delay_seconds: Option<u32>) -> Settle {
-    Settle { subscription: "s".into(), delivery: "d".into(), outcome, delay_seconds }
+    Settle {
+        subscription: "s".into(),
+        delivery: "d".into(),
+        outcome,
+        delay_seconds,
+    }
 }
 
 fn encode_response(encoding: Encoding, kind: PayloadKind, bytes: impl Into<Bytes>) -> BytesMut {
     let response = InvokeResponse {
         invocation_id: "1".into(),
-        payload: Some(Payload { kind, bytes: bytes.into() }),
+        payload: Some(Payload {
+            kind,
+            bytes: bytes.into(),
+        }),
         metadata: Metadata::default(),
         is_duplicate: true,
     };
     let mut out = BytesMut::new();
-    encode_downstream(encoding, &Downstream::InvokeResponse(Box::new(response)), &mut out);
+    encode_downstream(
+        encoding,
+        &Downstream::InvokeResponse(Box::new(response)),
+        &mut out,
+    );
     out
 }
 
 #[test]
 fn a_transaction_decodes_all_its_parts() {
-    let message = TransactionMessage { no_echo: true, ttl_seconds: 5, ..item(PayloadKind::Text, "x") };
+    let message = TransactionMessage {
+        no_echo: true,
+        ttl_seconds: 5,
+        ..item(PayloadKind::Text, "x")
+    };
     let expected = Ok(Upstream::Transaction {
         messages: vec![message],
         sequence_id: Some(120),
@@ -57,7 +85,8 @@ fn a_transaction_decodes_all_its_parts() {
         "messages":[{"group":"g","dataType":"text","data":"x","noEcho":true,"ttlSeconds":5}],
         "settle":[{"subscription":"s","delivery":"d","outcome":"complete"}]}"#;
     assert_eq!(decode(Encoding::Json, json), expected);
-    let protobuf = b"\xca\x3e\x1c\x08\x09\x12\x0c\x0a\x01g\x12\x03\x0a\x01x\x20\x01\x28\x05\x18\x78\
+    let protobuf =
+        b"\xca\x3e\x1c\x08\x09\x12\x0c\x0a\x01g\x12\x03\x0a\x01x\x20\x01\x28\x05\x18\x78\
         \x22\x08\x0a\x01s\x12\x01d\x18\x01";
     assert_eq!(decode(Encoding::Protobuf, &protobuf[..]), expected);
 }
@@ -69,19 +98,35 @@ fn invalid_items_and_settlements_are_refused() {
         (r#""messages":[1]"#, "messages"),
         (r#""messages":[{"data":1},{"group":"g","data":1}]"#, "group"),
         (r#""messages":[{"group":"g","data":null}]"#, "data"),
-        (r#""messages":[{"group":"g","data":1,"ttlSeconds":301}]"#, "ttlSeconds"),
-        (r#""settle":[{"subscription":"s","outcome":"renew"}]"#, "delivery"),
-        (r#""settle":[{"subscription":"s","delivery":"d","outcome":"none"}]"#, "outcome"),
+        (
+            r#""messages":[{"group":"g","data":1,"ttlSeconds":301}]"#,
+            "ttlSeconds",
+        ),
+        (
+            r#""settle":[{"subscription":"s","outcome":"renew"}]"#,
+            "delivery",
+        ),
+        (
+            r#""settle":[{"subscription":"s","delivery":"d","outcome":"none"}]"#,
+            "outcome",
+        ),
     ] {
         let frame = format!(r#"{{"type":"transaction",{part}}}"#);
-        assert_eq!(decode(Encoding::Json, frame), Err(DecodeError::Property(property)), "{part}");
+        assert_eq!(
+            decode(Encoding::Json, frame),
+            Err(DecodeError::Property(property)),
+            "{part}"
+        );
     }
     for (frame, property) in [
         (&b"\xca\x3e\x05\x12\x03\x0a\x01g"[..], "data"),
         (b"\xca\x3e\x08\x22\x06\x0a\x01s\x12\x01d", "outcome"),
         (b"\xca\x3e\x0a\x22\x08\x0a\x01s\x12\x01d\x18\x05", "outcome"),
     ] {
-        assert_eq!(decode(Encoding::Protobuf, frame), Err(DecodeError::Property(property)));
+        assert_eq!(
+            decode(Encoding::Protobuf, frame),
+            Err(DecodeError::Property(property))
+        );
     }
 }
 
@@ -90,7 +135,10 @@ fn a_transaction_keeps_at_most_one_message_above_the_limit() {
     let with_items = |count| transaction(vec![item(PayloadKind::Json, "1"); count]);
     for encoding in ENCODINGS {
         for (sent, kept) in [(0, 0), (100, 100), (5000, TRANSACTION_MESSAGES_MAX + 1)] {
-            assert_eq!(decode(encoding, encode_upstream(encoding, &with_items(sent))), Ok(with_items(kept)));
+            assert_eq!(
+                decode(encoding, encode_upstream(encoding, &with_items(sent))),
+                Ok(with_items(kept))
+            );
         }
     }
 }
@@ -105,26 +153,47 @@ fn a_transaction_keeps_at_most_one_settlement_above_the_limit() {
     };
     for encoding in ENCODINGS {
         for (sent, kept) in [(100, 100), (5000, TRANSACTION_SETTLEMENTS_MAX + 1)] {
-            assert_eq!(decode(encoding, encode_upstream(encoding, &settling(sent))), Ok(settling(kept)));
+            assert_eq!(
+                decode(encoding, encode_upstream(encoding, &settling(sent))),
+                Ok(settling(kept))
+            );
         }
     }
 }
 
 #[test]
 fn the_requests_of_a_worker_have_the_documented_form() {
-    let subscribe = |credit| Upstream::Subscribe { subscription: "s".into(), credit, ack_id: Some(1) };
+    let subscribe = |credit| Upstream::Subscribe {
+        subscription: "s".into(),
+        credit,
+        ack_id: Some(1),
+    };
     for (json, protobuf, expected) in [
-        (r#""subscribe""#, &b"\xd2\x3e\x05\x0a\x01s\x10\x01"[..], subscribe(1)),
-        (r#""subscribe","credit":8"#, b"\xd2\x3e\x07\x0a\x01s\x10\x01\x18\x08", subscribe(8)),
+        (
+            r#""subscribe""#,
+            &b"\xd2\x3e\x05\x0a\x01s\x10\x01"[..],
+            subscribe(1),
+        ),
+        (
+            r#""subscribe","credit":8"#,
+            b"\xd2\x3e\x07\x0a\x01s\x10\x01\x18\x08",
+            subscribe(8),
+        ),
         (
             r#""unsubscribe""#,
             b"\xda\x3e\x05\x0a\x01s\x10\x01",
-            Upstream::Unsubscribe { subscription: "s".into(), ack_id: Some(1) },
+            Upstream::Unsubscribe {
+                subscription: "s".into(),
+                ack_id: Some(1),
+            },
         ),
         (
             r#""settle","delivery":"d","outcome":"abandon","delaySeconds":60"#,
             b"\xe2\x3e\x0c\x0a\x01s\x12\x01d\x18\x02\x20\x3c\x28\x01",
-            Upstream::Settle { settle: settle(Outcome::Abandon, Some(60)), ack_id: Some(1) },
+            Upstream::Settle {
+                settle: settle(Outcome::Abandon, Some(60)),
+                ack_id: Some(1),
+            },
         ),
     ] {
         let json = format!(r#"{{"type":{json},"subscription":"s","ackId":1}}"#);
@@ -135,10 +204,27 @@ fn the_requests_of_a_worker_have_the_documented_form() {
 
 #[test]
 fn a_delivery_has_the_documented_form() {
-    let delivery = Delivery { id: "d".into(), subscription: "s".into(), attempt: 2, wait_seconds: 30 };
-    let TransactionMessage { group, payload, metadata, .. } = item(PayloadKind::Text, "x");
-    let message = Message::new(Sender::Group { group, user_id: None }, payload, metadata)
-        .with_detail(MessageDetail::Delivery(delivery));
+    let delivery = Delivery {
+        id: "d".into(),
+        subscription: "s".into(),
+        attempt: 2,
+        wait_seconds: 30,
+    };
+    let TransactionMessage {
+        group,
+        payload,
+        metadata,
+        ..
+    } = item(PayloadKind::Text, "x");
+    let message = Message::new(
+        Sender::Group {
+            group,
+            user_id: None,
+        },
+        payload,
+        metadata,
+    )
+    .with_detail(MessageDetail::Delivery(delivery));
     let encode = |encoding| {
         let mut out = BytesMut::new();
         encode_message(encoding, &message).write_message(None, &mut out);
@@ -146,15 +232,25 @@ fn a_delivery_has_the_documented_form() {
     };
     let json = br#","delivery":{"id":"d","subscription":"s","attempt":2,"waitSeconds":30}}"#;
     assert!(encode(Encoding::Json).ends_with(json));
-    assert!(encode(Encoding::Protobuf).ends_with(b"\xd2\x3e\x0a\x0a\x01d\x12\x01s\x18\x02\x20\x1e"));
+    assert!(
+        encode(Encoding::Protobuf).ends_with(b"\xd2\x3e\x0a\x0a\x01d\x12\x01s\x18\x02\x20\x1e")
+    );
 }
 
 #[test]
 fn an_item_may_be_as_deep_as_any_payload() {
-    let nested = |depth| transaction(vec![item(PayloadKind::Json, "[".repeat(depth) + &"]".repeat(depth))]);
+    let nested = |depth| {
+        transaction(vec![item(
+            PayloadKind::Json,
+            "[".repeat(depth) + &"]".repeat(depth),
+        )])
+    };
     for encoding in ENCODINGS {
         let deepest = nested(JSON_DEPTH_MAX - 1);
-        assert_eq!(decode(encoding, encode_upstream(encoding, &deepest)), Ok(deepest));
+        assert_eq!(
+            decode(encoding, encode_upstream(encoding, &deepest)),
+            Ok(deepest)
+        );
         assert!(decode(encoding, encode_upstream(encoding, &nested(JSON_DEPTH_MAX))).is_err());
     }
 }
@@ -164,8 +260,14 @@ fn items_that_are_a_small_part_of_the_frame_do_not_keep_it_alive() {
     let items = [10, 5000, 5000, 5000].map(|bytes| item(PayloadKind::Text, "x".repeat(bytes)));
     for encoding in ENCODINGS {
         let frame = encode_upstream(encoding, &transaction(items.to_vec()));
-        let Ok(Upstream::Transaction { messages, .. }) = decode(encoding, frame.clone()) else { panic!() };
-        assert!(messages.iter().all(|item| !frame.as_ptr_range().contains(&item.payload.bytes.as_ptr())));
+        let Ok(Upstream::Transaction { messages, .. }) = decode(encoding, frame.clone()) else {
+            panic!()
+        };
+        assert!(
+            messages
+                .iter()
+                .all(|item| !frame.as_ptr_range().contains(&item.payload.bytes.as_ptr()))
+        );
     }
 }
 
@@ -199,7 +301,11 @@ fn a_null_response_has_no_data() {
 #[test]
 fn a_large_response_is_fragmented() {
     for (encoding, opcode) in [(Encoding::Json, 1), (Encoding::Protobuf, 2)] {
-        let sent = encode_response(encoding, PayloadKind::Text, "x".repeat(FRAME_PAYLOAD_BYTES_MAX));
+        let sent = encode_response(
+            encoding,
+            PayloadKind::Text,
+            "x".repeat(FRAME_PAYLOAD_BYTES_MAX),
+        );
         assert_eq!(sent[..10], [opcode, 127, 0, 0, 0, 0, 0, 1, 0, 0]);
         assert_eq!(sent[10 + FRAME_PAYLOAD_BYTES_MAX], 0x80);
     }
@@ -209,12 +315,28 @@ fn a_large_response_is_fragmented() {
 fn a_client_accepts_a_dead_letter_whose_metadata_exceeds_the_limits_of_a_publish() {
     let TransactionMessage { group, payload, .. } = item(PayloadKind::Text, "x");
     let metadata = Metadata::delivered([("source-group", "v".repeat(9_216))]).unwrap();
-    let message = Message::new(Sender::Group { group, user_id: None }, payload, metadata);
-    for (encoding, kind) in [(Encoding::Json, FrameKind::Text), (Encoding::Protobuf, FrameKind::Binary)] {
+    let message = Message::new(
+        Sender::Group {
+            group,
+            user_id: None,
+        },
+        payload,
+        metadata,
+    );
+    for (encoding, kind) in [
+        (Encoding::Json, FrameKind::Text),
+        (Encoding::Protobuf, FrameKind::Binary),
+    ] {
         let mut frame = BytesMut::new();
         encode_message(encoding, &message).write_message(None, &mut frame);
-        let expected = ServerMessage::Message { message: message.clone(), sequence_id: None };
+        let expected = ServerMessage::Message {
+            message: message.clone(),
+            sequence_id: None,
+        };
         // The header of a frame of this size has 4 bytes.
-        assert_eq!(decode_downstream(encoding, kind, &frame.freeze().slice(4..)), Ok(expected));
+        assert_eq!(
+            decode_downstream(encoding, kind, &frame.freeze().slice(4..)),
+            Ok(expected)
+        );
     }
 }

@@ -53,7 +53,11 @@ pub(super) async fn authorize(
 impl Access {
     pub(super) fn new(config: ActiveConfig) -> Self {
         let wrong_key_throttle = LogThrottle::new("the admin API was called with a wrong key", "");
-        Self { config, permits: Semaphore::new(REQUESTS_MAX), wrong_key_throttle }
+        Self {
+            config,
+            permits: Semaphore::new(REQUESTS_MAX),
+            wrong_key_throttle,
+        }
     }
 
     /// Checks that the admin API is enabled, that the request is not cross-origin, and that it has the admin
@@ -61,14 +65,28 @@ impl Access {
     /// local.
     fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), AdminError> {
         let config = self.config.get();
-        let key = config.admin_key.as_ref().ok_or(AdminError::Disabled)?.expose();
-        if headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
+        let key = config
+            .admin_key
+            .as_ref()
+            .ok_or(AdminError::Disabled)?
+            .expose();
+        if headers
+            .get("sec-fetch-site")
+            .is_some_and(|site| site != "same-origin" && site != "none")
+        {
             return Err(AdminError::CrossOrigin);
         }
         if key == DEVELOPMENT_ADMIN_KEY {
-            let host = headers.get(HOST).and_then(|host| url_from_authority("http", host.to_str().ok()?));
-            let is_local = peer.ip().to_canonical().is_loopback() && host.as_ref().is_some_and(is_loopback);
-            return if is_local { Ok(()) } else { Err(AdminError::NotLoopback) };
+            let host = headers
+                .get(HOST)
+                .and_then(|host| url_from_authority("http", host.to_str().ok()?));
+            let is_local =
+                peer.ip().to_canonical().is_loopback() && host.as_ref().is_some_and(is_loopback);
+            return if is_local {
+                Ok(())
+            } else {
+                Err(AdminError::NotLoopback)
+            };
         }
         if digest(bearer_token(headers).ok_or(AdminError::Unauthorized)?) == digest(key) {
             return Ok(());

@@ -28,11 +28,18 @@ pub(super) async fn show(
 ) -> Result<Json<ConnectionDetails>, AdminError> {
     let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
     let name = parse_hub_name(&hub)?;
-    let details = find_hub(&engine, &name).await?.session_details(ConnectionId::new(&id)).await;
-    let (session, groups) =
-        details.map_err(|_| AdminError::Unavailable)?.ok_or(AdminError::NoSuchConnection)?;
+    let details = find_hub(&engine, &name)
+        .await?
+        .session_details(ConnectionId::new(&id))
+        .await;
+    let (session, groups) = details
+        .map_err(|_| AdminError::Unavailable)?
+        .ok_or(AdminError::NoSuchConnection)?;
     let group_names = groups.iter().map(ToString::to_string).collect();
-    Ok(Json(ConnectionDetails { connection: connection_row(&name, &session), group_names }))
+    Ok(Json(ConnectionDetails {
+        connection: connection_row(&name, &session),
+        group_names,
+    }))
 }
 
 /// Handles `DELETE /admin/api/hubs/{hub}/connections/{id}`.
@@ -60,27 +67,44 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
         return Err(AdminError::Unavailable);
     }
     let audience = Audience::Connection(id);
-    if !hub.has_sessions(audience.clone()).await.map_err(|_| AdminError::Unavailable)? {
+    if !hub
+        .has_sessions(audience.clone())
+        .await
+        .map_err(|_| AdminError::Unavailable)?
+    {
         return Err(AdminError::NoSuchConnection);
     }
-    let close = Action::Close { selection: Selection::unfiltered(audience), reason: CLOSE_REASON.to_owned() };
-    hub.execute(close, None).await.map(drop).map_err(|_| AdminError::Unavailable)
+    let close = Action::Close {
+        selection: Selection::unfiltered(audience),
+        reason: CLOSE_REASON.to_owned(),
+    };
+    hub.execute(close, None)
+        .await
+        .map(drop)
+        .map_err(|_| AdminError::Unavailable)
 }
 
 /// Returns the hub. Fails with `NoSuchConnection` if the hub does not exist, or is *closed*: stored but not
 /// running, which means that it has no sessions.
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
-    let hub = engine.hub_with_sessions(name).await.map_err(|_| AdminError::Unavailable)?;
+    let hub = engine
+        .hub_with_sessions(name)
+        .await
+        .map_err(|_| AdminError::Unavailable)?;
     hub.ok_or(AdminError::NoSuchConnection)
 }
 
 pub(super) fn parse_hub_name(name: &str) -> Result<HubName, AdminError> {
-    HubName::new(name).map_err(|error| AdminError::BadRequest(format!("Invalid hub name: {error}.")))
+    HubName::new(name)
+        .map_err(|error| AdminError::BadRequest(format!("Invalid hub name: {error}.")))
 }
 
 /// Returns the session's user id, truncated if it is long.
 pub(super) fn display_user(session: &SessionSummary) -> Option<String> {
-    session.user_id.as_ref().map(|user| truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX))
+    session
+        .user_id
+        .as_ref()
+        .map(|user| truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX))
 }
 
 /// Converts a session's summary into its form in a response.

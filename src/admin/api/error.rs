@@ -18,7 +18,9 @@ pub(super) enum AdminError {
     Unauthorized,
     #[error("The admin API does not allow cross-origin requests.")]
     CrossOrigin,
-    #[error("In development mode the admin API is available only at localhost or a loopback address.")]
+    #[error(
+        "In development mode the admin API is available only at localhost or a loopback address."
+    )]
     NotLoopback,
     #[error("{0}")]
     BadRequest(String),
@@ -54,10 +56,18 @@ impl AdminError {
 impl IntoResponse for AdminError {
     fn into_response(self) -> Response {
         let (status, code) = self.status_and_code();
-        let mut response =
-            (status, Json(ErrorBody { code: code.to_owned(), message: self.to_string() })).into_response();
+        let mut response = (
+            status,
+            Json(ErrorBody {
+                code: code.to_owned(),
+                message: self.to_string(),
+            }),
+        )
+            .into_response();
         if status == StatusCode::UNAUTHORIZED {
-            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            response
+                .headers_mut()
+                .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response
     }

@@ -45,24 +45,40 @@ pub(super) struct Lists {
 
 /// Handles `GET /admin/api/connections`. Rows are sorted by user, or, with `order=outbox`, with the fullest
 /// outbox first.
-pub(super) async fn connections(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Connection>> {
+pub(super) async fn connections(
+    State(lists): State<Arc<Lists>>,
+    query: ListQuery,
+) -> Json<List<Connection>> {
     let (mut throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
         for (name, hub) in lists.hubs(&query) {
             let visit = |session: SessionSummary| {
                 let user = display_user(&session);
                 if query.matches_session(&session.connection_id, user.as_deref()) {
-                    let fill_level = Reverse(query.is_sorted_by_outbox.then_some(session.outbox_millionths));
-                    let sort_key = (fill_level, user.is_none(), user, session.connection_id.clone());
+                    let fill_level = Reverse(
+                        query
+                            .is_sorted_by_outbox
+                            .then_some(session.outbox_millionths),
+                    );
+                    let sort_key = (
+                        fill_level,
+                        user.is_none(),
+                        user,
+                        session.connection_id.clone(),
+                    );
                     top_rows.offer(sort_key, &name, session);
                 }
             };
-            hub.list_sessions(&mut throttle, query.group.as_ref(), visit).await.ok()?;
+            hub.list_sessions(&mut throttle, query.group.as_ref(), visit)
+                .await
+                .ok()?;
         }
         Some(())
     })
     .await;
-    Json(top_rows.into_list(is_complete, |hub, session| connection::connection_row(hub, &session)))
+    Json(top_rows.into_list(is_complete, |hub, session| {
+        connection::connection_row(hub, &session)
+    }))
 }
 
 /// Handles `GET /admin/api/groups`. The largest group comes first.
@@ -80,11 +96,13 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
         Some(())
     })
     .await;
-    Json(top_rows.into_list(is_complete, |hub, (name, members)| Group {
-        hub: hub.to_string(),
-        name: name.to_string(),
-        members,
-    }))
+    Json(
+        top_rows.into_list(is_complete, |hub, (name, members)| Group {
+            hub: hub.to_string(),
+            name: name.to_string(),
+            members,
+        }),
+    )
 }
 
 /// Handles `GET /admin/api/subscriptions`. Rows are sorted by their backlog's size in whole percent of its
@@ -114,22 +132,40 @@ pub(super) async fn subscriptions(
 ///
 /// Rows are sorted by *imbalance*, the number of messages that the audit can't account for, and then by the
 /// number of messages delivered. The largest comes first.
-pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<HubAudit>> {
+pub(super) async fn audits(
+    State(lists): State<Arc<Lists>>,
+    query: ListQuery,
+) -> Json<List<HubAudit>> {
     let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
-        let names = lists.engine.hub_counts().into_iter().map(|counts| counts.hub);
-        for name in names.filter(|name| query.matches_hub(name) && query.matches_search(name.as_str())) {
-            let Ok(Some(hub)) = lists.engine.try_get_hub(&name) else { continue };
+        let names = lists
+            .engine
+            .hub_counts()
+            .into_iter()
+            .map(|counts| counts.hub);
+        for name in
+            names.filter(|name| query.matches_hub(name) && query.matches_search(name.as_str()))
+        {
+            let Ok(Some(hub)) = lists.engine.try_get_hub(&name) else {
+                continue;
+            };
             let audit = match hub.audit_local_fold().await {
                 Err(CommandError::BelowLevel) => continue,
                 audit => audit.ok()?,
             };
-            top_rows.offer(Reverse((audit.imbalance(), audit.sessions.delivered)), &name, audit);
+            top_rows.offer(
+                Reverse((audit.imbalance(), audit.sessions.delivered)),
+                &name,
+                audit,
+            );
         }
         Some(())
     })
     .await;
-    Json(top_rows.into_list(is_complete, |hub, audit| HubAudit { hub: hub.to_string(), audit }))
+    Json(top_rows.into_list(is_complete, |hub, audit| HubAudit {
+        hub: hub.to_string(),
+        audit,
+    }))
 }
 
 /// Handles `GET /admin/api/ended-sessions`. The most recent comes first.
@@ -163,7 +199,10 @@ async fn scan_with_timeout(scan: impl Future<Output = Option<()>>) -> bool {
 
 impl Lists {
     pub(super) fn new(engine: Engine) -> Self {
-        Self { engine, throttle: Mutex::default() }
+        Self {
+            engine,
+            throttle: Mutex::default(),
+        }
     }
 
     /// Returns the hubs that match the query's `hub` filter, are running and have sessions. Other hubs are
@@ -171,7 +210,12 @@ impl Lists {
     fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
         let hubs = self.engine.hub_counts().into_iter();
         hubs.filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub))
-            .filter_map(|counts| self.engine.try_get_hub(&counts.hub).ok()?.map(|hub| (counts.hub, hub)))
+            .filter_map(|counts| {
+                self.engine
+                    .try_get_hub(&counts.hub)
+                    .ok()?
+                    .map(|hub| (counts.hub, hub))
+            })
             .collect()
     }
 }
@@ -195,21 +239,27 @@ impl<S: Sync> FromRequestParts<S> for ListQuery {
     type Rejection = AdminError;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, AdminError> {
-        let mut query = Self { limit: ROWS_DEFAULT, ..Self::default() };
+        let mut query = Self {
+            limit: ROWS_DEFAULT,
+            ..Self::default()
+        };
         let list = head.uri.path().rsplit('/').next().unwrap_or_default();
         for Parameter { name, value, .. } in parameters(head.uri.query().unwrap_or_default()) {
-            let bad_parameter = |rule: &str| AdminError::BadRequest(format!("The parameter {name} {rule}."));
+            let bad_parameter =
+                |rule: &str| AdminError::BadRequest(format!("The parameter {name} {rule}."));
             match (&*name, list) {
                 ("hub", _) => query.hub = Some(parse_hub_name(&value)?),
                 ("search", _) => query.search = value.to_lowercase(),
                 ("limit", _) => {
                     let limit = value.parse().ok().filter(|limit| *limit <= ROWS_MAX);
-                    query.limit = limit
-                        .ok_or_else(|| bad_parameter(&format!("must be a number from 0 to {ROWS_MAX}")))?;
+                    query.limit = limit.ok_or_else(|| {
+                        bad_parameter(&format!("must be a number from 0 to {ROWS_MAX}"))
+                    })?;
                 }
                 ("group", "connections") => {
                     query.group = Some(
-                        GroupName::new(&value).map_err(|_| bad_parameter("must be a valid group name"))?,
+                        GroupName::new(&value)
+                            .map_err(|_| bad_parameter("must be a valid group name"))?,
                     );
                 }
                 ("order", "connections") if value == "user" || value == "outbox" => {
@@ -217,9 +267,13 @@ impl<S: Sync> FromRequestParts<S> for ListQuery {
                 }
                 ("order", "connections") => return Err(bad_parameter("must be user or outbox")),
                 ("reason", "ended-sessions") => {
-                    let reason = SessionEnd::ALL.iter().find(|reason| reason.as_str() == value);
+                    let reason = SessionEnd::ALL
+                        .iter()
+                        .find(|reason| reason.as_str() == value);
                     query.reason =
-                        Some(*reason.ok_or_else(|| bad_parameter("must be a reason such as outbox_full"))?);
+                        Some(*reason.ok_or_else(|| {
+                            bad_parameter("must be a reason such as outbox_full")
+                        })?);
                 }
                 _ => return Err(bad_parameter(UNKNOWN_PARAMETER)),
             }
@@ -256,22 +310,40 @@ struct TopRows<Key, Item> {
 
 impl<Key: Ord, Item> TopRows<Key, Item> {
     fn new(limit: usize) -> Self {
-        Self { items: BTreeMap::new(), limit, total: 0 }
+        Self {
+            items: BTreeMap::new(),
+            limit,
+            total: 0,
+        }
     }
 
     /// Counts a row, and keeps it if its key is among the `limit` smallest so far.
     fn offer(&mut self, key: Key, hub: &HubName, item: Item) {
         self.total += 1;
         if self.items.len() == self.limit {
-            let Some(last) = self.items.last_entry().filter(|last| key < last.key().0) else { return };
+            let Some(last) = self.items.last_entry().filter(|last| key < last.key().0) else {
+                return;
+            };
             last.remove();
         }
         self.items.insert((key, hub.clone()), item);
     }
 
-    fn into_list<Row>(self, is_complete: bool, to_row: impl Fn(&HubName, Item) -> Row) -> List<Row> {
-        let rows = self.items.into_iter().map(|((_, hub), item)| to_row(&hub, item)).collect();
-        List { total: self.total, is_complete, rows }
+    fn into_list<Row>(
+        self,
+        is_complete: bool,
+        to_row: impl Fn(&HubName, Item) -> Row,
+    ) -> List<Row> {
+        let rows = self
+            .items
+            .into_iter()
+            .map(|((_, hub), item)| to_row(&hub, item))
+            .collect();
+        List {
+            total: self.total,
+            is_complete,
+            rows,
+        }
     }
 }
 
@@ -281,8 +353,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scan_that_times_out_or_fails_is_incomplete() {
-        let scan =
-            async |time| tokio::time::timeout(time, std::future::pending::<()>()).await.err().map(drop);
+        let scan = async |time| {
+            tokio::time::timeout(time, std::future::pending::<()>())
+                .await
+                .err()
+                .map(drop)
+        };
         assert!(scan_with_timeout(scan(SCAN_TIMEOUT - Duration::from_millis(10))).await);
         assert!(!scan_with_timeout(scan(SCAN_TIMEOUT + Duration::from_millis(10))).await);
         assert!(!scan_with_timeout(async { None }).await);

@@ -36,22 +36,39 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let access = Arc::new(Access::new(engine.current_config().clone()));
     let lists = Arc::new(Lists::new(engine.clone()));
     let sampler = Arc::new(Sampler::new(health));
-    let rules_route = get(rules::changes).post(rules::changes).with_state(engine.clone());
+    let rules_route = get(rules::changes)
+        .post(rules::changes)
+        .with_state(engine.clone());
     let subscription_route = get(subscription::show).with_state(engine.clone());
-    let connection_route = get(connection::show).delete(connection::close).with_state(engine);
+    let connection_route = get(connection::show)
+        .delete(connection::close)
+        .with_state(engine);
     let api = Router::new()
-        .route("/admin/api/overview", get(overview::show).with_state(Arc::clone(&sampler)))
+        .route(
+            "/admin/api/overview",
+            get(overview::show).with_state(Arc::clone(&sampler)),
+        )
         .route("/admin/api/connections", get(lists::connections))
         .route("/admin/api/groups", get(lists::groups))
         .route("/admin/api/subscriptions", get(lists::subscriptions))
         .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
-        .route("/admin/api/hubs/{hub}/subscriptions/{name}", subscription_route)
+        .route(
+            "/admin/api/hubs/{hub}/subscriptions/{name}",
+            subscription_route,
+        )
         .route("/admin/api/rule-changes", rules_route)
-        .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))
+        .route(
+            "/admin/api/{*other}",
+            any(async || AdminError::NoSuchOperation),
+        )
         .method_not_allowed_fallback(async || AdminError::NoSuchOperation)
         .route_layer(from_fn_with_state(access, access::authorize))
         .with_state(lists);
-    (api.merge(page::router()).route_layer(map_response(page::add_security_headers)), sampler.run())
+    (
+        api.merge(page::router())
+            .route_layer(map_response(page::add_security_headers)),
+        sampler.run(),
+    )
 }

@@ -38,14 +38,26 @@ pub(super) async fn show(State(sampler): State<Arc<Sampler>>) -> Json<Overview> 
 
 impl Sampler {
     pub(super) fn new(health: Health) -> Self {
-        Self { health, started_at: Instant::now(), history: Mutex::default(), by_hub: Mutex::default() }
+        Self {
+            health,
+            started_at: Instant::now(),
+            history: Mutex::default(),
+            by_hub: Mutex::default(),
+        }
     }
 
     /// Takes a sample every second, but skips it while no admin key is configured. Never returns.
     pub(super) async fn run(self: Arc<Self>) {
         let mut meter = ThroughputMeter::default();
         loop {
-            if self.health.engine.current_config().get().admin_key.is_some() {
+            if self
+                .health
+                .engine
+                .current_config()
+                .get()
+                .admin_key
+                .is_some()
+            {
                 self.take_sample(&mut meter);
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -56,14 +68,26 @@ impl Sampler {
     /// `by_hub`. `meter` computes this gateway's throughput over all hubs from the message counts at the
     /// previous call, so the caller must pass the same one each time.
     fn take_sample(&self, meter: &mut ThroughputMeter) {
-        let (engine, now) = (&self.health.engine, Time(self.started_at.elapsed().as_millis() as u64));
+        let (engine, now) = (
+            &self.health.engine,
+            Time(self.started_at.elapsed().as_millis() as u64),
+        );
         let (hubs, metrics) = (engine.hub_counts(), &engine.counters().metrics);
-        let local_throughput = meter.update(now, metrics.messages_in.get(), metrics.messages_out.get());
+        let local_throughput =
+            meter.update(now, metrics.messages_in.get(), metrics.messages_out.get());
         self.history.lock().truncate(SAMPLES_MAX - 1);
-        self.history.lock().push_front(self.cluster_sample(&hubs, local_throughput));
+        self.history
+            .lock()
+            .push_front(self.cluster_sample(&hubs, local_throughput));
         let mut by_hub = self.by_hub.lock();
         let previous = std::mem::take(&mut *by_hub);
-        for HubCounts { hub, messages_in, messages_out, .. } in hubs {
+        for HubCounts {
+            hub,
+            messages_in,
+            messages_out,
+            ..
+        } in hubs
+        {
             let (mut meter, _) = previous.get(&hub).copied().unwrap_or_default();
             let throughput = meter.update(now, messages_in, messages_out);
             by_hub.insert(hub, (meter, throughput));
@@ -73,9 +97,15 @@ impl Sampler {
     /// Returns this gateway's sockets and throughput plus those reported by the other gateways in the
     /// cluster.
     fn cluster_sample(&self, hubs: &[HubCounts], local_throughput: Throughput) -> Sample {
-        let mut sum = sample(hubs.iter().map(|hub| hub.sockets as u64).sum(), local_throughput);
+        let mut sum = sample(
+            hubs.iter().map(|hub| hub.sockets as u64).sum(),
+            local_throughput,
+        );
         let local_name = self.node_name();
-        for other_node in self.nodes().filter(|node| Some(&node.name) != local_name.as_ref()) {
+        for other_node in self
+            .nodes()
+            .filter(|node| Some(&node.name) != local_name.as_ref())
+        {
             sum.sockets += other_node.current.sockets;
             sum.in_per_second += other_node.current.in_per_second;
             sum.out_per_second += other_node.current.out_per_second;
@@ -96,7 +126,10 @@ impl Sampler {
             memory_bytes: engine.memory_budget().used_bytes() as u64,
             memory_bytes_max: engine.current_config().get().message_memory_bytes_max,
             sessions: hubs.iter().map(|hub| hub.sessions as u64).sum(),
-            current: Sample { sockets, ..history.last().copied().unwrap_or_default() },
+            current: Sample {
+                sockets,
+                ..history.last().copied().unwrap_or_default()
+            },
             history,
             hubs: self.hub_list(hubs),
             nodes: self.nodes().collect(),
@@ -108,19 +141,34 @@ impl Sampler {
         healthy.sort_by_key(|hub| Reverse(hub.sessions));
         let damaged = self.health.engine.damaged_hubs();
         let total = damaged.len() + healthy.len();
-        let damaged =
-            damaged.iter().map(|name| Hub { name: name.to_string(), is_damaged: true, ..Hub::default() });
+        let damaged = damaged.iter().map(|name| Hub {
+            name: name.to_string(),
+            is_damaged: true,
+            ..Hub::default()
+        });
         let by_hub = self.by_hub.lock();
         let healthy = healthy.iter().map(|counts| {
             let (_, throughput) = by_hub.get(&counts.hub).copied().unwrap_or_default();
             let current = sample(counts.sockets as u64, throughput);
-            Hub { name: counts.hub.to_string(), sessions: counts.sessions as u64, current, is_damaged: false }
+            Hub {
+                name: counts.hub.to_string(),
+                sessions: counts.sessions as u64,
+                current,
+                is_damaged: false,
+            }
         });
-        List { total, is_complete: true, rows: damaged.chain(healthy).take(ROWS_MAX).collect() }
+        List {
+            total,
+            is_complete: true,
+            rows: damaged.chain(healthy).take(ROWS_MAX).collect(),
+        }
     }
 
     fn node_name(&self) -> Option<String> {
-        self.health.engine.local_status().map(|node| node.name.to_string())
+        self.health
+            .engine
+            .local_status()
+            .map(|node| node.name.to_string())
     }
 
     /// Returns a row for each gateway of the cluster, or none without a cluster.
@@ -131,11 +179,27 @@ impl Sampler {
 
 /// Converts the last status that a gateway has reported to a row of the overview. For a gateway whose
 /// heartbeats have ceased, all counts are 0.
-fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
+fn node_row(
+    NodeReport {
+        name,
+        status,
+        throughput,
+        is_silent,
+    }: NodeReport,
+) -> Node {
     let (name, version) = (name.to_string(), status.version);
     if is_silent {
-        let health = if status.health == "stopping" { "stopped" } else { "unresponsive" };
-        return Node { name, version, health: health.to_owned(), ..Node::default() };
+        let health = if status.health == "stopping" {
+            "stopped"
+        } else {
+            "unresponsive"
+        };
+        return Node {
+            name,
+            version,
+            health: health.to_owned(),
+            ..Node::default()
+        };
     }
     Node {
         name,
@@ -148,6 +212,16 @@ fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> N
     }
 }
 
-fn sample(sockets: u64, Throughput { messages_in, messages_out }: Throughput) -> Sample {
-    Sample { sockets, in_per_second: messages_in.round(), out_per_second: messages_out.round() }
+fn sample(
+    sockets: u64,
+    Throughput {
+        messages_in,
+        messages_out,
+    }: Throughput,
+) -> Sample {
+    Sample {
+        sockets,
+        in_per_second: messages_in.round(),
+        out_per_second: messages_out.round(),
+    }
 }

@@ -21,7 +21,9 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// Returns the router for the page at `/admin/`. All links are relative, so a proxy may add a path prefix.
 pub(super) fn router() -> Router {
     let redirect = get(async || Redirect::temporary("admin/"));
-    let mut router = Router::new().route("/", redirect.clone()).route("/admin", redirect);
+    let mut router = Router::new()
+        .route("/", redirect.clone())
+        .route("/admin", redirect);
     for (file, name) in Files::iter().filter_map(|name| Some((Files::get(&name)?, name))) {
         let content_type = format!("{}; charset=utf-8", file.metadata.mimetype());
         let path = format!("/admin/{}", name.trim_end_matches("index.html"));
@@ -39,7 +41,9 @@ pub(super) async fn add_security_headers(mut response: Response) -> Response {
         ("referrer-policy", "no-referrer"),
         ("x-content-type-options", "nosniff"),
     ] {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
     }
     response
 }

@@ -25,12 +25,23 @@ pub(super) async fn changes(
     let mut hub = None;
     for Parameter { name, value, .. } in parameters(uri.query().unwrap_or_default()) {
         if name != "hub" || hub.replace(parse_hub_name(&value)?).is_some() {
-            return Err(AdminError::BadRequest("The only parameter is hub, at most once.".to_owned()));
+            return Err(AdminError::BadRequest(
+                "The only parameter is hub, at most once.".to_owned(),
+            ));
         }
     }
     if engine.is_isolated() {
         return Err(AdminError::Unavailable);
     }
     let (caller, is_dry_run) = ("key:admin".to_owned(), method != Method::POST);
-    Ok(Json(RulesRequest { caller, address: Some(peer.ip()), hub, is_dry_run }.run(&engine).await))
+    Ok(Json(
+        RulesRequest {
+            caller,
+            address: Some(peer.ip()),
+            hub,
+            is_dry_run,
+        }
+        .run(&engine)
+        .await,
+    ))
 }

@@ -20,19 +20,35 @@ pub(super) async fn show(
     let Path((hub, name)) = path.map_err(|_| AdminError::NoSuchSubscription)?;
     let hub_name = parse_hub_name(&hub)?;
     let name = SubscriptionName::new(&name).map_err(|_| AdminError::NoSuchSubscription)?;
-    let hub = engine.try_get_hub(&hub_name).map_err(|_| AdminError::Unavailable)?;
-    let details = hub.ok_or(AdminError::NoSuchSubscription)?.subscription_details(name).await;
-    let details = details.map_err(|_| AdminError::Unavailable)?.ok_or(AdminError::NoSuchSubscription)?;
+    let hub = engine
+        .try_get_hub(&hub_name)
+        .map_err(|_| AdminError::Unavailable)?;
+    let details = hub
+        .ok_or(AdminError::NoSuchSubscription)?
+        .subscription_details(name)
+        .await;
+    let details = details
+        .map_err(|_| AdminError::Unavailable)?
+        .ok_or(AdminError::NoSuchSubscription)?;
     let now = wall_clock();
     Ok(Json(SubscriptionDetails {
         subscription: subscription_row(&hub_name, details.status),
-        messages: details.open.iter().map(|message| message_row(message, now)).collect(),
+        messages: details
+            .open
+            .iter()
+            .map(|message| message_row(message, now))
+            .collect(),
     }))
 }
 
 /// Converts a subscription's status into its form in a response.
 pub(super) fn subscription_row(hub: &HubName, status: SubscriptionStatus) -> Subscription {
-    let SubscriptionStatus { name, settings, counts, .. } = status;
+    let SubscriptionStatus {
+        name,
+        settings,
+        counts,
+        ..
+    } = status;
     let on_backlog_full = match settings.on_backlog_full {
         BacklogPolicy::Refuse => "refuse",
         BacklogPolicy::Skip => "skip",
@@ -46,7 +62,9 @@ pub(super) fn subscription_row(hub: &HubName, status: SubscriptionStatus) -> Sub
         waiting: status.waiting,
         outstanding: status.outstanding,
         leased: status.leased,
-        in_backoff: status.outstanding.saturating_sub(status.leased + status.dead),
+        in_backoff: status
+            .outstanding
+            .saturating_sub(status.leased + status.dead),
         completed: counts.completed,
         redelivered: counts.redelivered,
         dead_lettered: counts.dead_lettered,
@@ -67,7 +85,10 @@ fn message_row(message: &OpenMessage, now: Time) -> OutstandingMessage {
     // could settle the message in place of its worker.
     let delivery = message.delivery.to_string();
     OutstandingMessage {
-        id: delivery.rsplit_once('.').map(|(key, _lease)| key.to_owned()).unwrap_or_default(),
+        id: delivery
+            .rsplit_once('.')
+            .map(|(key, _lease)| key.to_owned())
+            .unwrap_or_default(),
         state: state.to_owned(),
         attempts: message.attempts,
         age_seconds: now.0.saturating_sub(message.published_at.0) / 1000,

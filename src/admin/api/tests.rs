@@ -10,7 +10,9 @@ use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use oncewire_protocol::hub::LIST_PAGE_MAX;
 use oncewire_protocol::log::{Audience, BootId, Selection, Sent, SessionIdentity};
-use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Metadata, Payload, Subprotocol, UserId};
+use oncewire_protocol::wire::{
+    ConnectionId, GroupName, HubName, Metadata, Payload, Subprotocol, UserId,
+};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
@@ -29,9 +31,21 @@ impl Fixture {
     /// Session `c{n}` of user `u{n}` is in the groups `all` and `g{n / 2}`.
     async fn new(sessions: usize, hub_shards: u16) -> Self {
         let admin_key = Some(Secret::new("key"));
-        let config = Config { admin_key, hub_shards, message_memory_bytes_max: 1 << 32, ..Config::default() };
-        let engine = Engine::new(Arc::new(config), Arc::new(MemoryStore::default()), BootId(1));
-        let hub = engine.get_or_create_hub(&HubName::new("chat").unwrap()).await.unwrap();
+        let config = Config {
+            admin_key,
+            hub_shards,
+            message_memory_bytes_max: 1 << 32,
+            ..Config::default()
+        };
+        let engine = Engine::new(
+            Arc::new(config),
+            Arc::new(MemoryStore::default()),
+            BootId(1),
+        );
+        let hub = engine
+            .get_or_create_hub(&HubName::new("chat").unwrap())
+            .await
+            .unwrap();
         let mut sockets = Vec::new();
         for n in 0..sessions {
             let identity = SessionIdentity {
@@ -40,7 +54,9 @@ impl Fixture {
                 subprotocol: Subprotocol::Json,
                 custom_subprotocol: None,
             };
-            let groups = ["all", &format!("g{}", n / 2)].map(|name| GroupName::new(name).unwrap()).to_vec();
+            let groups = ["all", &format!("g{}", n / 2)]
+                .map(|name| GroupName::new(name).unwrap())
+                .to_vec();
             let session = NewSession {
                 identity,
                 roles: Vec::new(),
@@ -52,16 +68,29 @@ impl Fixture {
             };
             sockets.push(hub.open(session).await.unwrap());
         }
-        let (router, sampler) =
-            router(Health { readiness: Default::default(), engine, start_with_damaged_hubs: false });
+        let (router, sampler) = router(Health {
+            readiness: Default::default(),
+            engine,
+            start_with_damaged_hubs: false,
+        });
         tokio::spawn(sampler);
-        Self { router, hub, sockets }
+        Self {
+            router,
+            hub,
+            sockets,
+        }
     }
 
     async fn get(&self, path: &str) -> Value {
-        let request = Request::get(format!("/admin/api/{path}")).header("authorization", "Bearer key");
+        let request =
+            Request::get(format!("/admin/api/{path}")).header("authorization", "Bearer key");
         let request = request.extension(ConnectInfo(SocketAddr::from(([127, 0, 0, 1], 1))));
-        let response = self.router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        let response = self
+            .router
+            .clone()
+            .oneshot(request.body(Body::empty()).unwrap())
+            .await
+            .unwrap();
         serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
     }
 }
@@ -69,9 +98,11 @@ impl Fixture {
 #[tokio::test(start_paused = true)]
 async fn a_shard_with_100_000_sessions_serves_other_requests_between_the_batches_of_a_list() {
     let fixture = Fixture::new(100_000, 1).await;
-    for (path, scanned, total) in
-        [("connections", 100_000, 100_000), ("connections?group=g7", 100_000, 2), ("groups", 50_001, 50_001)]
-    {
+    for (path, scanned, total) in [
+        ("connections", 100_000, 100_000),
+        ("connections?group=g7", 100_000, 2),
+        ("groups", 50_001, 50_001),
+    ] {
         let mut served = 0;
         let other_requests = async {
             while fixture.hub.has_sessions(Audience::All).await.unwrap() {
@@ -80,7 +111,11 @@ async fn a_shard_with_100_000_sessions_serves_other_requests_between_the_batches
             }
         };
         let list = tokio::select! { list = fixture.get(path) => list, () = other_requests => unreachable!() };
-        assert_eq!((&list["total"], &list["isComplete"]), (&json!(total), &json!(true)), "{path}");
+        assert_eq!(
+            (&list["total"], &list["isComplete"]),
+            (&json!(total), &json!(true)),
+            "{path}"
+        );
         assert!(served >= scanned / LIST_PAGE_MAX - 1, "{path}: {served}");
     }
 }
@@ -92,10 +127,16 @@ async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
     assert_eq!(groups["total"], 3001);
     let row = |name, members| json!({"hub": "chat", "name": name, "members": members});
     assert_eq!(groups["rows"], json!([row("all", 6000), row("g0", 2)]));
-    let connections = fixture.get(&format!("connections?limit={}", lists::ROWS_MAX)).await;
+    let connections = fixture
+        .get(&format!("connections?limit={}", lists::ROWS_MAX))
+        .await;
     let mut users: Vec<_> = (0..6000).map(|n| format!("u{n}")).collect();
     users.sort();
-    let listed = connections["rows"].as_array().unwrap().iter().map(|row| row["user"].as_str().unwrap());
+    let listed = connections["rows"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row["user"].as_str().unwrap());
     assert_eq!(listed.collect::<Vec<_>>(), users[..lists::ROWS_MAX]);
 }
 
@@ -103,11 +144,19 @@ async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
 async fn an_audit_in_several_batches_counts_each_session_once() {
     let fixture = Fixture::new(9000, 2).await;
     let (payload, metadata) = (Payload::text("x".into()).unwrap(), Metadata::default());
-    let sent = Sent { selection: Selection::unfiltered(Audience::All), ttl_seconds: 0, payload, metadata };
+    let sent = Sent {
+        selection: Selection::unfiltered(Audience::All),
+        ttl_seconds: 0,
+        payload,
+        metadata,
+    };
     fixture.hub.execute(Action::Send(sent), None).await.unwrap();
     let row = json!({"hub": "chat", "published": 1, "suppressed": 0, "owed": 9000, "delivered": 9000,
                      "acknowledged": 0, "expired": 0, "waiting": 9000, "endedUnacknowledged": 0, "balanced": true});
-    assert_eq!(fixture.get("audits").await, json!({"total": 1, "isComplete": true, "rows": [row]}));
+    assert_eq!(
+        fixture.get("audits").await,
+        json!({"total": 1, "isComplete": true, "rows": [row]})
+    );
     assert_eq!(fixture.get("audits?hub=other").await["total"], 0);
 }
 
@@ -115,7 +164,13 @@ async fn an_audit_in_several_batches_counts_each_session_once() {
 async fn a_request_above_the_concurrency_limit_is_refused() {
     let fixture = Fixture::new(1, 1).await;
     let responses = join_all((0..=access::REQUESTS_MAX).map(|_| fixture.get("connections"))).await;
-    assert_eq!(responses.iter().filter(|response| response["code"] == "busy").count(), 1);
+    assert_eq!(
+        responses
+            .iter()
+            .filter(|response| response["code"] == "busy")
+            .count(),
+        1
+    );
     assert_eq!(fixture.get("connections").await["total"], 1);
 }
 
@@ -124,10 +179,24 @@ async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
     let mut fixture = Fixture::new(102, 1).await;
     fixture.sockets.pop();
     tokio::time::sleep(Duration::from_secs(300)).await;
-    assert_eq!(fixture.get("overview").await["history"].as_array().unwrap().len(), 120);
-    let close = Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() };
+    assert_eq!(
+        fixture.get("overview").await["history"]
+            .as_array()
+            .unwrap()
+            .len(),
+        120
+    );
+    let close = Action::Close {
+        selection: Selection::unfiltered(Audience::All),
+        reason: String::new(),
+    };
     fixture.hub.execute(close, None).await.unwrap();
-    assert_eq!(fixture.get("ended-sessions?reason=closed_by_application").await["total"], 100);
+    assert_eq!(
+        fixture
+            .get("ended-sessions?reason=closed_by_application")
+            .await["total"],
+        100
+    );
     assert_eq!(
         fixture.get("ended-sessions?reason=client_closed").await["rows"][0]["user"],
         "u101",

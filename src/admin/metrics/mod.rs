@@ -32,7 +32,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::engine::{Engine, HubClusterCounts, HubCounts, LocalNodeStatus, MembershipState, ObservedRules};
+use crate::engine::{
+    Engine, HubClusterCounts, HubCounts, LocalNodeStatus, MembershipState, ObservedRules,
+};
 use crate::store;
 use crate::telemetry;
 use cached::CachedMetric;
@@ -63,7 +65,9 @@ const LABELLED_HUBS_MAX: usize = 1000;
 /// on disk.
 pub fn router(engine: Engine, config: &Config, data_dir: Option<PathBuf>) -> Router {
     let exporter = Arc::new(Mutex::new(Exporter::new(engine, config, data_dir)));
-    Router::new().route(METRICS_PATH, get(scrape)).with_state(exporter)
+    Router::new()
+        .route(METRICS_PATH, get(scrape))
+        .with_state(exporter)
 }
 
 /// Collects the metrics and renders the response to a scrape.
@@ -101,15 +105,24 @@ impl Exporter {
         }
         let (registry, mut text) = (self.collect().await, String::new());
         encode(&mut text, &registry)?;
-        Ok(self.cached_response.insert((Instant::now(), text.into())).1.clone())
+        Ok(self
+            .cached_response
+            .insert((Instant::now(), text.into()))
+            .1
+            .clone())
     }
 
     async fn collect(&mut self) -> Registry {
         let (engine, data_dir) = (&self.engine, self.data_dir.clone());
         let (session_counts, subscriptions, system) = tokio::join!(
-            self.session_counts.get(|| tokio::spawn(SessionCounts::collect(engine.clone()))),
-            self.subscriptions.get(|| tokio::spawn(SubscriptionMetrics::collect(engine.clone()))),
-            self.system.get(|| tokio::task::spawn_blocking(move || SystemMetrics::read(data_dir.as_deref()))),
+            self.session_counts
+                .get(|| tokio::spawn(SessionCounts::collect(engine.clone()))),
+            self.subscriptions
+                .get(|| tokio::spawn(SubscriptionMetrics::collect(engine.clone()))),
+            self.system
+                .get(|| tokio::task::spawn_blocking(move || SystemMetrics::read(
+                    data_dir.as_deref()
+                ))),
         );
         let mut root = Registry::default();
         if let Some(system) = system {
@@ -127,14 +140,26 @@ impl Exporter {
         register_hubs(registry, engine.hub_counts(), &engine.damaged_hubs());
         register_rules(registry, engine.hub_rules());
         let is_full = ConstGauge::new(i64::from(engine.is_storage_full()));
-        registry.register("storage_full", "1 while publishes are refused for lack of storage space", is_full);
+        registry.register(
+            "storage_full",
+            "1 while publishes are refused for lack of storage space",
+            is_full,
+        );
         engine.counters().register(registry);
         let help = "Log lines lost because standard error was too slow or failed";
-        registry.register("log_lines_dropped", help, ConstCounter::new(telemetry::dropped_log_lines()));
+        registry.register(
+            "log_lines_dropped",
+            help,
+            ConstCounter::new(telemetry::dropped_log_lines()),
+        );
         register_memory(registry, engine.memory_budget(), self.memory_bytes_max);
         if self.data_dir.is_some() {
             let histogram = store::sync_duration_histogram().clone();
-            registry.register("sync_duration_seconds", "Duration of each file sync", histogram);
+            registry.register(
+                "sync_duration_seconds",
+                "Duration of each file sync",
+                histogram,
+            );
         }
         if let Some(node) = engine.local_status() {
             register_node(registry, &node);
@@ -145,7 +170,13 @@ impl Exporter {
 
 async fn scrape(State(exporter): State<Arc<Mutex<Exporter>>>) -> Response {
     match exporter.lock().await.render().await {
-        Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE), (header::CACHE_CONTROL, "no-store")], text)
+        Ok(text) => (
+            [
+                (header::CONTENT_TYPE, CONTENT_TYPE),
+                (header::CACHE_CONTROL, "no-store"),
+            ],
+            text,
+        )
             .into_response(),
         Err(error) => {
             tracing::error!(%error, "could not encode the metrics");
@@ -158,22 +189,43 @@ async fn scrape(State(exporter): State<Arc<Mutex<Exporter>>>) -> Response {
 type HubFamily<M> = Family<[(&'static str, String); 1], M>;
 
 fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[HubName]) {
-    registry.register("hubs", "Usable hubs, open or closed", ConstGauge::new(hubs.len()));
+    registry.register(
+        "hubs",
+        "Usable hubs, open or closed",
+        ConstGauge::new(hubs.len()),
+    );
     hubs.sort_by_key(|counts| Reverse(counts.sessions));
-    let (unbalanced, balanced): (Vec<_>, Vec<_>) = hubs.iter().partition(|counts| counts.audit_imbalance > 0);
-    let audited = unbalanced.into_iter().chain(balanced).take(LABELLED_HUBS_MAX);
-    let imbalance = gauge_per_hub(audited.map(|counts| (&counts.hub, counts.audit_imbalance as usize)));
+    let (unbalanced, balanced): (Vec<_>, Vec<_>) =
+        hubs.iter().partition(|counts| counts.audit_imbalance > 0);
+    let audited = unbalanced
+        .into_iter()
+        .chain(balanced)
+        .take(LABELLED_HUBS_MAX);
+    let imbalance =
+        gauge_per_hub(audited.map(|counts| (&counts.hub, counts.audit_imbalance as usize)));
     registry.register(
         "audit_imbalance",
         "Messages by which the last delivery audit did not balance",
         imbalance,
     );
-    let retaining = hubs.iter().filter(|counts| counts.retained_bytes > 0).take(LABELLED_HUBS_MAX);
-    let retained = gauge_per_hub(retaining.map(|counts| (&counts.hub, counts.retained_bytes as usize)));
-    registry.register("log_retained_bytes", "Size of the log that is kept for log retention", retained);
+    let retaining = hubs
+        .iter()
+        .filter(|counts| counts.retained_bytes > 0)
+        .take(LABELLED_HUBS_MAX);
+    let retained =
+        gauge_per_hub(retaining.map(|counts| (&counts.hub, counts.retained_bytes as usize)));
+    registry.register(
+        "log_retained_bytes",
+        "Size of the log that is kept for log retention",
+        retained,
+    );
     hubs.truncate(LABELLED_HUBS_MAX);
     let sessions = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sessions)));
-    registry.register("sessions", "Sessions, including those without a socket", sessions);
+    registry.register(
+        "sessions",
+        "Sessions, including those without a socket",
+        sessions,
+    );
     let sockets = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sockets)));
     registry.register("sockets", "Sockets attached to a session", sockets);
     let help = "Retried REST requests that were recognized as duplicates and not executed again";
@@ -183,9 +235,17 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
         counter_per_hub(&hubs, |hub| hub.duplicate_requests),
     );
     let help = "Retries of clients that the retry guard kept from being executed again";
-    registry.register("retries_guarded", help, counter_per_hub(&hubs, |hub| hub.retries_guarded));
+    registry.register(
+        "retries_guarded",
+        help,
+        counter_per_hub(&hubs, |hub| hub.retries_guarded),
+    );
     let damaged = gauge_per_hub(damaged.iter().take(LABELLED_HUBS_MAX).map(|hub| (hub, 1)));
-    registry.register("hub_damaged", "1 if the hub's stored data is damaged or unreadable", damaged);
+    registry.register(
+        "hub_damaged",
+        "1 if the hub's stored data is damaged or unreadable",
+        damaged,
+    );
     if hubs.iter().any(|counts| counts.cluster.is_some()) {
         register_cluster_hubs(registry, &hubs);
     }
@@ -198,8 +258,15 @@ fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules
     hubs.sort_by_key(|(_, rules)| (rules.difference.is_none(), rules.level));
     hubs.truncate(LABELLED_HUBS_MAX);
     let levels = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.level.into())));
-    registry.register("hub_feature_level", "Highest record version that the hub's log may contain", levels);
-    let differences = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.difference.is_some().into())));
+    registry.register(
+        "hub_feature_level",
+        "Highest record version that the hub's log may contain",
+        levels,
+    );
+    let differences = gauge_per_hub(
+        hubs.iter()
+            .map(|(hub, rules)| (hub, rules.difference.is_some().into())),
+    );
     let help = "1 while the hub keeps rules that differ from this gateway's configuration";
     registry.register("hub_rules_differ", help, differences);
 }
@@ -207,7 +274,9 @@ fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules
 fn counter_per_hub(hubs: &[HubCounts], value: fn(&HubCounts) -> u64) -> HubFamily<Counter> {
     let family = HubFamily::<Counter>::default();
     for counts in hubs {
-        family.get_or_create(&[("hub", counts.hub.to_string())]).inc_by(value(counts));
+        family
+            .get_or_create(&[("hub", counts.hub.to_string())])
+            .inc_by(value(counts));
     }
     family
 }
@@ -215,7 +284,9 @@ fn counter_per_hub(hubs: &[HubCounts], value: fn(&HubCounts) -> u64) -> HubFamil
 fn gauge_per_hub<'a>(values: impl Iterator<Item = (&'a HubName, usize)>) -> HubFamily<Gauge> {
     let family = HubFamily::<Gauge>::default();
     for (hub, value) in values {
-        family.get_or_create(&[("hub", hub.to_string())]).set(value as i64);
+        family
+            .get_or_create(&[("hub", hub.to_string())])
+            .set(value as i64);
     }
     family
 }
@@ -229,17 +300,41 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     ] {
         charged.get_or_create(&[("kind", kind)]).set(bytes as i64);
     }
-    registry.register("memory_charged_bytes", "Memory that counts against the limit", charged);
+    registry.register(
+        "memory_charged_bytes",
+        "Memory that counts against the limit",
+        charged,
+    );
     let limit = ConstGauge::new(bytes_max as f64);
-    registry.register("memory_limit_bytes", "Value of the setting message_memory_bytes_max", limit);
+    registry.register(
+        "memory_limit_bytes",
+        "Value of the setting message_memory_bytes_max",
+        limit,
+    );
     let help = "Memory of hub state, such as message ids, which does not count against the limit";
-    registry.register("hub_state_bytes", help, ConstGauge::new(budget.hub_state_bytes()));
+    registry.register(
+        "hub_state_bytes",
+        help,
+        ConstGauge::new(budget.hub_state_bytes()),
+    );
     let help = "Size of the hub state at which new message ids are refused";
-    registry.register("hub_state_limit_bytes", help, ConstGauge::new(budget.message_id_bytes_max()));
+    registry.register(
+        "hub_state_limit_bytes",
+        help,
+        ConstGauge::new(budget.message_id_bytes_max()),
+    );
     let help = "Memory of the history of all hubs, which does not count against the limit";
-    registry.register("history_bytes", help, ConstGauge::new(budget.history_bytes()));
+    registry.register(
+        "history_bytes",
+        help,
+        ConstGauge::new(budget.history_bytes()),
+    );
     let help = "Memory that is set aside for history";
-    registry.register("history_limit_bytes", help, ConstGauge::new(budget.history_bytes_max()));
+    registry.register(
+        "history_limit_bytes",
+        help,
+        ConstGauge::new(budget.history_bytes_max()),
+    );
 }
 
 /// Registers the metrics of this gateway as a member of its cluster.
@@ -247,28 +342,68 @@ fn register_node(registry: &mut Registry, node: &LocalNodeStatus) {
     let name = Info::new([("node", node.name.to_string())]);
     registry.register("node", "Name of this gateway in its cluster", name);
     let is_isolated = ConstGauge::new(i64::from(node.membership == MembershipState::Isolated));
-    registry.register("isolated", "1 while this gateway is cut off from its cluster", is_isolated);
+    registry.register(
+        "isolated",
+        "1 while this gateway is cut off from its cluster",
+        is_isolated,
+    );
     let heartbeats = ConstCounter::new(node.heartbeats);
-    registry.register("heartbeats", "Heartbeats of this gateway that it read back from NATS", heartbeats);
+    registry.register(
+        "heartbeats",
+        "Heartbeats of this gateway that it read back from NATS",
+        heartbeats,
+    );
     let skew = ConstGauge::new(node.clock_skew_ms as f64 / 1000.0);
-    registry.register("clock_skew_seconds", "Local clock minus the clock of NATS", skew);
+    registry.register(
+        "clock_skew_seconds",
+        "Local clock minus the clock of NATS",
+        skew,
+    );
 }
 
 /// Registers the per-hub metrics that exist only in a cluster.
 fn register_cluster_hubs(registry: &mut Registry, hubs: &[HubCounts]) {
     let mut gauge = |name: &str, help: &str, value: fn(&HubClusterCounts) -> usize| {
-        let values = hubs.iter().filter_map(|counts| Some((&counts.hub, value(counts.cluster.as_ref()?))));
+        let values = hubs
+            .iter()
+            .filter_map(|counts| Some((&counts.hub, value(counts.cluster.as_ref()?))));
         registry.register(name, help, gauge_per_hub(values));
     };
-    gauge("hub_nodes", "Live gateways that serve the hub, including this one", |hub| hub.nodes);
-    gauge("hub_connected", "1 while this gateway is connected to NATS", |hub| hub.is_connected.into());
-    gauge("hub_leader", "1 while this gateway leads the hub", |hub| hub.is_leader.into());
-    gauge("hub_lag_records", "Records that this gateway has not read yet", |hub| hub.lag_records as usize);
-    gauge("sessions_local", "Sessions held by this gateway", |hub| hub.ownership.local);
-    gauge("sessions_remote", "Sessions held by other gateways", |hub| hub.ownership.remote);
-    gauge("sessions_orphaned", "Sessions whose gateway is gone", |hub| hub.ownership.orphans);
+    gauge(
+        "hub_nodes",
+        "Live gateways that serve the hub, including this one",
+        |hub| hub.nodes,
+    );
+    gauge(
+        "hub_connected",
+        "1 while this gateway is connected to NATS",
+        |hub| hub.is_connected.into(),
+    );
+    gauge("hub_leader", "1 while this gateway leads the hub", |hub| {
+        hub.is_leader.into()
+    });
+    gauge(
+        "hub_lag_records",
+        "Records that this gateway has not read yet",
+        |hub| hub.lag_records as usize,
+    );
+    gauge("sessions_local", "Sessions held by this gateway", |hub| {
+        hub.ownership.local
+    });
+    gauge(
+        "sessions_remote",
+        "Sessions held by other gateways",
+        |hub| hub.ownership.remote,
+    );
+    gauge(
+        "sessions_orphaned",
+        "Sessions whose gateway is gone",
+        |hub| hub.ownership.orphans,
+    );
     let help = "Sessions whose requests wait until their previous gateway releases them";
-    gauge("sessions_awaiting_release", help, |hub| hub.ownership.awaiting_release);
+    gauge("sessions_awaiting_release", help, |hub| {
+        hub.ownership.awaiting_release
+    });
 }
 
 #[cfg(test)]
@@ -326,7 +461,11 @@ mod tests {
             assert!(text.lines().any(|actual| actual == line), "{line}");
         }
         let unlabelled: Vec<_> = text.lines().filter(|line| line.contains("a[0]")).collect();
-        assert_eq!(unlabelled, [r#"audit_imbalance{hub="a[0]"} 1"#], "only an imbalance gives it a series");
+        assert_eq!(
+            unlabelled,
+            [r#"audit_imbalance{hub="a[0]"} 1"#],
+            "only an imbalance gives it a series"
+        );
         assert_eq!(text.matches("audit_imbalance{").count(), LABELLED_HUBS_MAX);
     }
 }

@@ -12,8 +12,12 @@ use prometheus_client::registry::Registry;
 use crate::admin::client_state_name;
 use crate::engine::{Engine, ScanThrottle};
 
-const STATES: [ClientState; 4] =
-    [ClientState::Connected, ClientState::Detached, ClientState::Remote, ClientState::Ending];
+const STATES: [ClientState; 4] = [
+    ClientState::Connected,
+    ClientState::Detached,
+    ClientState::Remote,
+    ClientState::Ending,
+];
 const SUBPROTOCOLS: [(Subprotocol, &str); 5] = [
     (Subprotocol::Json, "json"),
     (Subprotocol::JsonReliable, "json_reliable"),
@@ -40,26 +44,37 @@ impl SessionCounts {
     /// gateway holds.
     pub(super) async fn collect(engine: Engine) -> Self {
         let (mut totals, mut throttle) = (Self::default(), ScanThrottle::default());
-        for counts in engine.hub_counts().into_iter().filter(|counts| counts.sessions > 0) {
+        for counts in engine
+            .hub_counts()
+            .into_iter()
+            .filter(|counts| counts.sessions > 0)
+        {
             if let Ok(Some(hub)) = engine.try_get_hub(&counts.hub) {
                 // A hub that has stopped in the meantime has no sessions to count.
-                let _ = hub.list_sessions(&mut throttle, None, |session| totals.add_session(&session)).await;
+                let _ = hub
+                    .list_sessions(&mut throttle, None, |session| totals.add_session(&session))
+                    .await;
             }
         }
         totals
     }
 
     fn add_session(&mut self, session: &SessionSummary) {
-        let state = STATES.iter().position(|state| *state == session.client_state);
-        let subprotocol =
-            SUBPROTOCOLS.iter().position(|(subprotocol, _)| *subprotocol == session.subprotocol);
+        let state = STATES
+            .iter()
+            .position(|state| *state == session.client_state);
+        let subprotocol = SUBPROTOCOLS
+            .iter()
+            .position(|(subprotocol, _)| *subprotocol == session.subprotocol);
         if let Some((state, subprotocol)) = state.zip(subprotocol) {
             self.sessions[state][subprotocol] += 1;
         }
         if session.client_state != ClientState::Remote {
             self.outbox_messages += session.outbox_messages;
             self.outbox_bytes += session.outbox_bytes;
-            self.fullest_outbox_millionths = self.fullest_outbox_millionths.max(session.outbox_millionths);
+            self.fullest_outbox_millionths = self
+                .fullest_outbox_millionths
+                .max(session.outbox_millionths);
         }
     }
 
@@ -67,12 +82,22 @@ impl SessionCounts {
         let sessions = Family::<[(&str, &str); 2], Gauge>::default();
         for (state, counts) in STATES.map(client_state_name).into_iter().zip(self.sessions) {
             for ((_, subprotocol), count) in SUBPROTOCOLS.into_iter().zip(counts) {
-                sessions.get_or_create(&[("state", state), ("subprotocol", subprotocol)]).set(count);
+                sessions
+                    .get_or_create(&[("state", state), ("subprotocol", subprotocol)])
+                    .set(count);
             }
         }
-        registry.register("clients", "Sessions of all hubs, by client state and subprotocol", sessions);
+        registry.register(
+            "clients",
+            "Sessions of all hubs, by client state and subprotocol",
+            sessions,
+        );
         let help = "Messages waiting to be sent or acknowledged, counted once per recipient";
-        registry.register("outbox_messages", help, ConstGauge::new(self.outbox_messages));
+        registry.register(
+            "outbox_messages",
+            help,
+            ConstGauge::new(self.outbox_messages),
+        );
         let help = "Payload and metadata bytes of the messages in outboxes";
         registry.register("outbox_bytes", help, ConstGauge::new(self.outbox_bytes));
         let help = "Fill level of the fullest outbox. Above 1, or 2 just after a restart, its session ends";

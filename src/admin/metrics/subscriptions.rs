@@ -33,7 +33,8 @@ impl SubscriptionMetrics {
     pub(super) async fn collect(engine: Engine) -> Self {
         let hubs = engine.subscriptions().await.into_iter();
         Self::select(
-            hubs.flat_map(|(hub, _, all)| all.into_iter().map(move |status| (hub.clone(), status))).collect(),
+            hubs.flat_map(|(hub, _, all)| all.into_iter().map(move |status| (hub.clone(), status)))
+                .collect(),
         )
     }
 
@@ -45,18 +46,32 @@ impl SubscriptionMetrics {
         let total = labelled.len();
         labelled.sort_by_key(|(_, status)| {
             let twentieths = (backlog_fill_ratio(status) * 20.0) as u64;
-            Reverse((twentieths, status.counts.skipped > 0, status.counts.dead_lettered > 0))
+            Reverse((
+                twentieths,
+                status.counts.skipped > 0,
+                status.counts.dead_lettered > 0,
+            ))
         });
         labelled.truncate(LABELLED_SUBSCRIPTIONS_MAX);
         Self { total, labelled }
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("subscriptions", "Durable subscriptions of all hubs", ConstGauge::new(self.total));
+        registry.register(
+            "subscriptions",
+            "Durable subscriptions of all hubs",
+            ConstGauge::new(self.total),
+        );
         let registry = registry.sub_registry_with_prefix("subscription");
         let labelled = || {
             self.labelled.iter().map(|(hub, status)| {
-                ([("hub", hub.to_string()), ("subscription", status.name.to_string())], status)
+                (
+                    [
+                        ("hub", hub.to_string()),
+                        ("subscription", status.name.to_string()),
+                    ],
+                    status,
+                )
             })
         };
         let mut gauge = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> f64| {
@@ -66,18 +81,31 @@ impl SubscriptionMetrics {
             }
             registry.register(name, help, family);
         };
-        gauge("waiting_messages", "Messages that have not been delivered yet", |status| {
-            status.waiting as f64
-        });
+        gauge(
+            "waiting_messages",
+            "Messages that have not been delivered yet",
+            |status| status.waiting as f64,
+        );
         let help = "Messages that are leased, in backoff, or about to become dead letters";
-        gauge("outstanding_messages", help, |status| status.outstanding as f64);
-        gauge("leased_messages", "Messages that a worker has a lease on", |status| status.leased as f64);
-        gauge("workers", "Subscribed sessions and waiting pulls", |status| status.workers as f64);
-        gauge("backlog_bytes", "Size of the log that is kept for the subscription", |status| {
-            status.backlog_bytes as f64
+        gauge("outstanding_messages", help, |status| {
+            status.outstanding as f64
         });
-        let help =
-            "Backlog as a share of its byte limit. At 1, publishes are refused or messages are skipped";
+        gauge(
+            "leased_messages",
+            "Messages that a worker has a lease on",
+            |status| status.leased as f64,
+        );
+        gauge(
+            "workers",
+            "Subscribed sessions and waiting pulls",
+            |status| status.workers as f64,
+        );
+        gauge(
+            "backlog_bytes",
+            "Size of the log that is kept for the subscription",
+            |status| status.backlog_bytes as f64,
+        );
+        let help = "Backlog as a share of its byte limit. At 1, publishes are refused or messages are skipped";
         gauge("backlog_fill_ratio", help, backlog_fill_ratio);
 
         let mut counter = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> u64| {
@@ -87,15 +115,27 @@ impl SubscriptionMetrics {
             }
             registry.register(name, help, family);
         };
-        counter("completed", "Messages that a worker completed", |status| status.counts.completed);
-        counter("redelivered", "Deliveries after a message's first", |status| status.counts.redelivered);
-        counter("leases_expired", "Leases that ran out", |status| status.counts.expired_leases);
-        counter("dead_lettered", "Messages published to the dead-letter group", |status| {
-            status.counts.dead_lettered
+        counter("completed", "Messages that a worker completed", |status| {
+            status.counts.completed
         });
-        counter("skipped", "Messages dropped without a completion or a dead letter", |status| {
-            status.counts.skipped
+        counter(
+            "redelivered",
+            "Deliveries after a message's first",
+            |status| status.counts.redelivered,
+        );
+        counter("leases_expired", "Leases that ran out", |status| {
+            status.counts.expired_leases
         });
+        counter(
+            "dead_lettered",
+            "Messages published to the dead-letter group",
+            |status| status.counts.dead_lettered,
+        );
+        counter(
+            "skipped",
+            "Messages dropped without a completion or a dead letter",
+            |status| status.counts.skipped,
+        );
     }
 }
 
@@ -111,7 +151,10 @@ mod tests {
     fn subscriptions_in_trouble_keep_their_series_when_there_are_too_many() {
         let status = |number: usize| SubscriptionStatus {
             name: SubscriptionName::new(&format!("s{number}")).unwrap(),
-            settings: SubscriptionSettings { backlog_bytes_max: 1000, ..SubscriptionSettings::default() },
+            settings: SubscriptionSettings {
+                backlog_bytes_max: 1000,
+                ..SubscriptionSettings::default()
+            },
             created: Offset(1),
             position: Position::new(LogEpoch(1), Offset(1)),
             waiting: 0,
@@ -123,7 +166,9 @@ mod tests {
             backlog_bytes: number as u64 % 50,
         };
         let hub = HubName::new("shop").unwrap();
-        let mut all: Vec<_> = (0..1004).map(|number| (hub.clone(), status(number))).collect();
+        let mut all: Vec<_> = (0..1004)
+            .map(|number| (hub.clone(), status(number)))
+            .collect();
         all[1001].1.counts.dead_lettered = 2;
         all[1002].1.counts.skipped = 3;
         all[1003].1.backlog_bytes = 60;
@@ -139,6 +184,9 @@ mod tests {
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line}");
         }
-        assert_eq!(text.matches("subscription_workers{").count(), LABELLED_SUBSCRIPTIONS_MAX);
+        assert_eq!(
+            text.matches("subscription_workers{").count(),
+            LABELLED_SUBSCRIPTIONS_MAX
+        );
     }
 }

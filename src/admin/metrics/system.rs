@@ -37,10 +37,18 @@ impl SystemMetrics {
     /// Prometheus names.
     pub(super) fn register(&self, registry: &mut Registry) {
         if let Some(seconds) = self.cpu_seconds {
-            registry.register("process_cpu_seconds", "User and system CPU time", ConstCounter::new(seconds));
+            registry.register(
+                "process_cpu_seconds",
+                "User and system CPU time",
+                ConstCounter::new(seconds),
+            );
         }
         for (name, help, value) in &self.gauges {
-            registry.register(*name, *help, ConstGauge::new(i64::try_from(*value).unwrap_or(i64::MAX)));
+            registry.register(
+                *name,
+                *help,
+                ConstGauge::new(i64::try_from(*value).unwrap_or(i64::MAX)),
+            );
         }
     }
 
@@ -48,30 +56,73 @@ impl SystemMetrics {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         // Fields are numbered as in proc(5). Field 2, the program name in parentheses, may contain spaces, so
         // splitting starts after its closing parenthesis, at field 3.
-        let field =
-            |number: usize| stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
+        let field = |number: usize| {
+            stat.rsplit_once(')')?
+                .1
+                .split_whitespace()
+                .nth(number - 3)?
+                .parse::<u64>()
+                .ok()
+        };
         let ticks_per_second = clock_ticks_per_second();
-        self.cpu_seconds =
-            field(14).zip(field(15)).map(|(user, system)| (user + system) as f64 / ticks_per_second as f64);
-        let started_at =
-            boot_time().zip(field(22)).map(|(boot, since_boot)| boot + since_boot / ticks_per_second);
-        self.add_gauge("process_start_time_seconds", "Start time since the Unix epoch", started_at);
+        self.cpu_seconds = field(14)
+            .zip(field(15))
+            .map(|(user, system)| (user + system) as f64 / ticks_per_second as f64);
+        let started_at = boot_time()
+            .zip(field(22))
+            .map(|(boot, since_boot)| boot + since_boot / ticks_per_second);
+        self.add_gauge(
+            "process_start_time_seconds",
+            "Start time since the Unix epoch",
+            started_at,
+        );
         self.add_gauge("process_threads", "Operating system threads", field(20));
-        self.add_gauge("process_virtual_memory_bytes", "Virtual memory size", field(23));
+        self.add_gauge(
+            "process_virtual_memory_bytes",
+            "Virtual memory size",
+            field(23),
+        );
         let resident_bytes = field(24).map(|pages| pages * page_size() as u64);
-        self.add_gauge("process_resident_memory_bytes", "Resident memory size", resident_bytes);
-        self.add_gauge("process_open_fds", "Open file descriptors", open_descriptors());
+        self.add_gauge(
+            "process_resident_memory_bytes",
+            "Resident memory size",
+            resident_bytes,
+        );
+        self.add_gauge(
+            "process_open_fds",
+            "Open file descriptors",
+            open_descriptors(),
+        );
         let descriptors_max = getrlimit(Resource::Nofile).current;
-        self.add_gauge("process_max_fds", "Maximum number of open file descriptors", descriptors_max);
+        self.add_gauge(
+            "process_max_fds",
+            "Maximum number of open file descriptors",
+            descriptors_max,
+        );
     }
 
     fn read_disk(&mut self, data_dir: &Path) {
         let used = store::disk_usage(data_dir);
-        self.add_gauge("oncewire_data_bytes", "Disk space used by the data directory", Some(used));
-        let Ok(disk) = rustix::fs::statvfs(data_dir) else { return };
-        let [size, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.checked_mul(disk.f_frsize));
-        self.add_gauge("oncewire_disk_size_bytes", "Size of the data directory's file system", size);
-        self.add_gauge("oncewire_disk_available_bytes", "Free space for the data directory", free);
+        self.add_gauge(
+            "oncewire_data_bytes",
+            "Disk space used by the data directory",
+            Some(used),
+        );
+        let Ok(disk) = rustix::fs::statvfs(data_dir) else {
+            return;
+        };
+        let [size, free] =
+            [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.checked_mul(disk.f_frsize));
+        self.add_gauge(
+            "oncewire_disk_size_bytes",
+            "Size of the data directory's file system",
+            size,
+        );
+        self.add_gauge(
+            "oncewire_disk_available_bytes",
+            "Free space for the data directory",
+            free,
+        );
     }
 
     fn add_gauge(&mut self, name: &'static str, help: &'static str, value: Option<u64>) {
@@ -81,12 +132,19 @@ impl SystemMetrics {
 
 /// Returns the time when the operating system started, in seconds since the Unix epoch.
 fn boot_time() -> Option<u64> {
-    fs::read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok())
+    fs::read_to_string("/proc/stat")
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix("btime ")?.parse().ok())
 }
 
 fn open_descriptors() -> Option<u64> {
     const FD_DIR: &str = "/proc/self/fd";
     // Since Linux 6.2 the directory's size is the descriptor count, so there is no need to list it.
     let size = fs::metadata(FD_DIR).ok()?.len();
-    if size > 0 { Some(size) } else { Some(fs::read_dir(FD_DIR).ok()?.count() as u64) }
+    if size > 0 {
+        Some(size)
+    } else {
+        Some(fs::read_dir(FD_DIR).ok()?.count() as u64)
+    }
 }

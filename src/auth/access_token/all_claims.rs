@@ -14,7 +14,10 @@ pub fn all_claims(verified_token: &str) -> Vec<(String, Vec<String>)> {
     let payload = verified_token.split('.').nth(1).unwrap_or_default();
     let payload = URL_SAFE_NO_PAD.decode(payload).unwrap_or_default();
     let claims: BTreeMap<String, &RawValue> = serde_json::from_slice(&payload).unwrap_or_default();
-    claims.into_iter().map(|(name, value)| (name, claim_values(value))).collect()
+    claims
+        .into_iter()
+        .map(|(name, value)| (name, claim_values(value)))
+        .collect()
 }
 
 fn claim_values(claim: &RawValue) -> Vec<String> {
@@ -43,8 +46,10 @@ mod tests {
             r#"{"sub":"a\u00e9\"n","exp":1900000000,"nbf":1.50,"admin":true,"none":null,
                 "role":["a","b"],"mixed":["x",7,[1, 2],{"k":"v"}],"deep":{"k": 1},"empty":[]}"#,
         ));
-        let claims: Vec<_> =
-            claims.iter().map(|(name, claim_values)| (name.as_str(), claim_values.join("|"))).collect();
+        let claims: Vec<_> = claims
+            .iter()
+            .map(|(name, claim_values)| (name.as_str(), claim_values.join("|")))
+            .collect();
         assert_eq!(
             claims,
             [
@@ -59,7 +64,10 @@ mod tests {
                 ("sub", "aé\"n".to_owned()),
             ]
         );
-        assert_eq!(all_claims(&token(r#"{"empty":[]}"#)), [("empty".to_owned(), Vec::new())]);
+        assert_eq!(
+            all_claims(&token(r#"{"empty":[]}"#)),
+            [("empty".to_owned(), Vec::new())]
+        );
     }
 
     #[test]

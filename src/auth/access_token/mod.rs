@@ -86,10 +86,14 @@ pub enum TokenError {
     #[error("the access token's iss is not an issuer that this gateway trusts for this endpoint")]
     UnknownIssuer,
     /// The issuer publishes no usable key with the token's `kid` and algorithm.
-    #[error("the access token is not signed with a current key of its issuer: none has its kid and alg")]
+    #[error(
+        "the access token is not signed with a current key of its issuer: none has its kid and alg"
+    )]
     NotSignedByIssuer,
     /// The issuer publishes the key that the token names, but the signature is wrong.
-    #[error("the access token is not signed with a current key of its issuer: the signature is wrong")]
+    #[error(
+        "the access token is not signed with a current key of its issuer: the signature is wrong"
+    )]
     BadIssuerSignature,
     /// An issuer's token has no `aud`. Such a token is accepted only if the OAuth client to which it was
     /// issued is among the `client_ids` configured for the issuer, and this one's is not.
@@ -162,9 +166,13 @@ impl AccessKeys {
         now_unix_seconds: u64,
     ) -> Result<ClientClaims, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        let (claims, _) = self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)?;
+        let (claims, _) =
+            self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)?;
         let is_non_empty = |user: &String| !user.is_empty();
-        let user_id = claims.sub.filter(is_non_empty).or(claims.name_identifier.filter(is_non_empty));
+        let user_id = claims
+            .sub
+            .filter(is_non_empty)
+            .or(claims.name_identifier.filter(is_non_empty));
         if user_id.as_deref().is_some_and(has_control_chars) {
             return Err(TokenError::BadUser);
         }
@@ -205,11 +213,16 @@ impl AccessKeys {
     ///
     /// # Errors
     /// Same as `sign_client_token`.
-    pub fn client_url(&self, grant: &ClientGrant<'_>, now_unix_seconds: u64) -> Result<Url, SignError> {
+    pub fn client_url(
+        &self,
+        grant: &ClientGrant<'_>,
+        now_unix_seconds: u64,
+    ) -> Result<Url, SignError> {
         let token = self.sign_client_token(grant, now_unix_seconds)?;
         let mut url = grant.client_endpoint()?;
         let scheme = if url.scheme() == "https" { "wss" } else { "ws" };
-        url.set_scheme(scheme).map_err(|()| SignError::BadEndpoint)?;
+        url.set_scheme(scheme)
+            .map_err(|()| SignError::BadEndpoint)?;
         url.query_pairs_mut().append_pair("access_token", &token);
         Ok(url)
     }
@@ -225,8 +238,14 @@ impl AccessKeys {
         validity_seconds: u64,
     ) -> Result<String, SignError> {
         let exp = now_unix_seconds.saturating_add(validity_seconds);
-        let claims =
-            SignedClaims { aud: url.as_str(), iat: now_unix_seconds, exp, sub: None, role: &[], group: &[] };
+        let claims = SignedClaims {
+            aud: url.as_str(),
+            iat: now_unix_seconds,
+            exp,
+            sub: None,
+            role: &[],
+            group: &[],
+        };
         jwt::encode(&claims, self.current().signing_key()).map_err(|_| SignError::Failed)
     }
 
@@ -245,7 +264,8 @@ impl AccessKeys {
         now_unix_seconds: u64,
     ) -> Result<KeyName, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds).map(|(_, key)| key)
+        self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)
+            .map(|(_, key)| key)
     }
 
     /// Checks the signature, the validity period and the audience, in that order. `accepts` tests one `aud`
@@ -260,7 +280,10 @@ impl AccessKeys {
     ) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let (mut claims, key) = self.verify_signature(token)?;
         check_validity_period(claims.exp, claims.nbf, now_unix_seconds)?;
-        if !OneOrMany::into_vec(claims.aud.take()).iter().any(|aud| accepts(aud)) {
+        if !OneOrMany::into_vec(claims.aud.take())
+            .iter()
+            .any(|aud| accepts(aud))
+        {
             return Err(TokenError::WrongAudience(expected()));
         }
         Ok((claims, key))
@@ -270,7 +293,11 @@ impl AccessKeys {
     /// Returns the claims, still unchecked, and the name of the key that signed them.
     fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let mut token_error = TokenError::BadSignature;
-        for (key, name) in self.current().verifying_keys().zip([KeyName::Primary, KeyName::Secondary]) {
+        for (key, name) in self
+            .current()
+            .verifying_keys()
+            .zip([KeyName::Primary, KeyName::Secondary])
+        {
             match jwt::decode::<ReceivedClaims>(token, key, Algorithm::HS256) {
                 Ok(verified) if verified.header.crit.is_some() => {
                     return Err(TokenError::UnsupportedAlgorithm);
@@ -328,9 +355,13 @@ pub fn expiry_of(verified_token: &str) -> Option<u64> {
 fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {
     match kind {
         ErrorKind::InvalidSignature => TokenError::BadSignature,
-        ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => TokenError::UnsupportedAlgorithm,
+        ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => {
+            TokenError::UnsupportedAlgorithm
+        }
         // An algorithm unknown to the library, notably `none`, is reported as a JSON error.
-        ErrorKind::Json(_) if jsonwebtoken::decode_header(token).is_err() => TokenError::UnsupportedAlgorithm,
+        ErrorKind::Json(_) if jsonwebtoken::decode_header(token).is_err() => {
+            TokenError::UnsupportedAlgorithm
+        }
         _ => TokenError::Malformed,
     }
 }
@@ -352,8 +383,12 @@ struct ReceivedClaims {
 }
 
 /// Deserializes a string, or a number exactly as written. Some applications use numeric user ids.
-fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    let Some(claim) = Option::<Box<RawValue>>::deserialize(deserializer)? else { return Ok(None) };
+fn string_or_number<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<String>, D::Error> {
+    let Some(claim) = Option::<Box<RawValue>>::deserialize(deserializer)? else {
+        return Ok(None);
+    };
     let text = claim.get();
     if text.starts_with(|first: char| first == '-' || first.is_ascii_digit()) {
         return Ok(Some(text.to_owned()));
@@ -394,7 +429,10 @@ struct SignedClaims<'a> {
     sub: Option<&'a str>,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     role: &'a [String],
-    #[serde(rename = "webpubsub.group", skip_serializing_if = "<[String]>::is_empty")]
+    #[serde(
+        rename = "webpubsub.group",
+        skip_serializing_if = "<[String]>::is_empty"
+    )]
     group: &'a [String],
 }
 

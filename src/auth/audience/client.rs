@@ -31,27 +31,36 @@ impl ClientAudience<'_> {
     /// ports and percent-encoding. This is necessary because SDKs write the audience differently: one
     /// lower-cases the endpoint, one drops the default port, and all keep the caller's spelling of the hub.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
-        let Some(audience) = parse_as_http(audience) else { return false };
-        let Some(path) = lowercase_segments(&audience) else { return false };
-        let matches_public_url = self
-            .public_urls
-            .iter()
-            .any(|base| same_origin(&audience, base) && self.is_client_path(&path, &prefix_segments(base)));
-        matches_public_url || self.public_urls.is_empty() && self.accepts_host_header(&audience, &path)
+        let Some(audience) = parse_as_http(audience) else {
+            return false;
+        };
+        let Some(path) = lowercase_segments(&audience) else {
+            return false;
+        };
+        let matches_public_url = self.public_urls.iter().any(|base| {
+            same_origin(&audience, base) && self.is_client_path(&path, &prefix_segments(base))
+        });
+        matches_public_url
+            || self.public_urls.is_empty() && self.accepts_host_header(&audience, &path)
     }
 
     /// Returns the accepted client endpoints, for error messages. An endpoint taken from the `Host` header is
     /// shown with `http`, although `https` is accepted too.
     pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
         let bases = base_urls(self.public_urls, self.host);
-        let endpoints = bases.iter().filter_map(|base| client_endpoint(base, self.hub));
+        let endpoints = bases
+            .iter()
+            .filter_map(|base| client_endpoint(base, self.hub));
         ExpectedAudience::one_of(endpoints.map(String::from))
     }
 
     /// Returns true if `audience` is the client endpoint on the host in the `Host` header. `path` holds the
     /// audience's path segments, in lower case.
     fn accepts_host_header(&self, audience: &Url, path: &[String]) -> bool {
-        let Some(host_url) = self.host.and_then(|host| url_from_authority(audience.scheme(), host)) else {
+        let Some(host_url) = self
+            .host
+            .and_then(|host| url_from_authority(audience.scheme(), host))
+        else {
             return false;
         };
         same_origin(audience, &host_url) && self.is_client_path(path, &[])
@@ -60,7 +69,9 @@ impl ClientAudience<'_> {
     /// Returns true if `path` is `prefix` followed by `client/hubs/{hub}`. `path` and `prefix` must be in
     /// lower case.
     fn is_client_path(&self, path: &[String], prefix: &[String]) -> bool {
-        let Some(client_path) = path.strip_prefix(prefix) else { return false };
+        let Some(client_path) = path.strip_prefix(prefix) else {
+            return false;
+        };
         matches!(client_path, [client, hubs, hub]
             if client == "client" && hubs == "hubs" && *hub == self.hub.to_lowercase())
     }
@@ -90,7 +101,12 @@ fn same_origin(a: &Url, b: &Url) -> bool {
 /// start with `/`, or a segment is not valid UTF-8.
 fn lowercase_segments(url: &Url) -> Option<Vec<String>> {
     let segments = segments(url.path().strip_prefix('/')?)?;
-    Some(segments.iter().map(|segment| segment.to_lowercase()).collect())
+    Some(
+        segments
+            .iter()
+            .map(|segment| segment.to_lowercase())
+            .collect(),
+    )
 }
 
 /// Returns the segments of a public URL's path prefix, in lower case.
@@ -107,39 +123,79 @@ mod tests {
     }
 
     fn accepted_via_host(host: &str, hub: &str, audience: &str) -> bool {
-        ClientAudience { public_urls: &[], host: Some(host), hub }.accepts(audience)
+        ClientAudience {
+            public_urls: &[],
+            host: Some(host),
+            hub,
+        }
+        .accepts(audience)
     }
 
     fn accepted_via_public_url(public_url: &str, hub: &str, audience: &str) -> bool {
-        ClientAudience { public_urls: &urls(&[public_url]), host: None, hub }.accepts(audience)
+        ClientAudience {
+            public_urls: &urls(&[public_url]),
+            host: None,
+            hub,
+        }
+        .accepts(audience)
     }
 
     #[test]
     fn the_host_header_is_accepted_with_either_scheme() {
-        assert!(accepted_via_host("127.0.0.1:8080", "chat", "http://127.0.0.1:8080/client/hubs/chat"));
-        assert!(accepted_via_host("chat.example:8443", "chat", "https://chat.example:8443/client/hubs/chat"));
-        assert!(accepted_via_host("[::1]:8080", "chat", "http://[::1]:8080/client/hubs/chat"));
+        assert!(accepted_via_host(
+            "127.0.0.1:8080",
+            "chat",
+            "http://127.0.0.1:8080/client/hubs/chat"
+        ));
+        assert!(accepted_via_host(
+            "chat.example:8443",
+            "chat",
+            "https://chat.example:8443/client/hubs/chat"
+        ));
+        assert!(accepted_via_host(
+            "[::1]:8080",
+            "chat",
+            "http://[::1]:8080/client/hubs/chat"
+        ));
     }
 
     #[test]
     fn other_schemes_are_refused() {
         for scheme in ["ftp", "urn", "wsss", "file"] {
             let audience = format!("{scheme}://gw.example/client/hubs/chat");
-            assert!(!accepted_via_host("gw.example", "chat", &audience), "{audience}");
-            assert!(!accepted_via_public_url("https://gw.example", "chat", &audience), "{audience}");
+            assert!(
+                !accepted_via_host("gw.example", "chat", &audience),
+                "{audience}"
+            );
+            assert!(
+                !accepted_via_public_url("https://gw.example", "chat", &audience),
+                "{audience}"
+            );
         }
     }
 
     #[test]
     fn websocket_urls_are_accepted_as_audiences() {
-        assert!(accepted_via_host("127.0.0.1:8080", "chat", "ws://127.0.0.1:8080/client/hubs/chat"));
-        assert!(accepted_via_host("gw.example", "chat", "wss://gw.example:443/client/hubs/Chat"));
+        assert!(accepted_via_host(
+            "127.0.0.1:8080",
+            "chat",
+            "ws://127.0.0.1:8080/client/hubs/chat"
+        ));
+        assert!(accepted_via_host(
+            "gw.example",
+            "chat",
+            "wss://gw.example:443/client/hubs/Chat"
+        ));
         assert!(accepted_via_public_url(
             "https://gw.example/wps",
             "chat",
             "wss://gw.example/wps/client/hubs/chat"
         ));
-        assert!(accepted_via_public_url("http://gw.example", "chat", "ws://gw.example:80/client/hubs/chat"));
+        assert!(accepted_via_public_url(
+            "http://gw.example",
+            "chat",
+            "ws://gw.example:80/client/hubs/chat"
+        ));
         for other in [
             "ws://gw.example/client/hubs/chat",
             "wss://gw.example/client/hubs/other",
@@ -148,21 +204,44 @@ mod tests {
             "wss://u@gw.example/client/hubs/chat",
             "wss://gw.example/api/hubs/chat",
         ] {
-            assert!(!accepted_via_public_url("https://gw.example", "chat", other), "{other}");
+            assert!(
+                !accepted_via_public_url("https://gw.example", "chat", other),
+                "{other}"
+            );
         }
     }
 
     #[test]
     fn a_public_url_fixes_the_scheme() {
-        assert!(accepted_via_public_url("https://gw.example", "chat", "https://gw.example/client/hubs/chat"));
-        assert!(!accepted_via_public_url("https://gw.example", "chat", "http://gw.example/client/hubs/chat"));
+        assert!(accepted_via_public_url(
+            "https://gw.example",
+            "chat",
+            "https://gw.example/client/hubs/chat"
+        ));
+        assert!(!accepted_via_public_url(
+            "https://gw.example",
+            "chat",
+            "http://gw.example/client/hubs/chat"
+        ));
     }
 
     #[test]
     fn default_ports_are_normalised() {
-        assert!(accepted_via_host("gw.example", "chat", "https://gw.example:443/client/hubs/chat"));
-        assert!(accepted_via_host("gw.example:443", "chat", "https://gw.example/client/hubs/chat"));
-        assert!(accepted_via_host("gw.example", "chat", "http://gw.example:80/client/hubs/chat"));
+        assert!(accepted_via_host(
+            "gw.example",
+            "chat",
+            "https://gw.example:443/client/hubs/chat"
+        ));
+        assert!(accepted_via_host(
+            "gw.example:443",
+            "chat",
+            "https://gw.example/client/hubs/chat"
+        ));
+        assert!(accepted_via_host(
+            "gw.example",
+            "chat",
+            "http://gw.example:80/client/hubs/chat"
+        ));
         assert!(accepted_via_public_url(
             "https://gw.example:443",
             "chat",
@@ -173,8 +252,16 @@ mod tests {
             "chat",
             "https://gw.example:443/client/hubs/chat"
         ));
-        assert!(!accepted_via_host("gw.example", "chat", "https://gw.example:80/client/hubs/chat"));
-        assert!(!accepted_via_host("gw.example:8080", "chat", "http://gw.example/client/hubs/chat"));
+        assert!(!accepted_via_host(
+            "gw.example",
+            "chat",
+            "https://gw.example:80/client/hubs/chat"
+        ));
+        assert!(!accepted_via_host(
+            "gw.example:8080",
+            "chat",
+            "http://gw.example/client/hubs/chat"
+        ));
         assert!(!accepted_via_public_url(
             "https://gw.example",
             "chat",
@@ -184,7 +271,11 @@ mod tests {
 
     #[test]
     fn the_comparison_is_case_insensitive() {
-        assert!(accepted_via_host("GW.example", "Chat", "HTTPS://gw.EXAMPLE/Client/HUBS/cHAT"));
+        assert!(accepted_via_host(
+            "GW.example",
+            "Chat",
+            "HTTPS://gw.EXAMPLE/Client/HUBS/cHAT"
+        ));
         assert!(accepted_via_public_url(
             "https://Gw.example/WPS",
             "CHAT",
@@ -196,16 +287,35 @@ mod tests {
     fn query_fragment_and_trailing_slash_are_ignored() {
         for tail in ["/", "?x=1", "/?x=1", "#f"] {
             let audience = format!("http://gw.example/client/hubs/chat{tail}");
-            assert!(accepted_via_host("gw.example", "chat", &audience), "{audience}");
+            assert!(
+                accepted_via_host("gw.example", "chat", &audience),
+                "{audience}"
+            );
         }
     }
 
     #[test]
     fn hubs_are_compared_decoded() {
-        assert!(accepted_via_host("gw.example", "a[1],b`", "http://gw.example/client/hubs/a%5B1%5D%2Cb%60"));
-        assert!(accepted_via_host("gw.example", "a[1],b`", "http://gw.example/client/hubs/a[1],b`"));
-        assert!(!accepted_via_host("gw.example", "chat", "http://gw.example/client/hubs/ch%2561t"));
-        assert!(!accepted_via_host("gw.example", "a/b", "http://gw.example/client/hubs/a/b"));
+        assert!(accepted_via_host(
+            "gw.example",
+            "a[1],b`",
+            "http://gw.example/client/hubs/a%5B1%5D%2Cb%60"
+        ));
+        assert!(accepted_via_host(
+            "gw.example",
+            "a[1],b`",
+            "http://gw.example/client/hubs/a[1],b`"
+        ));
+        assert!(!accepted_via_host(
+            "gw.example",
+            "chat",
+            "http://gw.example/client/hubs/ch%2561t"
+        ));
+        assert!(!accepted_via_host(
+            "gw.example",
+            "a/b",
+            "http://gw.example/client/hubs/a/b"
+        ));
     }
 
     #[test]
@@ -231,8 +341,14 @@ mod tests {
             "chat",
             "",
         ] {
-            assert!(!accepted_via_host("gw.example", "chat", audience), "{audience}");
-            assert!(!accepted_via_public_url("http://gw.example", "chat", audience), "{audience}");
+            assert!(
+                !accepted_via_host("gw.example", "chat", audience),
+                "{audience}"
+            );
+            assert!(
+                !accepted_via_public_url("http://gw.example", "chat", audience),
+                "{audience}"
+            );
         }
     }
 
@@ -244,8 +360,16 @@ mod tests {
             assert!(accepted_via_public_url(base, "chat", with_prefix));
             assert!(!accepted_via_public_url(base, "chat", without_prefix));
         }
-        assert!(!accepted_via_public_url("https://gw.example/a/bb", "chat", with_prefix));
-        assert!(!accepted_via_public_url("https://gw.example/a", "chat", with_prefix));
+        assert!(!accepted_via_public_url(
+            "https://gw.example/a/bb",
+            "chat",
+            with_prefix
+        ));
+        assert!(!accepted_via_public_url(
+            "https://gw.example/a",
+            "chat",
+            with_prefix
+        ));
     }
 
     #[test]
@@ -256,8 +380,15 @@ mod tests {
             hub: "chat",
         };
         assert!(context.accepts("https://gw.example/wps/client/hubs/chat"));
-        for path in ["/wps/client/hubs/chat", "/client/hubs/chat", "/other/client/hubs/chat"] {
-            assert!(!context.accepts(&format!("http://10.0.0.7:8080{path}")), "{path}");
+        for path in [
+            "/wps/client/hubs/chat",
+            "/client/hubs/chat",
+            "/other/client/hubs/chat",
+        ] {
+            assert!(
+                !context.accepts(&format!("http://10.0.0.7:8080{path}")),
+                "{path}"
+            );
         }
     }
 
@@ -277,22 +408,59 @@ mod tests {
     fn the_expected_audience_is_accepted_and_leaks_no_query_or_credentials() {
         let both = urls(&["https://a.example/wps/", "http://b.example:8080"]);
         for (public_urls, host, hub, expected) in [
-            (&[][..], Some("127.0.0.1:7080"), "chat", "http://127.0.0.1:7080/client/hubs/chat"),
-            (&[], Some("GW.example:443"), "a[1],b`", "http://gw.example:443/client/hubs/a[1],b%60"),
-            (&both[..1], Some("inner"), "Chat", "https://a.example/wps/client/hubs/Chat"),
+            (
+                &[][..],
+                Some("127.0.0.1:7080"),
+                "chat",
+                "http://127.0.0.1:7080/client/hubs/chat",
+            ),
+            (
+                &[],
+                Some("GW.example:443"),
+                "a[1],b`",
+                "http://gw.example:443/client/hubs/a[1],b%60",
+            ),
+            (
+                &both[..1],
+                Some("inner"),
+                "Chat",
+                "https://a.example/wps/client/hubs/Chat",
+            ),
         ] {
-            let context = ClientAudience { public_urls, host, hub };
+            let context = ClientAudience {
+                public_urls,
+                host,
+                hub,
+            };
             assert_eq!(context.expected().to_string(), expected);
             assert!(context.accepts(expected), "{expected}");
         }
-        let context = ClientAudience { public_urls: &both, host: None, hub: "chat" };
+        let context = ClientAudience {
+            public_urls: &both,
+            host: None,
+            hub: "chat",
+        };
         assert_eq!(
             context.expected().to_string(),
             "https://a.example/wps/client/hubs/chat or http://b.example:8080/client/hubs/chat"
         );
-        for host in [Some("u:secret@gw.example"), Some("gw.example/?secret"), Some("a\nsecret b"), None] {
-            let expected = ClientAudience { public_urls: &[], host, hub: "chat" }.expected().to_string();
-            assert!(!expected.contains("secret") && expected.contains("names no host"), "{expected}");
+        for host in [
+            Some("u:secret@gw.example"),
+            Some("gw.example/?secret"),
+            Some("a\nsecret b"),
+            None,
+        ] {
+            let expected = ClientAudience {
+                public_urls: &[],
+                host,
+                hub: "chat",
+            }
+            .expected()
+            .to_string();
+            assert!(
+                !expected.contains("secret") && expected.contains("names no host"),
+                "{expected}"
+            );
         }
     }
 
@@ -310,6 +478,13 @@ mod tests {
         ] {
             assert!(!accepted_via_host(host, "chat", audience), "{host}");
         }
-        assert!(!ClientAudience { public_urls: &[], host: None, hub: "chat" }.accepts(audience));
+        assert!(
+            !ClientAudience {
+                public_urls: &[],
+                host: None,
+                hub: "chat"
+            }
+            .accepts(audience)
+        );
     }
 }

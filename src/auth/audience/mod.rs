@@ -59,7 +59,10 @@ impl fmt::Display for ExpectedAudience {
 /// `Host` header.
 fn base_urls(public_urls: &[Url], host: Option<&str>) -> Vec<Url> {
     match public_urls {
-        [] => host.and_then(|host| url_from_authority("http", host)).into_iter().collect(),
+        [] => host
+            .and_then(|host| url_from_authority("http", host))
+            .into_iter()
+            .collect(),
         _ => public_urls.to_vec(),
     }
 }
@@ -75,10 +78,22 @@ mod tests {
     #[test]
     fn urls_are_escaped_and_truncated() {
         assert_eq!(format_urls(&["http://a/b?'\"~"]), "http://a/b?'\"~");
-        assert_eq!(format_urls(&["http://a/ü\n\u{202e}"]), "http://a/\\u{fc}\\u{a}\\u{202e}");
-        assert_eq!(format_urls(&["http://a", "https://b"]), "http://a or https://b");
-        assert_eq!(format_urls(&[&"x".repeat(CHARS_MAX)]), "x".repeat(CHARS_MAX));
-        assert_eq!(format_urls(&[&"x".repeat(CHARS_MAX + 1)]), format!("{}...", "x".repeat(CHARS_MAX)));
+        assert_eq!(
+            format_urls(&["http://a/ü\n\u{202e}"]),
+            "http://a/\\u{fc}\\u{a}\\u{202e}"
+        );
+        assert_eq!(
+            format_urls(&["http://a", "https://b"]),
+            "http://a or https://b"
+        );
+        assert_eq!(
+            format_urls(&[&"x".repeat(CHARS_MAX)]),
+            "x".repeat(CHARS_MAX)
+        );
+        assert_eq!(
+            format_urls(&[&"x".repeat(CHARS_MAX + 1)]),
+            format!("{}...", "x".repeat(CHARS_MAX))
+        );
         assert_eq!(format_urls(&["http://a"; 1000]).len(), CHARS_MAX + 3);
         assert!(format_urls(&[]).contains("names no host"));
     }

@@ -32,13 +32,20 @@ impl RestAudience<'_> {
     /// grant access to group `a`. The segments `.` and `..` are compared as ordinary text rather than
     /// resolved as in a relative path, because a request may give `..` as a connection id.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
-        let Some((scheme, after_scheme)) = audience.split_once("://") else { return false };
-        let path_start = after_scheme.find(['/', '?', '#']).unwrap_or(after_scheme.len());
+        let Some((scheme, after_scheme)) = audience.split_once("://") else {
+            return false;
+        };
+        let path_start = after_scheme
+            .find(['/', '?', '#'])
+            .unwrap_or(after_scheme.len());
         let (authority, after_authority) = after_scheme.split_at(path_start);
         let path = after_authority.split(['?', '#']).next().unwrap_or_default();
-        let Some(origin) = url_from_authority(scheme, authority) else { return false };
+        let Some(origin) = url_from_authority(scheme, authority) else {
+            return false;
+        };
         let split_path = |path: &str| segments(path.trim_start_matches('/'));
-        let (Some(audience_path), Some(request_path)) = (split_path(path), split_path(self.path)) else {
+        let (Some(audience_path), Some(request_path)) = (split_path(path), split_path(self.path))
+        else {
             return false;
         };
         let is_under_base = |base: &Url| {
@@ -49,32 +56,48 @@ impl RestAudience<'_> {
                     && paths_match(after_prefix, &request_path, self.name_indexes)
             })
         };
-        let same_host = |base: &Url| base.host_str() == origin.host_str() && base.port() == origin.port();
+        let same_host =
+            |base: &Url| base.host_str() == origin.host_str() && base.port() == origin.port();
         if !self.public_urls.is_empty() {
-            return self.public_urls.iter().any(|base| same_host(base) && is_under_base(base));
+            return self
+                .public_urls
+                .iter()
+                .any(|base| same_host(base) && is_under_base(base));
         }
-        let matches_host_header =
-            self.host.and_then(|host| url_from_authority(scheme, host)).is_some_and(|url| same_host(&url));
+        let matches_host_header = self
+            .host
+            .and_then(|host| url_from_authority(scheme, host))
+            .is_some_and(|url| same_host(&url));
         matches_host_header && paths_match(&audience_path, &request_path, self.name_indexes)
     }
 
     /// Returns the accepted URLs for this request, for error messages. A token's audience may use another
     /// scheme than the one shown.
     pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
-        let request_url = |base: &Url| format!("{}{}", base.as_str().trim_end_matches('/'), self.path);
-        ExpectedAudience::one_of(base_urls(self.public_urls, self.host).iter().map(request_url))
+        let request_url =
+            |base: &Url| format!("{}{}", base.as_str().trim_end_matches('/'), self.path);
+        ExpectedAudience::one_of(
+            base_urls(self.public_urls, self.host)
+                .iter()
+                .map(request_url),
+        )
     }
 }
 
 /// Returns true if the paths are equal, ignoring case except in the segments listed in `name_indexes`.
 fn paths_match(audience_path: &[String], request_path: &[String], name_indexes: &[usize]) -> bool {
-    let segments_match = |(index, (audience_segment, request_segment)): (usize, (&String, &String))| {
-        audience_segment == request_segment
-            || !name_indexes.contains(&index)
-                && audience_segment.to_lowercase() == request_segment.to_lowercase()
-    };
+    let segments_match =
+        |(index, (audience_segment, request_segment)): (usize, (&String, &String))| {
+            audience_segment == request_segment
+                || !name_indexes.contains(&index)
+                    && audience_segment.to_lowercase() == request_segment.to_lowercase()
+        };
     audience_path.len() == request_path.len()
-        && audience_path.iter().zip(request_path).enumerate().all(segments_match)
+        && audience_path
+            .iter()
+            .zip(request_path)
+            .enumerate()
+            .all(segments_match)
 }
 
 #[cfg(test)]
@@ -89,7 +112,13 @@ mod tests {
 
     fn accepts(public: &[&str], host: &str, path: &str, audience: &str) -> bool {
         let public_urls = &urls(public);
-        RestAudience { public_urls, host: Some(host), path, name_indexes: &[4] }.accepts(audience)
+        RestAudience {
+            public_urls,
+            host: Some(host),
+            path,
+            name_indexes: &[4],
+        }
+        .accepts(audience)
     }
 
     #[test]
@@ -115,8 +144,18 @@ mod tests {
             "/api/hubs/c/users/../:send",
             "http://gw.example/api/hubs/c/users/../:send"
         ));
-        assert!(accepts(&[], "127.0.0.1:8080", "/api/health", "http://127.0.0.1:8080/api/health"));
-        assert!(accepts(&[], "[::1]:8080", "/api/health", "http://[::1]:8080/api/health"));
+        assert!(accepts(
+            &[],
+            "127.0.0.1:8080",
+            "/api/health",
+            "http://127.0.0.1:8080/api/health"
+        ));
+        assert!(accepts(
+            &[],
+            "[::1]:8080",
+            "/api/health",
+            "http://[::1]:8080/api/health"
+        ));
     }
 
     #[test]
@@ -144,7 +183,10 @@ mod tests {
             "",
         ] {
             assert!(!accepts(&[], "gw.example", PATH, audience), "{audience}");
-            assert!(!accepts(&["https://gw.example"], "inner", PATH, audience), "{audience}");
+            assert!(
+                !accepts(&["https://gw.example"], "inner", PATH, audience),
+                "{audience}"
+            );
         }
     }
 
@@ -167,7 +209,10 @@ mod tests {
             "http://inner:8080/api/hubs/chat/:send",
             "http://inner:8080/wps/api/hubs/chat/:send",
         ] {
-            assert!(!accepts(&public, "inner:8080", path, audience), "{audience}");
+            assert!(
+                !accepts(&public, "inner:8080", path, audience),
+                "{audience}"
+            );
         }
     }
 
@@ -175,7 +220,12 @@ mod tests {
     fn names_are_case_sensitive_under_a_prefix_too() {
         let public = ["https://gw.example/wps"];
         let accepts_for_group = |audience: &str, group: &str| {
-            accepts(&public, "gw.example", &format!("/api/hubs/chat/groups/{group}/:send"), audience)
+            accepts(
+                &public,
+                "gw.example",
+                &format!("/api/hubs/chat/groups/{group}/:send"),
+                audience,
+            )
         };
         let audience = "https://gw.example/WPS/API/hubs/Chat/Groups/A%C3%89/:Send";
         assert!(accepts_for_group(audience, "A%c3%89"), "{audience}");
@@ -192,7 +242,12 @@ mod tests {
             (&[][..], format!("http://127.0.0.1:7080{PATH}")),
             (public_urls, format!("https://gw.example/wps{PATH}")),
         ] {
-            let audience = RestAudience { public_urls, host, path: PATH, name_indexes };
+            let audience = RestAudience {
+                public_urls,
+                host,
+                path: PATH,
+                name_indexes,
+            };
             assert_eq!(audience.expected().to_string(), expected);
             assert!(audience.accepts(&expected), "{expected}");
         }
@@ -201,7 +256,14 @@ mod tests {
     #[test]
     fn a_malformed_host_header_matches_nothing() {
         let audience = "http://gw.example/api/health";
-        for host in ["gw.example/", "u@gw.example", "gw.example?x", "gw.example#", "", "gw.example:x"] {
+        for host in [
+            "gw.example/",
+            "u@gw.example",
+            "gw.example?x",
+            "gw.example#",
+            "",
+            "gw.example:x",
+        ] {
             assert!(!accepts(&[], host, "/api/health", audience), "{host}");
         }
     }

@@ -6,10 +6,12 @@ use url::Url;
 /// Builds a URL from a scheme and an authority, such as a `Host` header. Returns `None` unless the scheme is
 /// `http`, `https`, `ws` or `wss`, and the authority is just a host with an optional port.
 pub fn url_from_authority(scheme: &str, authority: &str) -> Option<Url> {
-    let is_supported_scheme =
-        ["http", "https", "ws", "wss"].iter().any(|supported| scheme.eq_ignore_ascii_case(supported));
-    let is_valid =
-        is_supported_scheme && !authority.is_empty() && !authority.contains(['/', '?', '#', '@', '\\']);
+    let is_supported_scheme = ["http", "https", "ws", "wss"]
+        .iter()
+        .any(|supported| scheme.eq_ignore_ascii_case(supported));
+    let is_valid = is_supported_scheme
+        && !authority.is_empty()
+        && !authority.contains(['/', '?', '#', '@', '\\']);
     is_valid.then(|| Url::parse(&format!("{scheme}://{authority}/")).ok())?
 }
 
@@ -18,7 +20,10 @@ pub fn client_endpoint(base: &Url, hub: &str) -> Option<Url> {
     let mut url = base.clone();
     url.set_query(None);
     url.set_fragment(None);
-    url.path_segments_mut().ok()?.pop_if_empty().extend(["client", "hubs", hub]);
+    url.path_segments_mut()
+        .ok()?
+        .pop_if_empty()
+        .extend(["client", "hubs", hub]);
     Some(url)
 }
 
@@ -39,9 +44,11 @@ mod tests {
 
     #[test]
     fn an_authority_is_a_host_with_an_optional_port() {
-        for (authority, url) in
-            [("h.example", "http://h.example/"), ("H:80", "http://h/"), ("[::1]:8080", "http://[::1]:8080/")]
-        {
+        for (authority, url) in [
+            ("h.example", "http://h.example/"),
+            ("H:80", "http://h/"),
+            ("[::1]:8080", "http://[::1]:8080/"),
+        ] {
             assert_eq!(url_from_authority("http", authority).unwrap().as_str(), url);
         }
         for authority in ["", "h/", "h/x", "h?", "h#", "u@h", "@h", "h\\x", "h:x"] {

@@ -19,14 +19,19 @@ pub const DEVELOPMENT_HUB: &str = "chat";
 /// Returns the endpoint URL to advertise to clients: the first of the configured `public_urls`, or else a URL
 /// for the first of the listening `addresses`.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
-    let (scheme, address) = addresses.first().context("there is no address to listen on")?;
+    let (scheme, address) = addresses
+        .first()
+        .context("there is no address to listen on")?;
     Ok(config.endpoint(*scheme, *address))
 }
 
 /// Returns the line that is printed for the user: the label `connection string:` and then the connection
 /// string. The line contains the access key, so never log it.
 pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
-    format!("connection string: Endpoint={endpoint};AccessKey={};Version=1.0;", access_key.expose())
+    format!(
+        "connection string: Endpoint={endpoint};AccessKey={};Version=1.0;",
+        access_key.expose()
+    )
 }
 
 /// Returns a WebSocket URL for `hub`, with an access token that is valid for a day and allows joining and
@@ -38,15 +43,25 @@ pub fn url_for_all_groups(
     user_id: Option<&str>,
 ) -> Result<Url, Failure> {
     let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned);
-    let grant =
-        ClientGrant { endpoint, hub, user_id, roles: &roles, groups: &[], validity_seconds: 24 * 60 * 60 };
-    keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)
+    let grant = ClientGrant {
+        endpoint,
+        hub,
+        user_id,
+        roles: &roles,
+        groups: &[],
+        validity_seconds: 24 * 60 * 60,
+    };
+    keys.client_url(&grant, engine::wall_clock().unix_seconds())
+        .map_err(usage_failure)
 }
 
 /// Returns the configured access key. If there is none, fails with a message that ends in `advice`.
 pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Secret, Failure> {
     let sources = "ONCEWIRE_ACCESS_KEY, --access-key, or access_key in the configuration file";
-    config.access_key.as_ref().ok_or_else(|| usage_failure(format!("no access key: set {sources}; {advice}")))
+    config
+        .access_key
+        .as_ref()
+        .ok_or_else(|| usage_failure(format!("no access key: set {sources}; {advice}")))
 }
 
 /// Checks whether the primary or secondary access key is the publicly known key of `oncewire dev`:
@@ -56,20 +71,35 @@ pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Se
 ///   set.
 /// - Otherwise fails, because anyone who can reach the gateway could sign tokens.
 pub fn check_development_key(config: Config) -> Result<Config, Failure> {
-    let is_public = |key: &Option<Secret>| key.as_ref().is_some_and(|key| key.expose() == DEVELOPMENT_KEY);
+    let is_public = |key: &Option<Secret>| {
+        key.as_ref()
+            .is_some_and(|key| key.expose() == DEVELOPMENT_KEY)
+    };
     if !is_public(&config.access_key) && !is_public(&config.secondary_access_key) {
         return Ok(config);
     }
     let addresses = [config.http_address(), config.https_address()];
-    if addresses.into_iter().flatten().any(|address| !address.ip().is_loopback()) {
-        return Err(usage_failure("the key of oncewire dev is public, so serve accepts it only on loopback"));
+    if addresses
+        .into_iter()
+        .flatten()
+        .any(|address| !address.ip().is_loopback())
+    {
+        return Err(usage_failure(
+            "the key of oncewire dev is public, so serve accepts it only on loopback",
+        ));
     }
-    Ok(Config { is_key_public: true, ..config })
+    Ok(Config {
+        is_key_public: true,
+        ..config
+    })
 }
 
 /// Validates the access keys. If a key is invalid, the error names the environment variable, flag and setting
 /// that it may have come from.
-pub fn parse_access_keys(primary: &Secret, secondary: Option<&Secret>) -> Result<AccessKeys, Failure> {
+pub fn parse_access_keys(
+    primary: &Secret,
+    secondary: Option<&Secret>,
+) -> Result<AccessKeys, Failure> {
     AccessKeys::new(primary.expose(), secondary.map(Secret::expose)).map_err(|error| {
         let (AccessKeyError::TooShort(name) | AccessKeyError::BadCharacter(name)) = error;
         let source = match name {

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::config::{
-    ClusterOverrides, Config, ConfigError, Defaults, Durability, Overrides, RETRY_GUARD_FLAG_SECONDS, Secret,
-    Store, parse_listen_address,
+    ClusterOverrides, Config, ConfigError, Defaults, Durability, Overrides,
+    RETRY_GUARD_FLAG_SECONDS, Secret, Store, parse_listen_address,
 };
 use oncewire::telemetry::LogFormat;
 
@@ -85,7 +85,11 @@ impl StorageArgs {
 pub struct RuleArgs {
     /// Publish a message only once if an SDK sends it again after a lost ack. An identical message that is
     /// sent on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
-    #[arg(id = "retry_guard_seconds", long = "retry-guard", env = "ONCEWIRE_RETRY_GUARD")]
+    #[arg(
+        id = "retry_guard_seconds",
+        long = "retry-guard",
+        env = "ONCEWIRE_RETRY_GUARD"
+    )]
     #[arg(value_parser = BoolishValueParser::new())]
     retry_guard: bool,
     /// Publish a message only once for each value of this metadata key, such as message-id
@@ -136,8 +140,11 @@ impl ClusterArgs {
     /// # Errors
     /// Fails if the configuration is invalid or names no NATS server.
     pub fn load_config(&self) -> Result<Config, ConfigError> {
-        let overrides =
-            Overrides { store: Some(Store::Nats), cluster: self.nats.overrides(), ..Overrides::default() };
+        let overrides = Overrides {
+            store: Some(Store::Nats),
+            cluster: self.nats.overrides(),
+            ..Overrides::default()
+        };
         Config::load_for_cluster(self.config.as_deref(), overrides)
     }
 

@@ -19,7 +19,9 @@ fn main() -> ExitCode {
     process::disable_nss_plugins();
     let result = commands::run();
     let is_stderr_drained = telemetry::shutdown();
-    let Err(failure) = result else { return ExitCode::SUCCESS };
+    let Err(failure) = result else {
+        return ExitCode::SUCCESS;
+    };
     let (code, message) = failure.into_code_and_message();
     // If the buffered log lines could not be written in time, nobody is reading standard error. Skip the
     // message then, because writing it would block.

@@ -15,7 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub fn new_bar(label: &'static str, total: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:30.cyan} {percent}% {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
-    let bar = telemetry::progress_bar().with_style(style).with_message(label);
+    let bar = telemetry::progress_bar()
+        .with_style(style)
+        .with_message(label);
     // A bar of length zero would be drawn as full.
     bar.set_length(total.max(1));
     bar
@@ -31,7 +33,10 @@ pub struct PolledBar {
 
 impl PolledBar {
     /// Creates a bar that polls `poll_progress` for `(done, total)`. Without a terminal, it never polls.
-    pub fn new(label: &'static str, poll_progress: impl Fn() -> (u64, u64) + Send + 'static) -> Self {
+    pub fn new(
+        label: &'static str,
+        poll_progress: impl Fn() -> (u64, u64) + Send + 'static,
+    ) -> Self {
         let (bar, (stop_tx, stop_rx)) = (new_bar(label, 0), mpsc::channel());
         if !bar.is_hidden() {
             let bar = bar.clone();
@@ -44,7 +49,10 @@ impl PolledBar {
                 }
             });
         }
-        Self { bar, _stop_tx: stop_tx }
+        Self {
+            bar,
+            _stop_tx: stop_tx,
+        }
     }
 
     /// Creates a bar for a backup. Progress is estimated by comparing the disk usage of `destination` with
@@ -52,7 +60,9 @@ impl PolledBar {
     /// on `source`, that gateway does the copying.
     pub fn for_backup(source: &Path, destination: &Path) -> Self {
         let (source, destination) = (source.to_owned(), destination.to_owned());
-        Self::new("backing up", move || (disk_blocks(&destination), disk_blocks(&source)))
+        Self::new("backing up", move || {
+            (disk_blocks(&destination), disk_blocks(&source))
+        })
     }
 }
 
@@ -69,7 +79,11 @@ fn disk_blocks(directory: &Path) -> u64 {
     entries
         .filter_map(|entry| {
             let metadata = entry.metadata().ok()?;
-            Some(if metadata.is_dir() { disk_blocks(&entry.path()) } else { metadata.blocks() })
+            Some(if metadata.is_dir() {
+                disk_blocks(&entry.path())
+            } else {
+                metadata.blocks()
+            })
         })
         .sum()
 }

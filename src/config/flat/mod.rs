@@ -25,7 +25,9 @@ impl Config {
     /// # Errors
     /// Fails if a file path is not UTF-8.
     pub fn flatten(&self) -> Result<FlatConfig, ConfigError> {
-        serde_json::to_value(self).map(FlatConfig::from_json).map_err(|_| ConfigError::PathNotUtf8)
+        serde_json::to_value(self)
+            .map(FlatConfig::from_json)
+            .map_err(|_| ConfigError::PathNotUtf8)
     }
 }
 
@@ -43,8 +45,19 @@ impl FlatConfig {
             (true, Value::Object(section)) => {
                 for (name, value) in section {
                     // Hub names in the file are case-insensitive.
-                    let name = if key == "hubs" { name.to_ascii_lowercase() } else { name };
-                    self.add(if key.is_empty() { name } else { format!("{key}.{name}") }, value);
+                    let name = if key == "hubs" {
+                        name.to_ascii_lowercase()
+                    } else {
+                        name
+                    };
+                    self.add(
+                        if key.is_empty() {
+                            name
+                        } else {
+                            format!("{key}.{name}")
+                        },
+                        value,
+                    );
                 }
             }
             (_, Value::Array(sections)) if sections.iter().any(is_section) => {
@@ -60,28 +73,41 @@ impl FlatConfig {
 
     /// Returns the keys that the configuration file `text` sets, or an empty set if it is not valid TOML.
     pub fn keys_in(text: &str) -> BTreeSet<String> {
-        let tree =
-            toml::from_str::<toml::Table>(text).ok().and_then(|table| serde_json::to_value(table).ok());
-        tree.into_iter().flat_map(|tree| Self::from_json(tree).0.into_keys()).collect()
+        let tree = toml::from_str::<toml::Table>(text)
+            .ok()
+            .and_then(|table| serde_json::to_value(table).ok());
+        tree.into_iter()
+            .flat_map(|tree| Self::from_json(tree).0.into_keys())
+            .collect()
     }
 
     /// Iterates over the keys in alphabetical order, each with its value in TOML syntax, or `None` if it is
     /// unset. Secrets are masked, as are the user, password and query of URLs.
     pub fn display_entries(&self) -> impl Iterator<Item = (&str, Option<String>)> {
-        self.0.iter().map(|(key, value)| (key.as_str(), (!value.is_null()).then(|| display_value(value))))
+        self.0.iter().map(|(key, value)| {
+            (
+                key.as_str(),
+                (!value.is_null()).then(|| display_value(value)),
+            )
+        })
     }
 
     /// Returns the files that secrets were read from.
     pub fn secret_files(&self) -> BTreeSet<PathBuf> {
-        self.secrets().flat_map(|(_, secret)| secret.files).collect()
+        self.secrets()
+            .flat_map(|(_, secret)| secret.files)
+            .collect()
     }
 
     /// Returns an error for the first secret that could not be read. Checks only the keys for which
     /// `is_needed` returns true.
-    pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
+    pub(super) fn check_secrets(
+        &self,
+        is_needed: impl Fn(&str) -> bool,
+    ) -> Result<(), ConfigError> {
         let mut needed_secrets = self.secrets().filter(|(key, _)| is_needed(key));
-        let Some((key, display_text, problem)) =
-            needed_secrets.find_map(|(key, secret)| Some((key, secret.display_text, secret.problem?)))
+        let Some((key, display_text, problem)) = needed_secrets
+            .find_map(|(key, secret)| Some((key, secret.display_text, secret.problem?)))
         else {
             return Ok(());
         };
@@ -91,8 +117,8 @@ impl FlatConfig {
         // `problem` looks like credentials, and one of these holds:
         // - `display_text`, which normally shows the reference, looks like credentials too.
         // - `display_text` ends with the mask, which may hide the reference, as in the query of a URL.
-        let is_secret =
-            has_credentials(&problem) && (has_credentials(&display_text) || display_text.ends_with(MASK));
+        let is_secret = has_credentials(&problem)
+            && (has_credentials(&display_text) || display_text.ends_with(MASK));
         Err(if is_secret {
             ConfigError::MisplacedSecret { key }
         } else {
@@ -102,14 +128,27 @@ impl FlatConfig {
 
     /// Returns an error for the first value that would reveal credentials if it were logged. Checks only the
     /// keys for which `is_needed` returns true.
-    pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
+    pub(super) fn check_credentials(
+        &self,
+        is_needed: impl Fn(&str) -> bool,
+    ) -> Result<(), ConfigError> {
         let shows_credentials = |item: &Value| match as_masked(item) {
             // Ignore the `?***` that stands for a URL's masked query, or it would count as credentials.
-            Some(secret) => has_credentials(secret.display_text.trim_end_matches(MASK).trim_end_matches('?')),
+            Some(secret) => has_credentials(
+                secret
+                    .display_text
+                    .trim_end_matches(MASK)
+                    .trim_end_matches('?'),
+            ),
             None => item.as_str().is_some_and(has_credentials),
         };
-        match self.items().find(|(key, item)| is_needed(key) && shows_credentials(item)) {
-            Some((key, _)) => Err(ConfigError::MisplacedSecret { key: redacted(key).to_owned() }),
+        match self
+            .items()
+            .find(|(key, item)| is_needed(key) && shows_credentials(item))
+        {
+            Some((key, _)) => Err(ConfigError::MisplacedSecret {
+                key: redacted(key).to_owned(),
+            }),
             None => Ok(()),
         }
     }
@@ -119,7 +158,11 @@ impl FlatConfig {
     pub(super) fn differing_keys(&self, other: &Self) -> Vec<String> {
         let differs = |key: &&String| self.non_null_value(key) != other.non_null_value(key);
         let keys = self.0.keys().chain(other.0.keys()).filter(differs);
-        let keys = keys.map(|key| key.rsplit_once('[').map_or(key.as_str(), |(list, _)| list).to_owned());
+        let keys = keys.map(|key| {
+            key.rsplit_once('[')
+                .map_or(key.as_str(), |(list, _)| list)
+                .to_owned()
+        });
         keys.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -129,13 +172,16 @@ impl FlatConfig {
 
     /// Iterates over the secrets, each with its key.
     fn secrets(&self) -> impl Iterator<Item = (&str, Masked)> {
-        self.items().filter_map(|(key, item)| Some((key, as_masked(item)?)))
+        self.items()
+            .filter_map(|(key, item)| Some((key, as_masked(item)?)))
     }
 
     /// Iterates over all `(key, value)` pairs. A key whose value is a list yields one pair per list item.
     fn items(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.0.iter().flat_map(|(key, value)| {
-            let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+            let items = value
+                .as_array()
+                .map_or(std::slice::from_ref(value), Vec::as_slice);
             items.iter().map(|item| (key.as_str(), item))
         })
     }
@@ -143,7 +189,10 @@ impl FlatConfig {
 
 /// Parses `value` as the serialized form of a secret. Returns `None` for any other value.
 fn as_masked(value: &Value) -> Option<Masked> {
-    value.is_object().then(|| Masked::deserialize(value).ok()).flatten()
+    value
+        .is_object()
+        .then(|| Masked::deserialize(value).ok())
+        .flatten()
 }
 
 /// Formats `value` in TOML syntax, with secrets masked.
@@ -152,7 +201,14 @@ fn display_value(value: &Value) -> String {
         (Some(secret), _) => Value::String(secret.display_text).to_string(),
         (None, Value::String(text)) => Value::String(without_credentials(text)).to_string(),
         (None, Value::Array(items)) => {
-            format!("[{}]", items.iter().map(display_value).collect::<Vec<_>>().join(", "))
+            format!(
+                "[{}]",
+                items
+                    .iter()
+                    .map(display_value)
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            )
         }
         (None, other) => other.to_string(),
     }
@@ -164,8 +220,11 @@ fn display_value(value: &Value) -> String {
 fn without_credentials(text: &str) -> String {
     // If a password contains `/` or `#`, the parser may take the rest of it, and the `@`, for the path or the
     // fragment. Masking only the user, password and query would then reveal that rest.
-    let is_maskable = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
-    let Some(mut url) = Url::parse(text).ok().filter(is_maskable) else { return redacted(text).to_owned() };
+    let is_maskable =
+        |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
+    let Some(mut url) = Url::parse(text).ok().filter(is_maskable) else {
+        return redacted(text).to_owned();
+    };
     if !has_login(&url) && url.query().is_none() {
         return redacted(text).to_owned();
     }

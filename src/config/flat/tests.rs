@@ -20,11 +20,24 @@ fn any_secret_can_come_from_a_file_or_a_variable() {
     .unwrap();
     assert_eq!(config.access_key.unwrap().expose(), "a/b");
     assert_eq!(config.secondary_access_key.unwrap().expose(), "oncewire");
-    assert_eq!(config.hubs["chat"].event_handlers[0].bearer_token.as_ref().unwrap().expose(), "a/b");
+    assert_eq!(
+        config.hubs["chat"].event_handlers[0]
+            .bearer_token
+            .as_ref()
+            .unwrap()
+            .expose(),
+        "a/b"
+    );
     let config = read(&format!("{handler} = 'http://a/?code={reference}'")).unwrap();
-    let url = config.hubs["chat"].event_handlers[0].url_template.for_hub("chat").unwrap();
+    let url = config.hubs["chat"].event_handlers[0]
+        .url_template
+        .for_hub("chat")
+        .unwrap();
     assert_eq!(url.for_event("e"), "http://a/?code=a%2Fb");
-    assert_eq!(config.flatten().unwrap().secret_files(), [file.path().to_owned()].into());
+    assert_eq!(
+        config.flatten().unwrap().secret_files(),
+        [file.path().to_owned()].into()
+    );
 }
 
 #[test]
@@ -32,18 +45,36 @@ fn a_secret_that_cannot_be_read_is_refused_by_its_key() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let with = |contents: String| {
         fs::write(&file, contents).unwrap();
-        read(&format!("reconnection_secret = '{{file:{}}}'", file.path().display()))
+        read(&format!(
+            "reconnection_secret = '{{file:{}}}'",
+            file.path().display()
+        ))
     };
     assert!(with("x".repeat(SECRET_BYTES_MAX)).is_ok());
     for (refusal, reason) in [
-        (with("x".repeat(SECRET_BYTES_MAX + 1)), "more than 16384 bytes"),
+        (
+            with("x".repeat(SECRET_BYTES_MAX + 1)),
+            "more than 16384 bytes",
+        ),
         (with("\n".to_owned()), "it is empty"),
-        (read("reconnection_secret = '{file:/dev/zero}'"), "not a regular file"),
-        (read("reconnection_secret = '{file:/nowhere/key}'"), "/nowhere/key"),
-        (read("reconnection_secret = '{env:ONCEWIRE_NOT_SET}'"), "ONCEWIRE_NOT_SET is not set"),
+        (
+            read("reconnection_secret = '{file:/dev/zero}'"),
+            "not a regular file",
+        ),
+        (
+            read("reconnection_secret = '{file:/nowhere/key}'"),
+            "/nowhere/key",
+        ),
+        (
+            read("reconnection_secret = '{env:ONCEWIRE_NOT_SET}'"),
+            "ONCEWIRE_NOT_SET is not set",
+        ),
     ] {
         let message = refusal.unwrap_err();
-        assert!(message.starts_with("reconnection_secret: ") && message.contains(reason), "{message}");
+        assert!(
+            message.starts_with("reconnection_secret: ") && message.contains(reason),
+            "{message}"
+        );
     }
 }
 
@@ -59,7 +90,10 @@ fn a_misspelt_reference_is_not_used_as_the_secret() {
         "${KEY}",
         "/etc/passwd",
     ] {
-        assert!(Secret::resolve(config_value).problem().is_some(), "{config_value}");
+        assert!(
+            Secret::resolve(config_value).problem().is_some(),
+            "{config_value}"
+        );
     }
     for config_value in ["{x7:Q}", "a{file:b}", "{}"] {
         assert_eq!(Secret::resolve(config_value).expose(), config_value);
@@ -69,12 +103,23 @@ fn a_misspelt_reference_is_not_used_as_the_secret() {
 #[test]
 fn a_secret_is_not_needed_when_a_flag_replaces_it_or_the_command_does_not_use_it() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let flag = || Overrides { access_key: Some(Secret::new("key")), ..Overrides::default() };
+    let flag = || Overrides {
+        access_key: Some(Secret::new("key")),
+        ..Overrides::default()
+    };
     assert!(Config::from_toml("access_key = '{file:/nowhere}'", flag()).is_ok());
-    fs::write(&file, "access_key = '{file:/nowhere}'\nnats_password = '{file:/nowhere}'").unwrap();
+    fs::write(
+        &file,
+        "access_key = '{file:/nowhere}'\nnats_password = '{file:/nowhere}'",
+    )
+    .unwrap();
     assert!(Config::load_for_tokens(Some(file.path()), flag()).is_ok());
     assert!(Config::load_for_tokens(Some(file.path()), Overrides::default()).is_err());
-    fs::write(&file, "access_key = '{file:/nowhere}'\nstore = 'nats'\nnats_urls = ['nats://n:1']").unwrap();
+    fs::write(
+        &file,
+        "access_key = '{file:/nowhere}'\nstore = 'nats'\nnats_urls = ['nats://n:1']",
+    )
+    .unwrap();
     assert!(Config::load_for_cluster(Some(file.path()), Overrides::default()).is_ok());
 }
 
@@ -82,29 +127,60 @@ fn a_secret_is_not_needed_when_a_flag_replaces_it_or_the_command_does_not_use_it
 fn the_credentials_in_any_url_are_masked() {
     for (text, expected) in [
         ("nats://ann:hidden@n1:4222", "nats://***@n1:4222"),
-        ("https://hidden@a.example/x?key=hidden", "https://***@a.example/x?***"),
+        (
+            "https://hidden@a.example/x?key=hidden",
+            "https://***@a.example/x?***",
+        ),
         ("https://a.example", "https://a.example"),
         ("info,oncewire::edge=debug", "info,oncewire::edge=debug"),
     ] {
-        assert_eq!(display_value(&serde_json::json!([text])), format!("[\"{expected}\"]"));
+        assert_eq!(
+            display_value(&serde_json::json!([text])),
+            format!("[\"{expected}\"]")
+        );
     }
 }
 
 #[test]
 fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
-    let handler = |code| format!("[[hubs.Chat.event_handlers]]\nurl_template = 'http://a/?code={code}'\n");
-    let running = read(&format!("access_key = 'a'\n{}[hubs.old]\noutbox_bytes_max = 9", handler(1))).unwrap();
-    let new_config = format!("access_key = 'b'\nhub_shards = 2\n{}[hubs.new]\nanonymous = true", handler(2));
+    let handler =
+        |code| format!("[[hubs.Chat.event_handlers]]\nurl_template = 'http://a/?code={code}'\n");
+    let running = read(&format!(
+        "access_key = 'a'\n{}[hubs.old]\noutbox_bytes_max = 9",
+        handler(1)
+    ))
+    .unwrap();
+    let new_config = format!(
+        "access_key = 'b'\nhub_shards = 2\n{}[hubs.new]\nanonymous = true",
+        handler(2)
+    );
     let reload = running.reload(read(&new_config).unwrap()).unwrap();
-    assert_eq!(reload.applied_keys, ["access_key", "hubs.chat.event_handlers", "hubs.new.anonymous"]);
-    assert_eq!(reload.restart_keys, ["hub_shards", "hubs.old.outbox_bytes_max"]);
+    assert_eq!(
+        reload.applied_keys,
+        [
+            "access_key",
+            "hubs.chat.event_handlers",
+            "hubs.new.anonymous"
+        ]
+    );
+    assert_eq!(
+        reload.restart_keys,
+        ["hub_shards", "hubs.old.outbox_bytes_max"]
+    );
     let config = reload.config;
     assert_eq!(
-        (config.hub_shards, config.hub("old").outbox_bytes_max, config.hub("new").anonymous),
+        (
+            config.hub_shards,
+            config.hub("old").outbox_bytes_max,
+            config.hub("new").anonymous
+        ),
         (1, 9, true)
     );
     let again = config.reload(read(&new_config).unwrap()).unwrap();
-    assert_eq!((again.applied_keys.len(), again.restart_keys), (0, reload.restart_keys));
+    assert_eq!(
+        (again.applied_keys.len(), again.restart_keys),
+        (0, reload.restart_keys)
+    );
     let back = config.reload(running.clone()).unwrap();
     assert_eq!((back.config, back.restart_keys.len()), (running, 0));
 }
@@ -113,25 +189,41 @@ fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
 fn a_new_nats_password_needs_a_restart_only_if_it_is_not_read_from_the_same_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let config = |password: &str| {
-        let text =
-            "store = 'nats'\nnats_urls = ['nats://n1']\nallow_unchecked_sync = true\nnats_user = 'ann'";
+        let text = "store = 'nats'\nnats_urls = ['nats://n1']\nallow_unchecked_sync = true\nnats_user = 'ann'";
         read(&format!("{text}\nnats_password = '{password}'")).unwrap()
     };
     let from_file = |password| {
         std::fs::write(&file, password).unwrap();
         config(&format!("{{file:{}}}", file.path().display()))
     };
-    assert!(from_file("first").reload(from_file("second")).unwrap().restart_keys.is_empty());
-    assert_eq!(config("first").reload(config("second")).unwrap().restart_keys, ["nats_password"]);
+    assert!(
+        from_file("first")
+            .reload(from_file("second"))
+            .unwrap()
+            .restart_keys
+            .is_empty()
+    );
+    assert_eq!(
+        config("first")
+            .reload(config("second"))
+            .unwrap()
+            .restart_keys,
+        ["nats_password"]
+    );
 }
 
 #[test]
 fn a_reload_refuses_the_development_admin_key_until_the_listener_is_on_loopback() {
     let running = read("admin_listen = '0.0.0.0:1'").unwrap();
-    let new_config =
-        read(&format!("admin_listen = '127.0.0.1:1'\nadmin_key = '{DEVELOPMENT_ADMIN_KEY}'")).unwrap();
+    let new_config = read(&format!(
+        "admin_listen = '127.0.0.1:1'\nadmin_key = '{DEVELOPMENT_ADMIN_KEY}'"
+    ))
+    .unwrap();
     let message = running.reload(new_config).unwrap_err().to_string();
-    assert!(message.starts_with("restart the gateway to change admin_listen"), "{message}");
+    assert!(
+        message.starts_with("restart the gateway to change admin_listen"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -142,7 +234,8 @@ fn an_unreadable_handler_secret_does_not_prevent_creating_tokens() {
     assert!(Config::load_for_tokens(Some(file.path()), Overrides::default()).is_ok());
     let message = read(text).unwrap_err();
     assert!(
-        message.contains("event_handlers[0].url_template: the environment variable NONE is not set"),
+        message
+            .contains("event_handlers[0].url_template: the environment variable NONE is not set"),
         "{message}"
     );
 }

@@ -53,7 +53,10 @@ pub struct EventHandler {
 
     /// The groups for which the handler receives `group_presence_events`: a name, or a pattern as in roles.
     /// `**` matches all groups.
-    #[serde(default = "default_group_presence_groups", deserialize_with = "deserialize_group_pattern")]
+    #[serde(
+        default = "default_group_presence_groups",
+        deserialize_with = "deserialize_group_pattern"
+    )]
     pub group_presence_groups: String,
 
     /// Checks that the handler accepts events from this gateway (`WebHook-Allowed-Origin`), before the first
@@ -132,7 +135,9 @@ pub enum BadUserEventPattern {
     #[error("an event name is missing: to receive no user events, omit the key")]
     NoName,
     /// The pattern contains `?`, a backslash, or a `*` that does not stand alone.
-    #[error("* matches all user events and must be used alone: wildcards inside names are not supported")]
+    #[error(
+        "* matches all user events and must be used alone: wildcards inside names are not supported"
+    )]
     Wildcard,
     /// An item is not a valid event name.
     #[error("{0:?} is not a valid event name: use a letter, then letters, digits, _, . or -")]
@@ -175,7 +180,10 @@ impl TryFrom<String> for UserEventPattern {
             EventName::new(item).map_err(|_| BadUserEventPattern::BadName(item.to_owned()))?;
             Ok(item.to_ascii_lowercase())
         };
-        text.split(',').map(|item| parse_name(item.trim())).collect::<Result<_, _>>().map(Self::Names)
+        text.split(',')
+            .map(|item| parse_name(item.trim()))
+            .collect::<Result<_, _>>()
+            .map(Self::Names)
     }
 }
 
@@ -192,7 +200,11 @@ pub enum PresenceEvent {
 impl EventHandler {
     /// Returns true if the handler receives presence events of this kind for `group`.
     pub fn accepts_presence_event(&self, kind: PresenceKind, group: &str) -> bool {
-        let event = if kind == PresenceKind::Joined { PresenceEvent::Joined } else { PresenceEvent::Left };
+        let event = if kind == PresenceKind::Joined {
+            PresenceEvent::Joined
+        } else {
+            PresenceEvent::Left
+        };
         self.group_presence_events.contains(&event)
             && GroupPattern::parse(&self.group_presence_groups)
                 .is_some_and(|pattern| pattern.matches_name(group))
@@ -219,11 +231,15 @@ fn default_requests_max() -> usize {
     4096
 }
 
-fn deserialize_bearer_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
+fn deserialize_bearer_token<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Secret>, D::Error> {
     let token = Secret::deserialize(deserializer)?;
     let is_empty = token.expose().is_empty() && token.problem().is_none();
     if is_empty || !token.expose().bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(D::Error::custom("a token must be printable ASCII without spaces"));
+        return Err(D::Error::custom(
+            "a token must be printable ASCII without spaces",
+        ));
     }
     Ok(Some(token))
 }
@@ -239,8 +255,9 @@ mod tests {
 
     /// Parses a handler section of the hub `chat` with these additional keys.
     fn handler(keys: &str) -> Result<EventHandler, String> {
-        let text =
-            format!("[[hubs.\"chat\".event_handlers]]\nurl_template = \"http://127.0.0.1:3000/\"\n{keys}");
+        let text = format!(
+            "[[hubs.\"chat\".event_handlers]]\nurl_template = \"http://127.0.0.1:3000/\"\n{keys}"
+        );
         let config = read(&text).map_err(|error| error.to_string())?;
         Ok(config.hubs["chat"].event_handlers[0].clone())
     }
@@ -258,7 +275,10 @@ mod tests {
         assert_eq!((handler.timeout_seconds, handler.requests_max), (100, 4096));
         assert_eq!(handler.retry_after_seconds, [1, 3, 5]);
         assert_eq!((handler.bearer_token, handler.tls_ca), (None, None));
-        assert_eq!(read("").unwrap().hub("chat").on_event_failure, EventFailure::Ack);
+        assert_eq!(
+            read("").unwrap().hub("chat").on_event_failure,
+            EventFailure::Ack
+        );
     }
 
     #[test]
@@ -284,17 +304,29 @@ mod tests {
             "#,
         )
         .unwrap();
-        let [first, second] = &*config.hubs["chat"].event_handlers else { panic!("two handlers") };
+        let [first, second] = &*config.hubs["chat"].event_handlers else {
+            panic!("two handlers")
+        };
         let url = first.url_template.for_hub("chat").unwrap().for_event("e");
         assert_eq!(url, "https://first.example/e?code=oncewire");
         let names = ["order.placed", "order.paid"].map(str::to_owned).to_vec();
-        assert_eq!(first.user_event_pattern, Some(UserEventPattern::Names(names)));
-        let all = [SystemEvent::Connect, SystemEvent::Connected, SystemEvent::Disconnected];
+        assert_eq!(
+            first.user_event_pattern,
+            Some(UserEventPattern::Names(names))
+        );
+        let all = [
+            SystemEvent::Connect,
+            SystemEvent::Connected,
+            SystemEvent::Disconnected,
+        ];
         assert_eq!(first.system_events, all);
         assert!(!first.abuse_protection);
         assert_eq!((first.timeout_seconds, first.requests_max), (7, 8));
         assert_eq!(first.retry_after_seconds, [0_u64; 0]);
-        assert_eq!(first.bearer_token.as_ref().map(Secret::expose), Some("oncewire"));
+        assert_eq!(
+            first.bearer_token.as_ref().map(Secret::expose),
+            Some("oncewire")
+        );
         assert_eq!(first.tls_ca, Some("/etc/ca.pem".into()));
         assert_eq!(second.user_event_pattern, Some(UserEventPattern::All));
         assert_eq!(config.hub("CHAT").on_event_failure, EventFailure::Close);
@@ -305,9 +337,12 @@ mod tests {
     fn a_pattern_is_a_star_or_a_list_of_names() {
         assert_eq!(pattern(" * "), Ok(UserEventPattern::All));
         let list = pattern("Chat.say , order-placed").unwrap();
-        for (event, expected) in
-            [("chat.SAY", true), ("order-placed", true), ("chat", false), ("chat.say.more", false)]
-        {
+        for (event, expected) in [
+            ("chat.SAY", true),
+            ("order-placed", true),
+            ("chat", false),
+            ("chat.say.more", false),
+        ] {
             assert_eq!(list.matches(event), expected, "{event}");
         }
         for (text, error) in [
@@ -318,7 +353,10 @@ mod tests {
             ("**", BadUserEventPattern::Wildcard),
             ("a,*", BadUserEventPattern::Wildcard),
             ("c?at", BadUserEventPattern::Wildcard),
-            ("two words", BadUserEventPattern::BadName("two words".to_owned())),
+            (
+                "two words",
+                BadUserEventPattern::BadName("two words".to_owned()),
+            ),
             ("1st", BadUserEventPattern::BadName("1st".to_owned())),
         ] {
             assert_eq!(pattern(text), Err(error), "{text:?}");
@@ -328,10 +366,22 @@ mod tests {
     #[test]
     fn invalid_values_are_refused_by_key() {
         for (keys, part) in [
-            ("user_event_pattern = \"a.*\"", "event_handlers[0].user_event_pattern: * matches all"),
-            ("system_events = [\"closed\"]", "event_handlers[0].system_events"),
-            ("timeout = 5", "unknown key hubs.chat.event_handlers[0].timeout"),
-            ("timeout_seconds = 0", "hubs.\"chat\".event_handlers[0].timeout_seconds = 0 is out of range"),
+            (
+                "user_event_pattern = \"a.*\"",
+                "event_handlers[0].user_event_pattern: * matches all",
+            ),
+            (
+                "system_events = [\"closed\"]",
+                "event_handlers[0].system_events",
+            ),
+            (
+                "timeout = 5",
+                "unknown key hubs.chat.event_handlers[0].timeout",
+            ),
+            (
+                "timeout_seconds = 0",
+                "hubs.\"chat\".event_handlers[0].timeout_seconds = 0 is out of range",
+            ),
             ("timeout_seconds = 601", "1 to 600"),
             ("requests_max = 0", "1 to 100000"),
             ("requests_max = 100001", "1 to 100000"),
@@ -340,7 +390,10 @@ mod tests {
                 "retry_after_seconds = [0,0,0,0,0,0,0,0,0,0,0]",
                 "retry_after_seconds may have at most 10 entries",
             ),
-            ("bearer_token = \"{env:ONCEWIRE_NOT_SET}\"", "ONCEWIRE_NOT_SET is not set"),
+            (
+                "bearer_token = \"{env:ONCEWIRE_NOT_SET}\"",
+                "ONCEWIRE_NOT_SET is not set",
+            ),
         ] {
             let message = handler(keys).unwrap_err();
             assert!(message.contains(part), "{keys}: {message}");
@@ -352,10 +405,13 @@ mod tests {
         ] {
             assert!(handler(&format!("{key} = {value}")).is_ok(), "{key}");
         }
-        let message = read("[[hubs.chat.event_handlers]]\n").unwrap_err().to_string();
+        let message = read("[[hubs.chat.event_handlers]]\n")
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("url_template"), "{message}");
-        let message =
-            read("[[hubs.chat.event_handlers]]\nurl_template = \"tunnel:///x\"").unwrap_err().to_string();
+        let message = read("[[hubs.chat.event_handlers]]\nurl_template = \"tunnel:///x\"")
+            .unwrap_err()
+            .to_string();
         assert!(
             message.contains("line 2") && message.contains("url_template: no tunnel is needed"),
             "{message}"
@@ -395,15 +451,28 @@ mod tests {
             format!("[[hubs.chat.event_handlers]]\nurl_template = \"{url}\"\n{keys}\n")
         };
         let (local, remote) = ("http://127.0.0.1/", "http://a.example/");
-        let (all_events, token) = ("user_event_pattern = \"*\"", "bearer_token = \"{env:CARGO_PKG_NAME}\"");
+        let (all_events, token) = (
+            "user_event_pattern = \"*\"",
+            "bearer_token = \"{env:CARGO_PKG_NAME}\"",
+        );
         let key = |name: &str| format!("hubs.\"chat\".event_handlers[0].{name}");
         assert_eq!(warnings(&handler(local, all_events)), []);
-        assert_eq!(warnings(&handler(local, &format!("{all_events}\n{token}"))), []);
         assert_eq!(
-            warnings(&handler(remote, &format!("{all_events}\n{token}\nabuse_protection = false"))),
+            warnings(&handler(local, &format!("{all_events}\n{token}"))),
+            []
+        );
+        assert_eq!(
+            warnings(&handler(
+                remote,
+                &format!("{all_events}\n{token}\nabuse_protection = false")
+            )),
             [
-                ConfigWarning::NoAbuseProtection { key: key("abuse_protection") },
-                ConfigWarning::UnencryptedToken { key: key("bearer_token") }
+                ConfigWarning::NoAbuseProtection {
+                    key: key("abuse_protection")
+                },
+                ConfigWarning::UnencryptedToken {
+                    key: key("bearer_token")
+                }
             ]
         );
         let idle = |index: usize| ConfigWarning::UnusedEventHandler {
@@ -411,10 +480,16 @@ mod tests {
         };
         assert_eq!(warnings(&handler(local, "")), [idle(0)]);
         let second = |keys: &str| {
-            let first = handler(local, "user_event_pattern = \"a,b\"\nsystem_events = [\"connect\"]");
+            let first = handler(
+                local,
+                "user_event_pattern = \"a,b\"\nsystem_events = [\"connect\"]",
+            );
             warnings(&format!("{first}{}", handler(local, keys)))
         };
-        assert_eq!(second("user_event_pattern = \"B\"\nsystem_events = [\"connect\"]"), [idle(1)]);
+        assert_eq!(
+            second("user_event_pattern = \"B\"\nsystem_events = [\"connect\"]"),
+            [idle(1)]
+        );
         assert_eq!(second("user_event_pattern = \"b,c\""), []);
         assert_eq!(second("system_events = [\"connected\"]"), []);
         assert_eq!(second(all_events), []);

@@ -44,12 +44,18 @@ impl GatewaySet {
     /// Returns the set that creates `hub`, or `None` if there are no sets.
     pub fn for_new_hub<'a>(sets: &'a [Self], hub: &HubName) -> Option<&'a Self> {
         let specificity = |pattern: &String| match pattern.strip_suffix('*') {
-            Some(start) => {
-                hub.as_str().get(..start.len())?.eq_ignore_ascii_case(start).then_some(start.len())
-            }
-            None => hub.as_str().eq_ignore_ascii_case(pattern).then_some(usize::MAX),
+            Some(start) => hub
+                .as_str()
+                .get(..start.len())?
+                .eq_ignore_ascii_case(start)
+                .then_some(start.len()),
+            None => hub
+                .as_str()
+                .eq_ignore_ascii_case(pattern)
+                .then_some(usize::MAX),
         };
-        sets.iter().max_by_key(|set| set.hubs.iter().filter_map(specificity).max())
+        sets.iter()
+            .max_by_key(|set| set.hubs.iter().filter_map(specificity).max())
     }
 
     /// Checks that `sets` give each hub to exactly one set, and that one of them has `own_prefix`, which is
@@ -67,14 +73,19 @@ impl GatewaySet {
         }
         let mut patterns = BTreeSet::new();
         for pattern in sets.iter().flat_map(|set| &set.hubs) {
-            if pattern != "*" && HubName::new(pattern.strip_suffix('*').unwrap_or(pattern)).is_err() {
+            if pattern != "*" && HubName::new(pattern.strip_suffix('*').unwrap_or(pattern)).is_err()
+            {
                 return Err(GatewaySetError::BadPattern(pattern.clone()));
             }
             if !patterns.insert(pattern.to_ascii_lowercase()) {
                 return Err(GatewaySetError::RepeatedPattern(pattern.clone()));
             }
         }
-        if patterns.contains("*") { Ok(()) } else { Err(GatewaySetError::NoDefault) }
+        if patterns.contains("*") {
+            Ok(())
+        } else {
+            Err(GatewaySetError::NoDefault)
+        }
     }
 }
 
@@ -91,11 +102,21 @@ mod tests {
 
     #[test]
     fn the_most_specific_entry_decides() {
-        let sets = [set("a", "Game* game_eu"), set("b", "*"), set("c", "game_eu* CHAT"), set("d", "")];
+        let sets = [
+            set("a", "Game* game_eu"),
+            set("b", "*"),
+            set("c", "game_eu* CHAT"),
+            set("d", ""),
+        ];
         GatewaySet::check(&sets, "d").unwrap();
-        for (hub, expected) in
-            [("gAme", "a"), ("gam", "b"), ("game_eu", "a"), ("game_eu1", "c"), ("chat", "c"), ("chats", "b")]
-        {
+        for (hub, expected) in [
+            ("gAme", "a"),
+            ("gam", "b"),
+            ("game_eu", "a"),
+            ("game_eu1", "c"),
+            ("chat", "c"),
+            ("chats", "b"),
+        ] {
             let set = GatewaySet::for_new_hub(&sets, &HubName::new(hub).unwrap()).unwrap();
             assert_eq!(set.nats_prefix, expected, "{hub}");
         }
@@ -104,10 +125,19 @@ mod tests {
     #[test]
     fn each_hub_must_have_exactly_one_set() {
         for (sets, expected) in [
-            ([set("b", "*"), set("c", "")], GatewaySetError::OwnSetMissing),
+            (
+                [set("b", "*"), set("c", "")],
+                GatewaySetError::OwnSetMissing,
+            ),
             ([set("a", "*"), set("a", "")], GatewaySetError::RepeatedSet),
-            ([set("a", "*"), set("b", "*x")], GatewaySetError::BadPattern("*x".to_owned())),
-            ([set("a", "* x*"), set("b", "X*")], GatewaySetError::RepeatedPattern("X*".to_owned())),
+            (
+                [set("a", "*"), set("b", "*x")],
+                GatewaySetError::BadPattern("*x".to_owned()),
+            ),
+            (
+                [set("a", "* x*"), set("b", "X*")],
+                GatewaySetError::RepeatedPattern("X*".to_owned()),
+            ),
             ([set("a", "x"), set("b", "y*")], GatewaySetError::NoDefault),
         ] {
             assert_eq!(GatewaySet::check(&sets, "a"), Err(expected));

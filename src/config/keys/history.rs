@@ -52,27 +52,49 @@ impl Config {
     /// Returns the history rules that the configuration file gives a hub. These are the ones in its
     /// `[hubs."name"]` section if that section sets `history`, and otherwise the top-level ones.
     pub(super) fn history_rules(&self, hub: &str) -> Vec<HistoryRule> {
-        let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.history.as_ref());
-        let to_rule = |History { groups, messages_max, seconds, rewind_on_join }| HistoryRule {
+        let own = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .and_then(|hub| hub.history.as_ref());
+        let to_rule = |History {
+                           groups,
+                           messages_max,
+                           seconds,
+                           rewind_on_join,
+                       }| HistoryRule {
             groups,
             messages_max,
             seconds,
             rewind_on_join: rewind_on_join.unwrap_or_default(),
         };
-        own.unwrap_or(&self.history).iter().cloned().map(to_rule).collect()
+        own.unwrap_or(&self.history)
+            .iter()
+            .cloned()
+            .map(to_rule)
+            .collect()
     }
 
     /// Returns a hub's log retention, or `None` if it is off.
     pub(super) fn log_retention(&self, hub: &str) -> Option<LogRetention> {
         let seconds = self.hub(hub).log_retention_seconds;
-        (seconds > 0).then(|| LogRetention { seconds, bytes_max: self.retained_bytes_max(hub) })
+        (seconds > 0).then(|| LogRetention {
+            seconds,
+            bytes_max: self.retained_bytes_max(hub),
+        })
     }
 
     /// Returns a hub's `log_retention_bytes_max`, or the default if it is unset. With the NATS store, the
     /// result is at most `hub_log_bytes_max` divided by `LOG_RETENTION_DIVISOR`.
     pub fn retained_bytes_max(&self, hub: &str) -> u64 {
-        let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.log_retention_bytes_max);
-        let default = if self.hub(hub).durability == Durability::Memory { 32 * MIB } else { GIB };
+        let own = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .and_then(|hub| hub.log_retention_bytes_max);
+        let default = if self.hub(hub).durability == Durability::Memory {
+            32 * MIB
+        } else {
+            GIB
+        };
         let bytes_max = own.or(self.log_retention_bytes_max).unwrap_or(default);
         if self.store == Store::Nats {
             bytes_max.min(self.hub_log_bytes_max / LOG_RETENTION_DIVISOR)
@@ -83,7 +105,8 @@ impl Config {
 
     /// Returns the memory that the history of all hubs may use, in bytes.
     pub fn history_memory_bytes_max(&self) -> u64 {
-        history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX)) as u64
+        history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX))
+            as u64
     }
 
     /// Returns the memory that history would use if every hub filled its history to the limit, in bytes.
@@ -92,9 +115,12 @@ impl Config {
     /// Unlike `file_history_memory_bytes`, this includes the hubs that get history without a rule in the
     /// file: the demo page's hub and those of `oncewire dev --history`.
     pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
-        let demo_bytes: u64 =
-            self.hubs_with_demo_history().map(|hub| self.rules(hub).history_bytes_max).sum();
-        self.file_history_memory_bytes(unnamed_hubs).saturating_add(demo_bytes * u64::from(self.hub_shards))
+        let demo_bytes: u64 = self
+            .hubs_with_demo_history()
+            .map(|hub| self.rules(hub).history_bytes_max)
+            .sum();
+        self.file_history_memory_bytes(unnamed_hubs)
+            .saturating_add(demo_bytes * u64::from(self.hub_shards))
     }
 
     /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
@@ -107,7 +133,10 @@ impl Config {
         };
         let named: u64 = self.hubs.keys().map(|hub| bytes(hub)).sum();
         // No section has an empty name, so `bytes("")` is the limit of a hub without a section.
-        bytes("").saturating_mul(unnamed_hubs).saturating_add(named).saturating_mul(self.hub_shards.into())
+        bytes("")
+            .saturating_mul(unnamed_hubs)
+            .saturating_add(named)
+            .saturating_mul(self.hub_shards.into())
     }
 }
 
@@ -120,20 +149,30 @@ fn default_seconds() -> u32 {
 }
 
 /// Deserializes a pattern for group names, and refuses an invalid one.
-pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<String, D::Error> {
     const ADVICE: &str = "must be a group name or a pattern such as room.**, with at most five asterisks. A \
                           backslash may only come before *, ? or a backslash";
     let pattern = String::deserialize(input)?;
-    GroupPattern::parse(&pattern).map(|_| pattern).ok_or_else(|| D::Error::custom(ADVICE))
+    GroupPattern::parse(&pattern)
+        .map(|_| pattern)
+        .ok_or_else(|| D::Error::custom(ADVICE))
 }
 
 /// Deserializes `rewind_on_join`. Unlike a client's rewind, it can't be a position (`EPOCH.REVISION`), which
 /// is valid only in the log of one hub.
-fn deserialize_default_rewind<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+fn deserialize_default_rewind<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Option<String>, D::Error> {
     const ADVICE: &str = "must be a number of messages, or a time such as 90s, 15m or 2h";
     let text = String::deserialize(input)?;
     let is_valid = matches!(Rewind::parse(&text), Ok(Rewind::Last(_) | Rewind::Since(_)));
-    if is_valid { Ok(Some(text)) } else { Err(D::Error::custom(ADVICE)) }
+    if is_valid {
+        Ok(Some(text))
+    } else {
+        Err(D::Error::custom(ADVICE))
+    }
 }
 
 #[cfg(test)]
@@ -178,12 +217,30 @@ mod tests {
             ("groups = ''", "history[0].groups: must be"),
             (r"groups = 'a\b'", "history[0].groups: must be"),
             ("groups = '******'", "history[0].groups: must be"),
-            ("groups = 'a'\nrewind_on_join = ''", "history[0].rewind_on_join: must be"),
-            ("groups = 'a'\nrewind_on_join = '1d'", "history[0].rewind_on_join: must be"),
-            ("groups = 'a'\nrewind_on_join = '0123456789abcdef.7'", "history[0].rewind_on_join: must be"),
-            ("groups = 'a'\nrewind_on_join = 20", "must be a string in quotes"),
-            ("groups = 'a'\nmessages_max = 10001", "history[0].messages_max = 10001 is out of range"),
-            ("groups = 'a'\nseconds = 0", "history[0].seconds = 0 is out of range"),
+            (
+                "groups = 'a'\nrewind_on_join = ''",
+                "history[0].rewind_on_join: must be",
+            ),
+            (
+                "groups = 'a'\nrewind_on_join = '1d'",
+                "history[0].rewind_on_join: must be",
+            ),
+            (
+                "groups = 'a'\nrewind_on_join = '0123456789abcdef.7'",
+                "history[0].rewind_on_join: must be",
+            ),
+            (
+                "groups = 'a'\nrewind_on_join = 20",
+                "must be a string in quotes",
+            ),
+            (
+                "groups = 'a'\nmessages_max = 10001",
+                "history[0].messages_max = 10001 is out of range",
+            ),
+            (
+                "groups = 'a'\nseconds = 0",
+                "history[0].seconds = 0 is out of range",
+            ),
         ] {
             let message = load(&format!("[[hubs.chat.history]]\n{keys}")).unwrap_err();
             assert!(message.contains(expected), "{keys}: {message}");
@@ -198,29 +255,53 @@ mod tests {
             ("store = 'memory'", 32),
             ("hubs.a.durability = 'memory'", 32),
             ("store = 'memory'\nlog_retention_bytes_max = 67108864", 64),
-            ("log_retention_bytes_max = 67108864\nhubs.a.log_retention_bytes_max = 2097152", 2),
+            (
+                "log_retention_bytes_max = 67108864\nhubs.a.log_retention_bytes_max = 2097152",
+                2,
+            ),
             (nats, 1024),
             (&format!("{nats}\nhub_log_bytes_max = 67108864"), 8),
         ] {
             let config = load(&format!("hubs.a.log_retention_seconds = 9\n{settings}")).unwrap();
-            let expected = LogRetention { seconds: 9, bytes_max: mib * MIB };
-            assert_eq!(config.rules("a").log_retention, Some(expected), "{settings}");
+            let expected = LogRetention {
+                seconds: 9,
+                bytes_max: mib * MIB,
+            };
+            assert_eq!(
+                config.rules("a").log_retention,
+                Some(expected),
+                "{settings}"
+            );
             assert_eq!(config.rules("b").log_retention, None);
         }
     }
 
     #[test]
     fn the_history_of_all_hubs_and_shards_must_fit_half_the_memory_limit() {
-        let load = |mib: u64, text: &str| load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB));
+        let load = |mib: u64, text: &str| {
+            load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB))
+        };
         for (text, mib) in [
             (format!("hubs.a.{ROOMS}\nhubs.b.anonymous = true"), 128),
-            (format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}\nhub_shards = 2"), 512),
-            (format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.history = []"), 256),
+            (
+                format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}\nhub_shards = 2"),
+                512,
+            ),
+            (
+                format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.history = []"),
+                256,
+            ),
         ] {
             assert!(load(mib, &text).is_ok(), "{text}");
-            assert!(load(mib - 1, &text).unwrap_err().starts_with("history_bytes_max"), "{text}");
+            assert!(
+                load(mib - 1, &text)
+                    .unwrap_err()
+                    .starts_with("history_bytes_max"),
+                "{text}"
+            );
         }
-        let warns = |text: &str| load(256, text).unwrap().warnings() == [ConfigWarning::HistoryInEveryHub];
+        let warns =
+            |text: &str| load(256, text).unwrap().warnings() == [ConfigWarning::HistoryInEveryHub];
         assert!(warns(ROOMS) && warns(&format!("{ROOMS}\nhubs_max = 3")));
         assert!(!warns(&format!("{ROOMS}\nhubs_max = 2")) && !warns(&format!("hubs.a.{ROOMS}")));
     }
@@ -228,15 +309,22 @@ mod tests {
     #[test]
     fn the_history_of_the_demo_counts_against_the_memory_limit_and_takes_only_what_is_left() {
         let load = |mib: u64| {
-            load(&format!("message_memory_bytes_max = {}\ndemo = true\nhubs.a.{ROOMS}", mib * MIB))
+            load(&format!(
+                "message_memory_bytes_max = {}\ndemo = true\nhubs.a.{ROOMS}",
+                mib * MIB
+            ))
         };
         assert_eq!(load(256).unwrap().rules("demo").history_bytes_max, 64 * MIB);
         assert_eq!(load(130).unwrap().rules("demo").history_bytes_max, MIB);
         assert!(load(128).unwrap_err().starts_with("history_bytes_max"));
 
         let with_hubs = |count: u32| {
-            let history_and_presence_hubs = (0..count).map(|number| format!("hub{number}")).collect();
-            let overrides = Overrides { history_and_presence_hubs, ..Overrides::default() };
+            let history_and_presence_hubs =
+                (0..count).map(|number| format!("hub{number}")).collect();
+            let overrides = Overrides {
+                history_and_presence_hubs,
+                ..Overrides::default()
+            };
             Config::from_toml("message_memory_bytes_max = 1048576", overrides)
         };
         assert!(with_hubs(8).is_ok() && with_hubs(9).is_err());
@@ -245,9 +333,14 @@ mod tests {
     #[test]
     fn a_new_presence_suffix_deletes_data_if_a_group_with_history_may_end_in_it() {
         let rules = |groups: &str, suffixes: &[&str]| {
-            let section = |suffix| format!("[[hubs.a.presence]]\ngroups = 'x'\nsuffix = '{suffix}'\n");
+            let section =
+                |suffix| format!("[[hubs.a.presence]]\ngroups = 'x'\nsuffix = '{suffix}'\n");
             let presence: String = suffixes.iter().map(section).collect();
-            load(&format!("history = [{{ groups = '{groups}' }}]\n{presence}")).unwrap().rules("a")
+            load(&format!(
+                "history = [{{ groups = '{groups}' }}]\n{presence}"
+            ))
+            .unwrap()
+            .rules("a")
         };
         let cases: [(&str, &[&str], &[&str], bool); 10] = [
             ("room.**", &[], &[".who"], true),
@@ -269,27 +362,72 @@ mod tests {
 
     #[test]
     fn only_lower_limits_and_changed_patterns_delete_data() {
-        let rules =
-            |limits: &str, list: &str| load(&format!("{limits}\nhistory = [{list}]")).unwrap().rules("a");
-        let (log, a, b) = ("log_retention_seconds = 60", "{ groups = 'a' }", "{ groups = 'b' }");
+        let rules = |limits: &str, list: &str| {
+            load(&format!("{limits}\nhistory = [{list}]"))
+                .unwrap()
+                .rules("a")
+        };
+        let (log, a, b) = (
+            "log_retention_seconds = 60",
+            "{ groups = 'a' }",
+            "{ groups = 'b' }",
+        );
         let (both, old) = (format!("{a}, {b}"), rules(log, &format!("{a}, {b}")));
         for (new, lost) in [
-            (rules(log, &format!("{both}, {{ groups = '**', seconds = 1 }}")), ""),
-            (rules(log, &format!("{{ groups = 'a', messages_max = 101, rewind_on_join = '1' }}, {b}")), ""),
-            (rules("log_retention_seconds = 61\nhistory_bytes_max = 67108865", &both), ""),
+            (
+                rules(log, &format!("{both}, {{ groups = '**', seconds = 1 }}")),
+                "",
+            ),
+            (
+                rules(
+                    log,
+                    &format!("{{ groups = 'a', messages_max = 101, rewind_on_join = '1' }}, {b}"),
+                ),
+                "",
+            ),
+            (
+                rules(
+                    "log_retention_seconds = 61\nhistory_bytes_max = 67108865",
+                    &both,
+                ),
+                "",
+            ),
             (rules(log, a), "history"),
             (rules(log, &format!("{b}, {a}")), "history"),
             (rules(log, &format!("{a}, {{ groups = 'b*' }}")), "history"),
-            (rules(log, &format!("{a}, {{ groups = 'b', messages_max = 99 }}")), "history"),
-            (rules(log, &format!("{a}, {{ groups = 'b', seconds = 86399 }}")), "history"),
-            (rules(&format!("{log}\nhistory_bytes_max = 67108863"), &both), "history"),
+            (
+                rules(log, &format!("{a}, {{ groups = 'b', messages_max = 99 }}")),
+                "history",
+            ),
+            (
+                rules(log, &format!("{a}, {{ groups = 'b', seconds = 86399 }}")),
+                "history",
+            ),
+            (
+                rules(&format!("{log}\nhistory_bytes_max = 67108863"), &both),
+                "history",
+            ),
             (rules("log_retention_seconds = 59", &both), "log"),
-            (rules(&format!("{log}\nlog_retention_bytes_max = 1073741823"), &both), "log"),
+            (
+                rules(
+                    &format!("{log}\nlog_retention_bytes_max = 1073741823"),
+                    &both,
+                ),
+                "log",
+            ),
             (Rules::default(), "history log"),
         ] {
             let changes = describe_rule_changes(&old, &new);
-            assert_eq!(old.loses_history_to(&new), lost.contains("history"), "{changes}");
-            assert_eq!(old.loses_retained_log_to(&new), lost.contains("log"), "{changes}");
+            assert_eq!(
+                old.loses_history_to(&new),
+                lost.contains("history"),
+                "{changes}"
+            );
+            assert_eq!(
+                old.loses_retained_log_to(&new),
+                lost.contains("log"),
+                "{changes}"
+            );
             assert_eq!(old.loses_data_to(&new), !lost.is_empty(), "{changes}");
         }
     }

@@ -125,7 +125,9 @@ pub(super) use {config_tables, table};
 pub(super) fn record_key_order(fields: &'static [&'static str]) -> impl FnMut(&mut Schema) {
     move |schema| {
         let keys = fields.iter().map(|field| field.trim_start_matches("r#"));
-        let order: Value = keys.filter(|key| schema.as_value()["properties"].get(key).is_some()).collect();
+        let order: Value = keys
+            .filter(|key| schema.as_value()["properties"].get(key).is_some())
+            .collect();
         schema.insert("x-order".to_owned(), order);
     }
 }

@@ -29,20 +29,31 @@ pub(super) fn default_budget_bytes() -> u64 {
 /// Returns the default budget, in bytes, for a process that may use `memory_bytes` (`None` if unknown). The
 /// result is a multiple of 1 MiB, from 1 MiB to 1 TiB.
 fn budget_bytes(memory_bytes: Option<u64>) -> u64 {
-    memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| (bytes / BUDGET_DIVISOR / MIB).clamp(1, 1 << 20) * MIB)
+    memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| {
+        (bytes / BUDGET_DIVISOR / MIB).clamp(1, 1 << 20) * MIB
+    })
 }
 
 /// Computes the result of `machine_memory_bytes`. `read` returns the contents of a file, or `None` if the
 /// file can't be read.
 fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
-        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix("MemTotal:"))?;
+        line.split_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(1024)
     });
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     // In v2, a cgroup without a limit reports "max", which fails to parse and is skipped. In v1, it reports a
     // huge number, which is never the minimum.
-    let limits = cgroups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
+    let limits = cgroups
+        .lines()
+        .flat_map(limit_files)
+        .filter_map(|file| read(&file)?.trim().parse().ok());
     limits.chain(physical).min()
 }
 
@@ -51,15 +62,21 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
 /// container often sees its own cgroup mounted as the root.
 fn limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
-    let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
+    let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {
+        return Vec::new();
+    };
     let names: &[&str] = match controllers {
         "" => &["memory.max", "memory.high"],
         _ if controllers.split(',').any(|name| name == "memory") => &["memory.limit_in_bytes"],
         _ => &[],
     };
     let mount = Path::new("/sys/fs/cgroup").join(controllers);
-    let directories = Path::new(path.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
-    directories.flat_map(|directory| names.iter().map(move |name| directory.join(name))).collect()
+    let directories = Path::new(path.trim_start_matches('/'))
+        .ancestors()
+        .map(|path| mount.join(path));
+    directories
+        .flat_map(|directory| names.iter().map(move |name| directory.join(name)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -70,7 +87,10 @@ mod tests {
     /// `/sys/fs/cgroup`.
     fn budget_mib(cgroups: &str, limits: &[(&str, &str)]) -> u64 {
         let files = [
-            ("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n"),
+            (
+                "/proc/meminfo",
+                "MemTotal:        8388608 kB\nMemFree: 1 kB\n",
+            ),
             ("/proc/self/cgroup", cgroups),
         ];
         let read = |path: &Path| {
@@ -87,17 +107,38 @@ mod tests {
         const GIB: &str = "1073741824\n";
         assert_eq!(budget_mib("0::/\n", &[("memory.max", "max\n")]), 2048);
         assert_eq!(budget_mib("0::/\n", &[("memory.max", GIB)]), 256);
-        assert_eq!(budget_mib("0::/a/b\n", &[("a/b/memory.max", "max\n"), ("a/memory.max", GIB)]), 256);
+        assert_eq!(
+            budget_mib(
+                "0::/a/b\n",
+                &[("a/b/memory.max", "max\n"), ("a/memory.max", GIB)]
+            ),
+            256
+        );
         assert_eq!(budget_mib("0::/a\n", &[("a/memory.high", GIB)]), 256);
         let v1 = "5:cpu:/x\n4:memory:/docker/c\n0::/\n";
-        assert_eq!(budget_mib(v1, &[("memory/docker/c/memory.limit_in_bytes", GIB)]), 256);
-        assert_eq!(budget_mib(v1, &[("memory/memory.limit_in_bytes", GIB)]), 256);
-        assert_eq!(budget_mib(v1, &[("memory/memory.limit_in_bytes", "9223372036854771712\n")]), 2048);
+        assert_eq!(
+            budget_mib(v1, &[("memory/docker/c/memory.limit_in_bytes", GIB)]),
+            256
+        );
+        assert_eq!(
+            budget_mib(v1, &[("memory/memory.limit_in_bytes", GIB)]),
+            256
+        );
+        assert_eq!(
+            budget_mib(
+                v1,
+                &[("memory/memory.limit_in_bytes", "9223372036854771712\n")]
+            ),
+            2048
+        );
     }
 
     #[test]
     fn the_budget_is_always_a_valid_setting() {
         assert_eq!(budget_bytes(memory_bytes(|_| None)), FALLBACK_BUDGET_BYTES);
-        assert_eq!([0, u64::MAX].map(|bytes| budget_bytes(Some(bytes))), [MIB, 1 << 40]);
+        assert_eq!(
+            [0, u64::MAX].map(|bytes| budget_bytes(Some(bytes))),
+            [MIB, 1 << 40]
+        );
     }
 }

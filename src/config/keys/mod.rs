@@ -46,8 +46,12 @@ use url::Url;
 
 use super::secrets::Secret;
 use super::values::{AddressRange, AllowedOrigin, address};
-pub use choices::{ClientAddressFrom, ClientCertificates, Durability, EventFailure, Idempotency, Store};
-pub use event_handlers::{BadUserEventPattern, EventHandler, PresenceEvent, SystemEvent, UserEventPattern};
+pub use choices::{
+    ClientAddressFrom, ClientCertificates, Durability, EventFailure, Idempotency, Store,
+};
+pub use event_handlers::{
+    BadUserEventPattern, EventHandler, PresenceEvent, SystemEvent, UserEventPattern,
+};
 pub use gateway_sets::{GatewaySet, GatewaySetError};
 pub use history::{History, LOG_RETENTION_DIVISOR};
 pub(super) use macros::Table;
@@ -708,17 +712,25 @@ impl Config {
     /// Returns the top-level settings with the hub's overrides applied. `name` is case-insensitive.
     pub fn hub(&self, name: &str) -> HubSettings {
         let no_overrides = HubOverrides::default();
-        HubSettings::resolve(self, self.hubs.get(&name.to_ascii_lowercase()).unwrap_or(&no_overrides))
+        HubSettings::resolve(
+            self,
+            self.hubs
+                .get(&name.to_ascii_lowercase())
+                .unwrap_or(&no_overrides),
+        )
     }
 
     /// Returns the size of the largest message that a client or the application may send, in bytes.
     pub fn message_bytes_max(&self) -> usize {
-        self.websocket_message_bytes_max.max(self.http_body_bytes_max)
+        self.websocket_message_bytes_max
+            .max(self.http_body_bytes_max)
     }
 
     /// Returns true if `address` is in [`Config::trusted_proxies`].
     pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
-        self.trusted_proxies.iter().any(|range| range.contains(address))
+        self.trusted_proxies
+            .iter()
+            .any(|range| range.contains(address))
     }
 
     /// Returns the durability that a hub gets from the configured store. `hub_override` is the `durability`

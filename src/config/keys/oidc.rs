@@ -142,10 +142,18 @@ impl Oidc {
             return Some(KeySource::KeySet(url.clone()));
         }
         let under_issuer = || {
-            let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
-            Url::parse(&url).ok().filter(|url| is_base_url(url) && self.may_fetch(url))
+            let url = format!(
+                "{}/.well-known/openid-configuration",
+                self.issuer.trim_end_matches('/')
+            );
+            Url::parse(&url)
+                .ok()
+                .filter(|url| is_base_url(url) && self.may_fetch(url))
         };
-        self.discovery_url.clone().or_else(under_issuer).map(KeySource::Discovery)
+        self.discovery_url
+            .clone()
+            .or_else(under_issuer)
+            .map(KeySource::Discovery)
     }
 
     /// Returns true if `url` has no user name or password, and uses `https`. Plain `http` is also accepted if
@@ -160,6 +168,8 @@ impl Oidc {
         fn trimmed(audience: &str) -> &str {
             audience.strip_suffix('/').unwrap_or(audience)
         }
-        self.audiences.iter().any(|accepted| trimmed(accepted) == trimmed(audience))
+        self.audiences
+            .iter()
+            .any(|accepted| trimmed(accepted) == trimmed(audience))
     }
 }

@@ -42,19 +42,36 @@ pub struct Presence {
 impl Config {
     /// Returns the presence rules that the configuration file gives a hub.
     pub(super) fn presence_rules(&self, hub: &str) -> Vec<PresenceRule> {
-        let sections = self.hubs.get(&hub.to_ascii_lowercase()).into_iter().flat_map(|hub| &hub.presence);
-        let to_rule = |Presence { groups, suffix, members_max }| PresenceRule { groups, suffix, members_max };
+        let sections = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .into_iter()
+            .flat_map(|hub| &hub.presence);
+        let to_rule = |Presence {
+                           groups,
+                           suffix,
+                           members_max,
+                       }| PresenceRule {
+            groups,
+            suffix,
+            members_max,
+        };
         sections.cloned().map(to_rule).collect()
     }
 
     /// Returns one rule for each event handler of `hub` that asks for presence events. The rule tells the hub
     /// which events (`joined`, `left`) to store for sending, and for which groups.
     pub(super) fn presence_event_rules(&self, hub: &str) -> Vec<PresenceEventRule> {
-        let handlers =
-            self.hubs.get(&hub.to_ascii_lowercase()).into_iter().flat_map(|hub| &hub.event_handlers);
+        let handlers = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .into_iter()
+            .flat_map(|hub| &hub.event_handlers);
         let rules = handlers.map(|handler| PresenceEventRule {
             groups: handler.group_presence_groups.clone(),
-            joined: handler.group_presence_events.contains(&PresenceEvent::Joined),
+            joined: handler
+                .group_presence_events
+                .contains(&PresenceEvent::Joined),
             left: handler.group_presence_events.contains(&PresenceEvent::Left),
         });
         rules.filter(|rule| rule.joined || rule.left).collect()
@@ -74,7 +91,9 @@ fn deserialize_suffix<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::
     if (1..=SUFFIX_BYTES_MAX).contains(&suffix.len()) {
         return Ok(suffix);
     }
-    Err(D::Error::custom(format!("must be 1 to {SUFFIX_BYTES_MAX} bytes long")))
+    Err(D::Error::custom(format!(
+        "must be 1 to {SUFFIX_BYTES_MAX} bytes long"
+    )))
 }
 
 #[cfg(test)]
@@ -105,10 +124,17 @@ mod tests {
              presence[0].members_max: (off) -> 1000, \
              group_presence_events: (off) -> left in a*; joined and left in **"
         );
-        assert_eq!((config.rules("other"), config.warnings()), (Rules::default(), Vec::new()));
+        assert_eq!(
+            (config.rules("other"), config.warnings()),
+            (Rules::default(), Vec::new())
+        );
         assert!(!config.rules("chat").loses_data_to(&Rules::default()));
         let handler = &config.hubs["chat"].event_handlers[1];
-        let events = [(PresenceKind::Left, "ab"), (PresenceKind::Left, "b"), (PresenceKind::Joined, "ab")];
+        let events = [
+            (PresenceKind::Left, "ab"),
+            (PresenceKind::Left, "b"),
+            (PresenceKind::Joined, "ab"),
+        ];
         assert_eq!(
             events.map(|(kind, group)| handler.accepts_presence_event(kind, group)),
             [true, false, false]
@@ -124,10 +150,26 @@ mod tests {
             (section, "", "missing field `groups`"),
             (section, "groups = ''", "presence[0].groups: must be"),
             (section, &suffix(0), "presence[0].suffix: must be"),
-            (section, &suffix(SUFFIX_BYTES_MAX + 1), "presence[0].suffix: must be"),
-            (section, "groups = 'a'\nmembers_max = 0", "presence[0].members_max = 0 is out of range"),
-            (HANDLER, "group_presence_events = ['present']", "event_handlers[0].group_presence_events"),
-            (HANDLER, "group_presence_groups = '******'", "event_handlers[0].group_presence_groups: must be"),
+            (
+                section,
+                &suffix(SUFFIX_BYTES_MAX + 1),
+                "presence[0].suffix: must be",
+            ),
+            (
+                section,
+                "groups = 'a'\nmembers_max = 0",
+                "presence[0].members_max = 0 is out of range",
+            ),
+            (
+                HANDLER,
+                "group_presence_events = ['present']",
+                "event_handlers[0].group_presence_events",
+            ),
+            (
+                HANDLER,
+                "group_presence_groups = '******'",
+                "event_handlers[0].group_presence_groups: must be",
+            ),
         ] {
             let message = load(&format!("{table}\n{keys}")).unwrap_err();
             assert!(message.contains(expected), "{keys}: {message}");

@@ -46,7 +46,10 @@ table! {
 impl Config {
     /// Returns the limits in `[rates]` with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rate_limits(&self, hub: &str) -> RateLimits {
-        let hub_rates = self.hubs.get(&hub.to_ascii_lowercase()).map(|overrides| overrides.rates);
+        let hub_rates = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .map(|overrides| overrides.rates);
         let resolve = |key: fn(Rates) -> Option<u64>| hub_rates.and_then(key).or(key(self.rates));
         let rate = |key| resolve(key).unwrap_or(0);
         RateLimits {
@@ -77,24 +80,60 @@ mod tests {
                     [hubs.Game.rates]\nsession_joins_per_second = 0\nburst_seconds = 60";
         let config = Config::from_toml(text, Overrides::default()).unwrap();
         let (session, user) = (
-            RatesPerSecond { messages: 1, bytes: 2, joins: 3 },
-            RatesPerSecond { messages: 4, bytes: 5, joins: 6 },
+            RatesPerSecond {
+                messages: 1,
+                bytes: 2,
+                joins: 3,
+            },
+            RatesPerSecond {
+                messages: 4,
+                bytes: 5,
+                joins: 6,
+            },
         );
-        assert_eq!(config.rate_limits("chat"), RateLimits { session, user, burst_seconds: 5 });
-        let session = RatesPerSecond { joins: 0, ..session };
-        assert_eq!(config.rate_limits("GAME"), RateLimits { session, user, burst_seconds: 60 });
+        assert_eq!(
+            config.rate_limits("chat"),
+            RateLimits {
+                session,
+                user,
+                burst_seconds: 5
+            }
+        );
+        let session = RatesPerSecond {
+            joins: 0,
+            ..session
+        };
+        assert_eq!(
+            config.rate_limits("GAME"),
+            RateLimits {
+                session,
+                user,
+                burst_seconds: 60
+            }
+        );
         assert!(Config::default().rate_limits("chat").is_unlimited());
     }
 
     #[test]
     fn invalid_values_are_refused_by_key() {
         for (text, part) in [
-            ("rates.burst_seconds = 0", "rates.burst_seconds = 0 is out of range: 1 to 60"),
-            ("hubs.a.rates.user_joins_per_second = 1000001", "hubs.\"a\".rates.user_joins_per_second"),
-            ("rates.session_bytes_per_second = 1073741825", "0 to 1073741824"),
+            (
+                "rates.burst_seconds = 0",
+                "rates.burst_seconds = 0 is out of range: 1 to 60",
+            ),
+            (
+                "hubs.a.rates.user_joins_per_second = 1000001",
+                "hubs.\"a\".rates.user_joins_per_second",
+            ),
+            (
+                "rates.session_bytes_per_second = 1073741825",
+                "0 to 1073741824",
+            ),
             ("user_joins_per_second = 1", "[rates]"),
         ] {
-            let message = Config::from_toml(text, Overrides::default()).unwrap_err().to_string();
+            let message = Config::from_toml(text, Overrides::default())
+                .unwrap_err()
+                .to_string();
             assert!(message.contains(part), "{message}");
         }
     }

@@ -27,9 +27,13 @@ impl Config {
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rules(&self, hub: &str) -> Rules {
         let settings = self.hub(hub);
-        let hub_override =
-            self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.message_id_metadata.as_ref());
-        let metadata_key = hub_override.or(self.message_id_metadata.as_ref()).filter(|key| !key.is_empty());
+        let hub_override = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .and_then(|hub| hub.message_id_metadata.as_ref());
+        let metadata_key = hub_override
+            .or(self.message_id_metadata.as_ref())
+            .filter(|key| !key.is_empty());
         let message_ids = metadata_key.map(|key| MessageIdRules {
             metadata_key: key.to_ascii_lowercase(),
             window_seconds: settings.message_id_window_seconds,
@@ -44,13 +48,20 @@ impl Config {
         let mut rules = Rules {
             retry_guard_seconds,
             message_ids,
-            history_bytes_max: if history.is_empty() { 0 } else { settings.history_bytes_max },
+            history_bytes_max: if history.is_empty() {
+                0
+            } else {
+                settings.history_bytes_max
+            },
             history,
             log_retention: self.log_retention(hub),
             presence: self.presence_rules(hub),
             presence_events: self.presence_event_rules(hub),
         };
-        if self.hubs_with_demo_rules().any(|name| name.eq_ignore_ascii_case(hub)) {
+        if self
+            .hubs_with_demo_rules()
+            .any(|name| name.eq_ignore_ascii_case(hub))
+        {
             self.add_demo_rules(&mut rules, settings.history_bytes_max);
         }
         rules
@@ -60,12 +71,16 @@ impl Config {
     /// the configuration file. These are the hubs named by `oncewire dev --history`, and `DEMO_HUB` if the
     /// demo is on.
     fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
-        self.history_and_presence_hubs.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
+        self.history_and_presence_hubs
+            .iter()
+            .map(String::as_str)
+            .chain(self.demo.then_some(DEMO_HUB))
     }
 
     /// Returns those of `hubs_with_demo_rules` to which the configuration file gives no history rule.
     pub(super) fn hubs_with_demo_history(&self) -> impl Iterator<Item = &str> {
-        self.hubs_with_demo_rules().filter(|hub| self.history_rules(hub).is_empty())
+        self.hubs_with_demo_rules()
+            .filter(|hub| self.history_rules(hub).is_empty())
     }
 
     /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule.
@@ -77,15 +92,26 @@ impl Config {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
             let shards = self.hubs_with_demo_history().count() as u64 * u64::from(self.hub_shards);
-            let spare_bytes =
-                self.history_memory_bytes_max().saturating_sub(self.file_history_memory_bytes(1));
-            rules.history_bytes_max =
-                history_bytes_max.min(spare_bytes / shards.max(1)).max(DEMO_HISTORY_BYTES_MIN);
+            let spare_bytes = self
+                .history_memory_bytes_max()
+                .saturating_sub(self.file_history_memory_bytes(1));
+            rules.history_bytes_max = history_bytes_max
+                .min(spare_bytes / shards.max(1))
+                .max(DEMO_HISTORY_BYTES_MIN);
             let (groups, rewind_on_join) = (groups.clone(), String::new());
-            rules.history = vec![HistoryRule { groups, messages_max: 1000, seconds: 86_400, rewind_on_join }];
+            rules.history = vec![HistoryRule {
+                groups,
+                messages_max: 1000,
+                seconds: 86_400,
+                rewind_on_join,
+            }];
         }
         if rules.presence.is_empty() {
-            rules.presence = vec![PresenceRule { groups, suffix: "!presence".to_owned(), members_max: 1000 }];
+            rules.presence = vec![PresenceRule {
+                groups,
+                suffix: "!presence".to_owned(),
+                members_max: 1000,
+            }];
         }
     }
 
@@ -93,7 +119,11 @@ impl Config {
     /// hub whose rules differ from them.
     pub(in crate::config) fn distinct_rules(&self) -> Vec<(&str, Rules)> {
         let general = self.rules("");
-        let hubs = self.hubs.keys().map(String::as_str).chain(self.hubs_with_demo_rules());
+        let hubs = self
+            .hubs
+            .keys()
+            .map(String::as_str)
+            .chain(self.hubs_with_demo_rules());
         let hubs = hubs.map(|hub| (hub, self.rules(hub)));
         let hubs: Vec<_> = hubs.filter(|(_, rules)| *rules != general).collect();
         [vec![("", general)], hubs].concat()
@@ -105,12 +135,17 @@ impl Config {
         for (hub, rules) in self.distinct_rules() {
             digest.update(format!("{hub}={}\n", rules.to_hash()));
         }
-        digest.finalize().iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
+        digest
+            .finalize()
+            .iter()
+            .take(8)
+            .fold(0, |hash, byte| hash << 8 | u64::from(*byte))
     }
 
     /// Returns the highest feature level that this gateway allows.
     pub fn feature_level(&self) -> u8 {
-        self.feature_level_max.map_or(RECORD_VERSION, |level| level.min(RECORD_VERSION))
+        self.feature_level_max
+            .map_or(RECORD_VERSION, |level| level.min(RECORD_VERSION))
     }
 }
 
@@ -118,11 +153,14 @@ impl Config {
 pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
     let (old, new) = (keys_in_effect(old), keys_in_effect(new));
     let find = |keys: &[(String, String)], name: &str| {
-        keys.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
+        keys.iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.clone())
     };
     let added = new.iter().filter(|(key, _)| find(&old, key).is_none());
     let changes = old.iter().chain(added).filter_map(|(key, _)| {
-        let [old, new] = [&old, &new].map(|keys| find(keys, key).unwrap_or_else(|| "(off)".to_owned()));
+        let [old, new] =
+            [&old, &new].map(|keys| find(keys, key).unwrap_or_else(|| "(off)".to_owned()));
         (old != new).then(|| format!("{key}: {old} -> {new}"))
     });
     Vec::from_iter(changes).join(", ")
@@ -153,10 +191,16 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
     }
     for (index, rule) in history.iter().enumerate() {
         add(&format!("history[{index}].groups"), &rule.groups);
-        add(&format!("history[{index}].messages_max"), &rule.messages_max);
+        add(
+            &format!("history[{index}].messages_max"),
+            &rule.messages_max,
+        );
         add(&format!("history[{index}].seconds"), &rule.seconds);
         if !rule.rewind_on_join.is_empty() {
-            add(&format!("history[{index}].rewind_on_join"), &rule.rewind_on_join);
+            add(
+                &format!("history[{index}].rewind_on_join"),
+                &rule.rewind_on_join,
+            );
         }
     }
     if let Some(retention) = log_retention {
@@ -171,9 +215,16 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
     if !presence_events.is_empty() {
         let describe = |rule: &PresenceEventRule| {
             let events = [rule.joined.then_some("joined"), rule.left.then_some("left")];
-            format!("{} in {}", Vec::from_iter(events.into_iter().flatten()).join(" and "), rule.groups)
+            format!(
+                "{} in {}",
+                Vec::from_iter(events.into_iter().flatten()).join(" and "),
+                rule.groups
+            )
         };
-        add("group_presence_events", &Vec::from_iter(presence_events.iter().map(describe)).join("; "));
+        add(
+            "group_presence_events",
+            &Vec::from_iter(presence_events.iter().map(describe)).join("; "),
+        );
     }
     keys
 }
@@ -203,7 +254,10 @@ mod tests {
             describe_rule_changes(&config.rules("other"), &config.rules("a")),
             "message_id_window_seconds: 300 -> 60"
         );
-        assert_eq!([config.rules("B"), load("").rules("a")], [Rules::default(), Rules::default()]);
+        assert_eq!(
+            [config.rules("B"), load("").rules("a")],
+            [Rules::default(), Rules::default()]
+        );
     }
 
     #[test]
@@ -218,7 +272,10 @@ mod tests {
     #[test]
     fn the_hubs_like_the_demo_get_history_and_presence_within_the_memory_limit() {
         let config = load("demo = true\nmessage_memory_bytes_max = 8388608");
-        let config = Config { history_and_presence_hubs: vec!["Chat".to_owned()], ..config };
+        let config = Config {
+            history_and_presence_hubs: vec!["Chat".to_owned()],
+            ..config
+        };
         assert_eq!(
             describe_rule_changes(&Rules::default(), &config.rules("chat")),
             "history_bytes_max: (off) -> 2097152, history[0].groups: (off) -> **, \
@@ -227,51 +284,76 @@ mod tests {
              presence[0].members_max: (off) -> 1000"
         );
         assert_eq!(config.rules("demo"), config.rules("chat"));
-        assert_eq!([config.rules("other"), load("").rules("demo")], [Rules::default(), Rules::default()]);
+        assert_eq!(
+            [config.rules("other"), load("").rules("demo")],
+            [Rules::default(), Rules::default()]
+        );
     }
 
     #[test]
     fn the_key_must_be_a_valid_metadata_key() {
         let longest = "k".repeat(256);
         assert_eq!(
-            load(&format!("message_id_metadata = '{longest}'")).rules("a").message_id_key(),
+            load(&format!("message_id_metadata = '{longest}'"))
+                .rules("a")
+                .message_id_key(),
             Some(&*longest)
         );
-        for (key, value) in
-            [("message_id_metadata", longest + "k"), ("hubs.\"a\".message_id_metadata", "a b".into())]
-        {
-            let error = Config::from_toml(&format!("{key} = '{value}'"), Overrides::default()).unwrap_err();
-            assert!(error.to_string().starts_with(&format!("{key} must be")), "{error}");
+        for (key, value) in [
+            ("message_id_metadata", longest + "k"),
+            ("hubs.\"a\".message_id_metadata", "a b".into()),
+        ] {
+            let error =
+                Config::from_toml(&format!("{key} = '{value}'"), Overrides::default()).unwrap_err();
+            assert!(
+                error.to_string().starts_with(&format!("{key} must be")),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn the_hash_depends_on_the_rules_of_every_hub_and_on_nothing_else() {
         let hash = |text| load(text).rules_hash();
-        let same =
-            ["hubs.a.anonymous = true", "hubs.a.retry_guard_seconds = 0", "message_id_window_seconds = 60"];
+        let same = [
+            "hubs.a.anonymous = true",
+            "hubs.a.retry_guard_seconds = 0",
+            "message_id_window_seconds = 60",
+        ];
         assert_eq!(same.map(hash), [hash(""); 3]);
-        assert_eq!(hash("hubs.A.message_id_metadata = 'ID'"), hash("hubs.a.message_id_metadata = 'id'"));
+        assert_eq!(
+            hash("hubs.A.message_id_metadata = 'ID'"),
+            hash("hubs.a.message_id_metadata = 'id'")
+        );
         let different = [
             "",
             "retry_guard_seconds = 1",
             "hubs.a.retry_guard_seconds = 1",
             "hubs.b.retry_guard_seconds = 1",
         ];
-        assert_eq!(std::collections::BTreeSet::from(different.map(hash)).len(), different.len());
+        assert_eq!(
+            std::collections::BTreeSet::from(different.map(hash)).len(),
+            different.len()
+        );
     }
 
     #[test]
     fn ids_that_cannot_fit_their_memory_cause_a_warning() {
         let warns = |settings: &str| {
             let config = load(&format!("message_memory_bytes_max = 1048576\n{settings}"));
-            config.warnings().iter().any(|warning| matches!(warning, ConfigWarning::MessageIdMemory { .. }))
+            config
+                .warnings()
+                .iter()
+                .any(|warning| matches!(warning, ConfigWarning::MessageIdMemory { .. }))
         };
         let ids = |count: u32| {
             format!("hub_shards = 2\nmessage_id_metadata = 'id'\nmessage_id_messages_max = {count}")
         };
         assert!(!warns(&ids(125_829)) && warns(&ids(125_830)));
-        assert!(warns(&format!("{}\nhubs.a.message_id_messages_max = 30000", ids(100_000))));
+        assert!(warns(&format!(
+            "{}\nhubs.a.message_id_messages_max = 30000",
+            ids(100_000)
+        )));
         assert!(!warns("message_id_messages_max = 10000000"));
     }
 }

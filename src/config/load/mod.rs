@@ -56,15 +56,22 @@ impl Config {
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed, or the cluster settings are invalid.
-    pub fn load_for_cluster(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
+    pub fn load_for_cluster(
+        file: Option<&Path>,
+        overrides: Overrides,
+    ) -> Result<Self, ConfigError> {
         let mut config = load_unchecked(file, overrides)?;
         config.reconnection_secret = None;
         // A gateway must check that the NATS servers sync to disk, or it could lose messages that it has
         // acknowledged. A command-line tool acknowledges none, so it needs no such check.
         config.allow_unchecked_sync = true;
-        config.flatten()?.check_secrets(|key| key.starts_with("nats_"))?;
+        config
+            .flatten()?
+            .check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
-        config.flatten()?.check_credentials(|key| key.starts_with("nats_"))?;
+        config
+            .flatten()?
+            .check_credentials(|key| key.starts_with("nats_"))?;
         Ok(config)
     }
 
@@ -73,8 +80,17 @@ impl Config {
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
-    pub fn load_data_dir(file: &Path, defaults: Defaults) -> Result<Option<std::path::PathBuf>, ConfigError> {
-        let config = load_unchecked(Some(file), Overrides { defaults, ..Overrides::default() })?;
+    pub fn load_data_dir(
+        file: &Path,
+        defaults: Defaults,
+    ) -> Result<Option<std::path::PathBuf>, ConfigError> {
+        let config = load_unchecked(
+            Some(file),
+            Overrides {
+                defaults,
+                ..Overrides::default()
+            },
+        )?;
         Ok((config.store == super::Store::Disk).then_some(config.data_dir))
     }
 
@@ -87,7 +103,14 @@ impl Config {
         file: Option<&Path>,
         defaults: Defaults,
     ) -> Result<Option<SocketAddr>, ConfigError> {
-        Ok(load_unchecked(file, Overrides { defaults, ..Overrides::default() })?.admin_listen)
+        Ok(load_unchecked(
+            file,
+            Overrides {
+                defaults,
+                ..Overrides::default()
+            },
+        )?
+        .admin_listen)
     }
 
     /// Fills in the unset keys whose defaults depend on other keys, so that the values in effect can be
@@ -95,7 +118,9 @@ impl Config {
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
         self.drain_seconds = Some(self.drain_duration().as_secs());
-        self.rates.burst_seconds.get_or_insert(DEFAULT_BURST_SECONDS);
+        self.rates
+            .burst_seconds
+            .get_or_insert(DEFAULT_BURST_SECONDS);
         match self.node() {
             Some(node) => {
                 self.node_name = Some(node.to_string());
@@ -112,8 +137,10 @@ impl Config {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn read_file(path: &Path) -> Result<String, ConfigError> {
-        std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
+        std::fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
+            path: path.to_owned(),
+            source,
+        })
     }
 
     /// Like [`Config::load`], but takes the contents of the file.

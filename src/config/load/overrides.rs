@@ -78,10 +78,22 @@ impl Defaults {
     fn apply(self, config: &mut Config, text: &str) {
         let file: toml::Table = text.parse().unwrap_or_default();
         let lacks = |key: &str| !file.contains_key(key);
-        replace(&mut config.default_listen, self.listen.filter(|_| lacks("default_listen")));
-        replace(&mut config.tls_listen, self.tls_listen.filter(|_| lacks("tls_listen")));
-        replace(&mut config.admin_listen, self.admin_listen.filter(|_| lacks("admin_listen")));
-        replace(&mut config.data_dir, self.data_dir.filter(|_| lacks("data_dir")));
+        replace(
+            &mut config.default_listen,
+            self.listen.filter(|_| lacks("default_listen")),
+        );
+        replace(
+            &mut config.tls_listen,
+            self.tls_listen.filter(|_| lacks("tls_listen")),
+        );
+        replace(
+            &mut config.admin_listen,
+            self.admin_listen.filter(|_| lacks("admin_listen")),
+        );
+        replace(
+            &mut config.data_dir,
+            self.data_dir.filter(|_| lacks("data_dir")),
+        );
     }
 }
 
@@ -156,10 +168,19 @@ impl Overrides {
         replace(&mut config.data_dir, self.data_dir);
         replace(&mut config.durability, self.durability);
         replace(&mut config.demo, self.demo);
-        replace_list(&mut config.history_and_presence_hubs, self.history_and_presence_hubs);
-        replace(&mut config.start_with_damaged_hubs, self.start_with_damaged_hubs);
+        replace_list(
+            &mut config.history_and_presence_hubs,
+            self.history_and_presence_hubs,
+        );
+        replace(
+            &mut config.start_with_damaged_hubs,
+            self.start_with_damaged_hubs,
+        );
         replace(&mut config.retry_guard_seconds, self.retry_guard_seconds);
-        replace(&mut config.message_id_metadata, self.message_id_metadata.map(Some));
+        replace(
+            &mut config.message_id_metadata,
+            self.message_id_metadata.map(Some),
+        );
         replace(&mut config.node_name, self.cluster.node_name);
         replace_list(&mut config.nats_urls, self.cluster.nats_urls);
         replace(&mut config.nats_credentials, self.cluster.nats_credentials);
@@ -169,11 +190,23 @@ impl Overrides {
         replace(&mut config.nats_tls_cert, self.cluster.nats_tls_cert);
         replace(&mut config.nats_tls_key, self.cluster.nats_tls_key);
         replace(&mut config.nats_replicas, self.cluster.nats_replicas);
-        replace(&mut config.allow_single_replica, self.cluster.allow_single_replica);
+        replace(
+            &mut config.allow_single_replica,
+            self.cluster.allow_single_replica,
+        );
         replace(&mut config.nats_prefix, self.cluster.nats_prefix);
-        replace_list(&mut config.nats_monitor_urls, self.cluster.nats_monitor_urls);
-        replace(&mut config.allow_unchecked_sync, self.cluster.allow_unchecked_sync);
-        replace(&mut config.reconnection_secret, self.cluster.reconnection_secret);
+        replace_list(
+            &mut config.nats_monitor_urls,
+            self.cluster.nats_monitor_urls,
+        );
+        replace(
+            &mut config.allow_unchecked_sync,
+            self.cluster.allow_unchecked_sync,
+        );
+        replace(
+            &mut config.reconnection_secret,
+            self.cluster.reconnection_secret,
+        );
         replace(&mut config.drain_seconds, self.cluster.drain_seconds);
     }
 }

@@ -6,7 +6,8 @@ use crate::config::{Config, ConfigError};
 
 /// Parses the contents of the configuration file and fills in the defaults, without validating the result.
 pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
-    let document = toml::Deserializer::parse(text).map_err(|error| to_config_error(&error, "", text))?;
+    let document =
+        toml::Deserializer::parse(text).map_err(|error| to_config_error(&error, "", text))?;
     serde_path_to_error::deserialize(document)
         .map_err(|error| to_config_error(error.inner(), &error.path().to_string(), text))
 }
@@ -19,19 +20,32 @@ pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
 /// is the contents of the file.
 fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     let start = error.span().map_or(0, |span| span.start);
-    let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
+    let line = text
+        .bytes()
+        .take(start)
+        .filter(|byte| *byte == b'\n')
+        .count()
+        + 1;
     let message = error.message();
     if message.starts_with("unknown field") {
         let unknown_key = key.rsplit('.').next().unwrap_or_default();
         let advice = advice(unknown_key, message);
-        return ConfigError::UnknownKey { line, key: redacted(key).to_owned(), advice };
+        return ConfigError::UnknownKey {
+            line,
+            key: redacted(key).to_owned(),
+            advice,
+        };
     }
     let message = match key {
         "" | "." => message.to_owned(),
         key => {
-            let (key, rejected_text) = (redacted(key), error.span().and_then(|span| text.get(span)));
+            let (key, rejected_text) =
+                (redacted(key), error.span().and_then(|span| text.get(span)));
             let mut values = Vec::new();
-            collect_strings(rejected_text.and_then(|value| value.parse().ok()), &mut values);
+            collect_strings(
+                rejected_text.and_then(|value| value.parse().ok()),
+                &mut values,
+            );
             if values.is_empty() {
                 // No string was found in the part of the file that the error points to, so it is unknown
                 // which value the message may quote. Mask every string of the file that occurs in it.
@@ -41,7 +55,9 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
             values.sort_by_key(|value| std::cmp::Reverse(value.len()));
             let message = values
                 .iter()
-                .fold(simplify_message(key, message), |message, value| mask_value(&message, value));
+                .fold(simplify_message(key, message), |message, value| {
+                    mask_value(&message, value)
+                });
             format!("{key}: {message}")
         }
     };
@@ -53,9 +69,9 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
 fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
     match value {
         Some(toml::Value::String(text)) => strings.push(text),
-        Some(toml::Value::Array(items)) => {
-            items.into_iter().for_each(|item| collect_strings(Some(item), strings))
-        }
+        Some(toml::Value::Array(items)) => items
+            .into_iter()
+            .for_each(|item| collect_strings(Some(item), strings)),
         Some(toml::Value::Table(table)) => {
             for (key, item) in table {
                 // If the file has a table where an enum value is expected, serde takes the table's key for
@@ -72,8 +88,9 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
 /// rejected value, which may be a secret. Other messages are returned unchanged. `key` is the path of the key
 /// that has the error.
 fn simplify_message(key: &str, message: &str) -> String {
-    let Some((actual, expected)) =
-        message.strip_prefix("invalid ").and_then(|details| details.rsplit_once(", expected "))
+    let Some((actual, expected)) = message
+        .strip_prefix("invalid ")
+        .and_then(|details| details.rsplit_once(", expected "))
     else {
         return message.to_owned();
     };
@@ -88,7 +105,9 @@ fn simplify_message(key: &str, message: &str) -> String {
         "a boolean" => format!("must be true or false, without quotes: {name} = true"),
         "a string" | "path string" => format!("must be a string in quotes: {name} = \"…\""),
         "a sequence" if actual == "type: map" => {
-            format!("must be a list. A section that can be repeated needs double brackets: [[{key}]]")
+            format!(
+                "must be a list. A section that can be repeated needs double brackets: [[{key}]]"
+            )
         }
         "a sequence" => format!("must be a list: {name} = [\"…\"]"),
         _ if expected.starts_with("struct ") || expected == "a map" => {

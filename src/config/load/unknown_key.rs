@@ -9,7 +9,10 @@ const AZURE_EQUIVALENTS: &[(&str, &str)] = &[
     ("anonymousConnectPolicy", "anonymous"),
     ("primaryKey", "access_key"),
     ("secondaryKey", "secondary_access_key"),
-    ("webSocketKeepAliveIntervalInSeconds", "websocket_ping_seconds"),
+    (
+        "webSocketKeepAliveIntervalInSeconds",
+        "websocket_ping_seconds",
+    ),
     ("clientCertEnabled", "tls_client_certificates"),
     ("hubSettings", "hubs"),
 ];
@@ -19,9 +22,15 @@ const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
     ("auth", "put the handler's token in bearer_token"),
     ("managedIdentity", "put the handler's token in bearer_token"),
     ("disableLocalAuth", "set local_auth = false"),
-    ("disableAadAuth", "only the providers under [[oidc]] are trusted"),
+    (
+        "disableAadAuth",
+        "only the providers under [[oidc]] are trusted",
+    ),
     ("networkACLs", "listen decides who can reach the gateway"),
-    ("publicNetworkAccess", "listen decides who can reach the gateway"),
+    (
+        "publicNetworkAccess",
+        "listen decides who can reach the gateway",
+    ),
     ("liveTraceConfiguration", "ONCEWIRE_LOG controls logging"),
     ("resourceLogConfiguration", "ONCEWIRE_LOG controls logging"),
     ("sku", "no key is needed for it"),
@@ -69,10 +78,12 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     if let Some((_, hint)) = AZURE_KEY_ADVICE.iter().find(matches_azure_key) {
         return Some((*hint).to_owned());
     }
-    let starts_with_name =
-        |key: &&&str| key.strip_prefix(&*snake_key).is_some_and(|suffix| suffix.starts_with('_'));
-    let suggestion =
-        most_similar(&snake_key, &known_names).or_else(|| known_names.iter().find(starts_with_name).copied());
+    let starts_with_name = |key: &&&str| {
+        key.strip_prefix(&*snake_key)
+            .is_some_and(|suffix| suffix.starts_with('_'))
+    };
+    let suggestion = most_similar(&snake_key, &known_names)
+        .or_else(|| known_names.iter().find(starts_with_name).copied());
     suggestion.map(|suggestion| format!("did you mean {suggestion}?"))
 }
 
@@ -90,17 +101,24 @@ pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Optio
     {
         return None;
     }
-    let without_prefix: Vec<_> =
-        known_names.iter().filter_map(|name| name.strip_prefix(VARIABLE_PREFIX)).collect();
+    let without_prefix: Vec<_> = known_names
+        .iter()
+        .filter_map(|name| name.strip_prefix(VARIABLE_PREFIX))
+        .collect();
     let suggestion = most_similar(&unknown_name[VARIABLE_PREFIX.len()..], &without_prefix)?;
-    known_names.iter().find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(suggestion)).copied()
+    known_names
+        .iter()
+        .find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(suggestion))
+        .copied()
 }
 
 /// Returns the known name that is most similar to `unknown_name`, or `None` if its similarity is below
 /// `SIMILARITY_MIN`.
 fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     let similarity = |key: &str| strsim::normalized_damerau_levenshtein(key, unknown_name);
-    let suggestion = known_names.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+    let suggestion = known_names
+        .iter()
+        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
     (similarity(suggestion) >= SIMILARITY_MIN).then_some(*suggestion)
 }
 
@@ -113,7 +131,11 @@ fn snake_case(key: &str) -> String {
             snake.push('_');
         }
         follows_lowercase_or_digit = character.is_ascii_lowercase() || character.is_ascii_digit();
-        snake.push(if character == '-' { '_' } else { character.to_ascii_lowercase() });
+        snake.push(if character == '-' {
+            '_'
+        } else {
+            character.to_ascii_lowercase()
+        });
     }
     snake
 }
@@ -124,24 +146,44 @@ mod tests {
     use crate::config::{Config, Overrides};
 
     fn refusal(text: &str) -> String {
-        Config::from_toml(text, Overrides::default()).unwrap_err().to_string()
+        Config::from_toml(text, Overrides::default())
+            .unwrap_err()
+            .to_string()
     }
 
     #[test]
     fn an_unknown_key_gets_the_most_similar_key_as_a_suggestion() {
         for (text, advice) in [
-            ("outbox_mesages_max = 5", "did you mean outbox_messages_max?"),
+            (
+                "outbox_mesages_max = 5",
+                "did you mean outbox_messages_max?",
+            ),
             ("acess_key = \"x\"", "did you mean access_key?"),
             ("[hub.\"chat\"]", "did you mean hubs?"),
-            ("[[event_handlers]]", "they belong to a hub: [[hubs.\"name\".event_handlers]]"),
-            ("[[eventHandlers]]", "they belong to a hub: [[hubs.\"name\".event_handlers]]"),
-            ("anonymous = true", "it belongs to a hub: put it under [hubs.\"name\"]"),
-            ("[hubs.\"chat\"]\nanonymus = true", "did you mean anonymous?"),
+            (
+                "[[event_handlers]]",
+                "they belong to a hub: [[hubs.\"name\".event_handlers]]",
+            ),
+            (
+                "[[eventHandlers]]",
+                "they belong to a hub: [[hubs.\"name\".event_handlers]]",
+            ),
+            (
+                "anonymous = true",
+                "it belongs to a hub: put it under [hubs.\"name\"]",
+            ),
+            (
+                "[hubs.\"chat\"]\nanonymus = true",
+                "did you mean anonymous?",
+            ),
             (
                 "[[hubs.\"chat\".event_handlers]]\nurl_template = \"http://127.0.0.1:1/\"\nsystem_event = []",
                 "did you mean system_events?",
             ),
-            ("[[hubs.\"chat\".event_handlers]]\nurl = \"http://127.0.0.1:1/\"", "did you mean url_template?"),
+            (
+                "[[hubs.\"chat\".event_handlers]]\nurl = \"http://127.0.0.1:1/\"",
+                "did you mean url_template?",
+            ),
         ] {
             let message = refusal(text);
             assert!(message.ends_with(advice), "{message}");
@@ -156,13 +198,20 @@ mod tests {
         let advice = |name| variable_advice(name, &known_names);
         assert_eq!(advice("ONCEWIRE_LISTN"), Some("ONCEWIRE_LISTEN"));
         assert_eq!(advice("ONCEWIRE_LISTEN"), None);
-        assert_eq!(advice("ONCEWIRE_WEBHOOK_SECRET"), None, "a configuration may name it");
+        assert_eq!(
+            advice("ONCEWIRE_WEBHOOK_SECRET"),
+            None,
+            "a configuration may name it"
+        );
         assert_eq!(advice("LISTN"), None);
     }
 
     #[test]
     fn the_test_suite_variable_is_not_treated_as_a_misspelling() {
-        assert_eq!(variable_advice("ONCEWIRE_NATS_SERVER", &["ONCEWIRE_NATS_USER"]), None);
+        assert_eq!(
+            variable_advice("ONCEWIRE_NATS_SERVER", &["ONCEWIRE_NATS_USER"]),
+            None
+        );
     }
 
     #[test]
@@ -180,14 +229,23 @@ mod tests {
                 "[[hubs.\"chat\".event_handlers]]\nurl_template = \"http://127.0.0.1:1/\"\nauth = \"x\"",
                 "bearer_token",
             ),
-            ("[hubs.\"chat\"]\neventHandlers = []", "it is called event_handlers here"),
-            ("[hubs.\"chat\"]\nanonymousConnectPolicy = \"allow\"", "it is called anonymous here"),
+            (
+                "[hubs.\"chat\"]\neventHandlers = []",
+                "it is called event_handlers here",
+            ),
+            (
+                "[hubs.\"chat\"]\nanonymousConnectPolicy = \"allow\"",
+                "it is called anonymous here",
+            ),
             (
                 "[hubs.\"chat\"]\nwebSocketKeepAliveIntervalInSeconds = 20",
                 "it is called websocket_ping_seconds here",
             ),
             ("sku = \"Free_F1\"", "no key is needed for it"),
-            ("publicNetworkAccess = \"Enabled\"", "listen decides who can reach the gateway"),
+            (
+                "publicNetworkAccess = \"Enabled\"",
+                "listen decides who can reach the gateway",
+            ),
         ] {
             let message = refusal(text);
             assert!(message.contains(advice), "{message}");
@@ -199,6 +257,9 @@ mod tests {
         let message = refusal(
             "[[hubs.\"chat\".event_handlers]]\nurl_template = \"tunnel:///eventhandler\"\nuser_event_pattern = \"*\"",
         );
-        assert!(message.contains("no tunnel is needed") && message.contains("http://127.0.0.1"), "{message}");
+        assert!(
+            message.contains("no tunnel is needed") && message.contains("http://127.0.0.1"),
+            "{message}"
+        );
     }
 }

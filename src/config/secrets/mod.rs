@@ -37,20 +37,27 @@ pub struct Secret {
 impl Secret {
     /// Wraps a literal secret.
     pub fn new(secret: impl Into<String>) -> Self {
-        Self { text: Ok(secret.into()), source: None }
+        Self {
+            text: Ok(secret.into()),
+            source: None,
+        }
     }
 
     /// Resolves a configured value: a literal secret, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`. If
     /// that fails, [`Secret::problem`] returns the error.
     pub fn resolve(config_value: &str) -> Self {
-        let inner = config_value.strip_prefix('{').and_then(|tail| tail.strip_suffix('}'));
+        let inner = config_value
+            .strip_prefix('{')
+            .and_then(|tail| tail.strip_suffix('}'));
         match inner.and_then(SecretReference::parse) {
-            Some(reference) => {
-                Self { text: reference.read(), source: Some((reference, config_value.to_owned())) }
-            }
-            None if looks_like_reference(config_value) => {
-                Self { text: Err(BadSecret::Misspelt), source: None }
-            }
+            Some(reference) => Self {
+                text: reference.read(),
+                source: Some((reference, config_value.to_owned())),
+            },
+            None if looks_like_reference(config_value) => Self {
+                text: Err(BadSecret::Misspelt),
+                source: None,
+            },
             None => Self::new(config_value),
         }
     }
@@ -85,11 +92,19 @@ impl Secret {
 /// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
 fn looks_like_reference(config_value: &str) -> bool {
     let is_path = config_value.starts_with('/') && Path::new(config_value).is_file();
-    if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| config_value.starts_with(start)) {
+    if is_path
+        || ["file:", "env:", "credential:", "${"]
+            .iter()
+            .any(|start| config_value.starts_with(start))
+    {
         return true;
     }
-    let inner = config_value.trim_start_matches(['"', '\'', ' ']).strip_prefix('{');
-    let kind = inner.and_then(|inner| inner.split_once(':')).map(|(kind, _)| kind.trim());
+    let inner = config_value
+        .trim_start_matches(['"', '\'', ' '])
+        .strip_prefix('{');
+    let kind = inner
+        .and_then(|inner| inner.split_once(':'))
+        .map(|(kind, _)| kind.trim());
     kind.is_some_and(|kind| kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
@@ -109,7 +124,12 @@ pub(super) struct Masked {
 
 impl Masked {
     pub(super) fn new(display_text: String, value: &str, files: Vec<PathBuf>) -> Self {
-        Self { display_text, digest: Sha256::digest(value).into(), files, problem: None }
+        Self {
+            display_text,
+            digest: Sha256::digest(value).into(),
+            files,
+            problem: None,
+        }
     }
 }
 
@@ -121,10 +141,22 @@ impl fmt::Debug for Secret {
 
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let display_text = self.source.as_ref().map_or(MASK, |(_, spelling)| spelling).to_owned();
-        let files = self.source.iter().filter_map(|(reference, _)| reference.file()).collect();
+        let display_text = self
+            .source
+            .as_ref()
+            .map_or(MASK, |(_, spelling)| spelling)
+            .to_owned();
+        let files = self
+            .source
+            .iter()
+            .filter_map(|(reference, _)| reference.file())
+            .collect();
         let problem = self.problem().map(ToString::to_string);
-        Masked { problem, ..Masked::new(display_text, self.expose(), files) }.serialize(serializer)
+        Masked {
+            problem,
+            ..Masked::new(display_text, self.expose(), files)
+        }
+        .serialize(serializer)
     }
 }
 

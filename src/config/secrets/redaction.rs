@@ -14,7 +14,13 @@ use super::MASK;
 
 /// Substrings, in lower case, that identify a value as a secret. In order, they come from a Web PubSub
 /// connection string, a PEM file, a base64-encoded PEM file, and two common beginnings of a JSON Web Token.
-const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
+const SECRET_MARKERS: [&str; 5] = [
+    "accesskey=",
+    "-----begin",
+    "ls0tls1crudj",
+    "eyjhbgci",
+    "eyj0exai",
+];
 /// The length of a NATS seed, which is the private key in a NATS credentials file.
 const NATS_SEED_BYTES: usize = 58;
 /// The maximum length of a host name with its port and path that error messages show unmasked. A longer value
@@ -34,7 +40,9 @@ pub fn has_credentials(value: &str) -> bool {
     let has_query = text_after("://").contains(['?', '#']) || text_after("?").contains('=');
     let is_seed = value.len() == NATS_SEED_BYTES
         && value.starts_with('S')
-        && value.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+        && value
+            .bytes()
+            .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
     let lower = value.to_ascii_lowercase();
     has_user || has_query || is_seed || SECRET_MARKERS.iter().any(|marker| lower.contains(marker))
 }
@@ -48,7 +56,10 @@ pub fn mask_value(message: &str, value: &str) -> String {
     }
     let mut message = message.replace(&format!("{value:?}"), &format!("{MASK:?}"));
     for quote in ['\'', '`'] {
-        message = message.replace(&format!("{quote}{value}{quote}"), &format!("{quote}{MASK}{quote}"));
+        message = message.replace(
+            &format!("{quote}{value}{quote}"),
+            &format!("{quote}{MASK}{quote}"),
+        );
     }
     if value.len() >= UNQUOTED_BYTES_MIN {
         message.replace(value, MASK)
@@ -72,7 +83,9 @@ fn is_address(value: &str) -> bool {
     let is_address_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);
     let (authority, path) = value.split_once('/').unwrap_or((value, ""));
-    let host = authority.split_once(':').filter(|(_, port)| port.parse::<u32>().is_ok());
+    let host = authority
+        .split_once(':')
+        .filter(|(_, port)| port.parse::<u32>().is_ok());
     let host = host.map_or(authority, |(host, _)| host);
     let is_host = host.contains('.') || host == "localhost";
     value.parse::<SocketAddr>().is_ok()
@@ -105,7 +118,10 @@ mod tests {
             mask_value("unknown variant `a`, expected a store", "a"),
             "unknown variant `***`, expected a store"
         );
-        assert_eq!(mask_value(r#"bad port: "a:\"b@c""#, "a:\"b@c"), r#"bad port: "***""#);
+        assert_eq!(
+            mask_value(r#"bad port: "a:\"b@c""#, "a:\"b@c"),
+            r#"bad port: "***""#
+        );
         assert_eq!(
             mask_value("write https://example.com:1/a", "example.com:1/a"),
             "write https://example.com:1/a"

@@ -26,7 +26,9 @@ pub enum SecretReference {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadSecret {
     /// The text looks like a reference but is not a valid one.
-    #[error("this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}")]
+    #[error(
+        "this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}"
+    )]
     Misspelt,
     /// The environment variable with this name is unset, empty or not UTF-8.
     #[error("the environment variable {0} is not set or is empty")]
@@ -69,7 +71,9 @@ impl SecretReference {
         match self {
             Self::File(path) => Some(path.clone()),
             Self::Variable(_) => None,
-            Self::Credential(name) => Some(Path::new(&read_env_var(CREDENTIALS_VARIABLE)?).join(name)),
+            Self::Credential(name) => {
+                Some(Path::new(&read_env_var(CREDENTIALS_VARIABLE)?).join(name))
+            }
         }
     }
 
@@ -77,10 +81,14 @@ impl SecretReference {
     pub fn read(&self) -> Result<String, BadSecret> {
         match self {
             Self::File(path) => read_secret_file(path),
-            Self::Variable(name) => read_env_var(name).ok_or_else(|| BadSecret::NoVariable(name.clone())),
-            Self::Credential(name) => {
-                read_secret_file(&self.file().ok_or_else(|| BadSecret::NoCredentialsDirectory(name.clone()))?)
+            Self::Variable(name) => {
+                read_env_var(name).ok_or_else(|| BadSecret::NoVariable(name.clone()))
             }
+            Self::Credential(name) => read_secret_file(
+                &self
+                    .file()
+                    .ok_or_else(|| BadSecret::NoCredentialsDirectory(name.clone()))?,
+            ),
         }
     }
 }
@@ -97,16 +105,23 @@ pub fn read_secret_file(path: &Path) -> Result<String, BadSecret> {
             return Err(io::Error::other("it is not a regular file"));
         }
         let mut text = String::new();
-        File::open(path)?.take(SECRET_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
+        File::open(path)?
+            .take(SECRET_BYTES_MAX as u64 + 1)
+            .read_to_string(&mut text)?;
         if text.len() > SECRET_BYTES_MAX {
-            return Err(io::Error::other(format!("it has more than {SECRET_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!(
+                "it has more than {SECRET_BYTES_MAX} bytes"
+            )));
         }
         match text.trim_end_matches(['\r', '\n']) {
             "" => Err(io::Error::other("it is empty")),
             secret => Ok(secret.to_owned()),
         }
     };
-    read().map_err(|error| BadSecret::File { path: path.to_owned(), reason: error.to_string() })
+    read().map_err(|error| BadSecret::File {
+        path: path.to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 /// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.

@@ -21,7 +21,9 @@ pub enum AdminKeyError {
     Malformed,
     /// The admin key equals an access key. Admin requests carry the admin key unencrypted, so anyone who
     /// intercepted such a request would have the access key too, and could sign access tokens.
-    #[error("admin_key is the same as an access key: generate a separate one with openssl rand -base64 48")]
+    #[error(
+        "admin_key is the same as an access key: generate a separate one with openssl rand -base64 48"
+    )]
     IsAccessKey,
     /// `admin_listen`, the address of the admin API, is not set, so the key would be unused.
     #[error(
@@ -29,13 +31,17 @@ pub enum AdminKeyError {
     )]
     NoListener,
     /// The key is [`DEVELOPMENT_ADMIN_KEY`], and the admin listener is not on loopback.
-    #[error("admin_listen must be a loopback address: the admin key of oncewire dev is publicly known")]
+    #[error(
+        "admin_listen must be a loopback address: the admin key of oncewire dev is publicly known"
+    )]
     DevelopmentKeyExposed,
 }
 
 impl Config {
     pub(super) fn check_admin_key(&self) -> Result<(), AdminKeyError> {
-        let Some(key) = self.admin_key.as_ref().map(|key| key.expose()) else { return Ok(()) };
+        let Some(key) = self.admin_key.as_ref().map(|key| key.expose()) else {
+            return Ok(());
+        };
         if key.len() < ADMIN_KEY_BYTES_MIN || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(AdminKeyError::Malformed);
         }

@@ -15,7 +15,9 @@ const PREFIX_BYTES_MAX: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterConfigError {
     /// The store is `nats`, but `nats_urls` is empty.
-    #[error("the nats store needs nats_urls (--nats-url), such as nats://n1:4222: list every server")]
+    #[error(
+        "the nats store needs nats_urls (--nats-url), such as nats://n1:4222: list every server"
+    )]
     NoServers,
     /// `nats_urls` is set, but the store is not `nats`.
     #[error(
@@ -33,7 +35,9 @@ pub enum ClusterConfigError {
     #[error("nats_monitor_urls: each must look like http://host:8222")]
     BadMonitorUrl,
     /// A credentials file is combined with a user or password, or only one of user and password is set.
-    #[error("log in to NATS either with nats_credentials, or with both nats_user and nats_password")]
+    #[error(
+        "log in to NATS either with nats_credentials, or with both nats_user and nats_password"
+    )]
     BadLogin,
     /// Only one of `nats_tls_cert` and `nats_tls_key` is set.
     #[error("a client certificate for NATS needs both nats_tls_cert and nats_tls_key")]
@@ -89,42 +93,79 @@ impl Config {
     pub(in crate::config) fn check_cluster(&self) -> Result<(), ClusterConfigError> {
         use ClusterConfigError as Error;
         let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };
-        let is_long_enough = |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
-        require(self.reconnection_secret.as_ref().is_none_or(is_long_enough), Error::ShortSecret)?;
+        let is_long_enough =
+            |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
+        require(
+            self.reconnection_secret.as_ref().is_none_or(is_long_enough),
+            Error::ShortSecret,
+        )?;
         if self.store != Store::Nats {
             require(self.gateway_sets.is_empty(), Error::SetsWithoutNats)?;
             return require(self.nats_urls.is_empty(), Error::StoreNotNats);
         }
         require(!self.nats_urls.is_empty(), Error::NoServers)?;
-        require(are_server_urls(&self.nats_urls, &["nats", "tls"]), Error::BadServerUrl)?;
-        require(are_server_urls(&self.nats_monitor_urls, &["http"]), Error::BadMonitorUrl)?;
+        require(
+            are_server_urls(&self.nats_urls, &["nats", "tls"]),
+            Error::BadServerUrl,
+        )?;
+        require(
+            are_server_urls(&self.nats_monitor_urls, &["http"]),
+            Error::BadMonitorUrl,
+        )?;
         let login = (&self.nats_credentials, &self.nats_user, &self.nats_password);
-        require(matches!(login, (_, None, None) | (None, Some(_), Some(_))), Error::BadLogin)?;
-        require(self.nats_tls_cert.is_some() == self.nats_tls_key.is_some(), Error::IncompleteCertificate)?;
+        require(
+            matches!(login, (_, None, None) | (None, Some(_), Some(_))),
+            Error::BadLogin,
+        )?;
+        require(
+            self.nats_tls_cert.is_some() == self.nats_tls_key.is_some(),
+            Error::IncompleteCertificate,
+        )?;
         require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
-        require(self.nats_replicas > 1 || self.allow_single_replica, Error::SingleReplica)?;
+        require(
+            self.nats_replicas > 1 || self.allow_single_replica,
+            Error::SingleReplica,
+        )?;
         require(is_valid_prefix(&self.nats_prefix), Error::BadPrefix)?;
-        require(self.gateway_sets.iter().all(|set| is_valid_prefix(&set.nats_prefix)), Error::BadPrefix)?;
+        require(
+            self.gateway_sets
+                .iter()
+                .all(|set| is_valid_prefix(&set.nats_prefix)),
+            Error::BadPrefix,
+        )?;
         GatewaySet::check(&self.gateway_sets, &self.nats_prefix)?;
         self.resolve_node_name()?;
-        require(self.durability.is_none(), Error::DurabilityNotSupported("durability".to_owned()))?;
+        require(
+            self.durability.is_none(),
+            Error::DurabilityNotSupported("durability".to_owned()),
+        )?;
         for (name, hub) in &self.hubs {
-            require(hub.durability.is_none(), Error::DurabilityNotSupported(hub_key(name, "durability")))?;
+            require(
+                hub.durability.is_none(),
+                Error::DurabilityNotSupported(hub_key(name, "durability")),
+            )?;
         }
         let monitors_every_server = self.nats_monitor_urls.len() >= self.nats_urls.len();
-        require(monitors_every_server || self.allow_unchecked_sync, Error::UncheckedSync)
+        require(
+            monitors_every_server || self.allow_unchecked_sync,
+            Error::UncheckedSync,
+        )
     }
 }
 
 /// Returns true if each of `urls` uses one of `schemes`, has a host, and has no user name or password.
 fn are_server_urls(urls: &[String], schemes: &[&str]) -> bool {
-    let is_server_url = |url: Url| schemes.contains(&url.scheme()) && url.has_host() && !has_login(&url);
-    urls.iter().all(|text| Url::parse(text).is_ok_and(is_server_url))
+    let is_server_url =
+        |url: Url| schemes.contains(&url.scheme()) && url.has_host() && !has_login(&url);
+    urls.iter()
+        .all(|text| Url::parse(text).is_ok_and(is_server_url))
 }
 
 fn is_valid_prefix(text: &str) -> bool {
     (1..=PREFIX_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
 #[cfg(test)]
@@ -132,7 +173,8 @@ mod tests {
     use super::*;
     use crate::config::Overrides;
 
-    const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
+    const NATS: &str =
+        "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
 
     fn read(extra_keys: &str) -> Config {
         Config::from_toml(&format!("{NATS}{extra_keys}"), Overrides::default()).unwrap()
@@ -144,27 +186,58 @@ mod tests {
         for (text, expected) in [
             ("store = 'nats'".to_owned(), "needs nats_urls"),
             ("nats_urls = ['nats://n1']".to_owned(), "--store nats"),
-            ("store = 'nats'\nnats_urls = ['nats://ann:hush@n1']".to_owned(), "nats_password"),
-            ("store = 'nats'\nnats_urls = ['n1:4222']".to_owned(), "nats://host:4222"),
+            (
+                "store = 'nats'\nnats_urls = ['nats://ann:hush@n1']".to_owned(),
+                "nats_password",
+            ),
+            (
+                "store = 'nats'\nnats_urls = ['n1:4222']".to_owned(),
+                "nats://host:4222",
+            ),
             (with("nats_monitor_urls = ['n1:8222']"), "http://host:8222"),
             (with("nats_password = 'hush'"), "both nats_user"),
-            (with("nats_credentials = 'f'\nnats_user = 'ann'\nnats_password = 'hush'"), "either"),
+            (
+                with("nats_credentials = 'f'\nnats_user = 'ann'\nnats_password = 'hush'"),
+                "either",
+            ),
             (with("nats_tls_cert = 'f'"), "nats_tls_key"),
             (with("nats_replicas = 2"), "3 or 5"),
             (with("nats_replicas = 1"), "--allow-single-replica"),
             (with("nats_prefix = 'a.b'"), "nats_prefix"),
-            (with(&format!("nats_prefix = '{}'", "a".repeat(PREFIX_BYTES_MAX + 1))), "nats_prefix"),
+            (
+                with(&format!(
+                    "nats_prefix = '{}'",
+                    "a".repeat(PREFIX_BYTES_MAX + 1)
+                )),
+                "nats_prefix",
+            ),
             (with("[[gateway_sets]]\nnats_prefix = 'A'"), "lowercase"),
-            (with("[[gateway_sets]]\nnats_prefix = 'ow'"), "gateway_sets: one set must"),
-            ("[[gateway_sets]]\nnats_prefix = 'ow'".to_owned(), "gateway_sets needs store"),
+            (
+                with("[[gateway_sets]]\nnats_prefix = 'ow'"),
+                "gateway_sets: one set must",
+            ),
+            (
+                "[[gateway_sets]]\nnats_prefix = 'ow'".to_owned(),
+                "gateway_sets needs store",
+            ),
             (with("node_name = 'a b'"), "node_name"),
             (with("durability = 'os'"), "durability is not supported"),
-            (with("[hubs.chat]\ndurability = 'memory'"), "hubs.\"chat\".durability"),
+            (
+                with("[hubs.chat]\ndurability = 'memory'"),
+                "hubs.\"chat\".durability",
+            ),
             (with("reconnection_secret = 'hush'"), "at least 32 bytes"),
         ] {
-            let refusal = Config::from_toml(&text, Overrides::default()).unwrap_err().to_string();
-            assert!(refusal.contains(expected) && !refusal.contains("hush"), "{text}: {refusal}");
+            let refusal = Config::from_toml(&text, Overrides::default())
+                .unwrap_err()
+                .to_string();
+            assert!(
+                refusal.contains(expected) && !refusal.contains("hush"),
+                "{text}: {refusal}"
+            );
         }
-        read("nats_replicas = 1\nallow_single_replica = true\nnats_user = 'ann'\nnats_password = 'hush'");
+        read(
+            "nats_replicas = 1\nallow_single_replica = true\nnats_user = 'ann'\nnats_password = 'hush'",
+        );
     }
 }

@@ -33,7 +33,9 @@ pub enum IdentityConfigError {
     )]
     NoClientCa,
     /// `tls_client_ca` is set, but client certificates are off, so nothing is checked.
-    #[error("tls_client_ca has no effect: set tls_client_certificates to \"optional\" or \"required\"")]
+    #[error(
+        "tls_client_ca has no effect: set tls_client_certificates to \"optional\" or \"required\""
+    )]
     UnusedClientCa,
 }
 
@@ -41,7 +43,11 @@ impl Config {
     pub(super) fn check_identity(&self) -> Result<(), IdentityConfigError> {
         for (index, section) in self.oidc.iter().enumerate() {
             if let Some((key, problem)) = find_problem(section, &self.oidc[..index]) {
-                return Err(IdentityConfigError::Oidc { index, key, problem });
+                return Err(IdentityConfigError::Oidc {
+                    index,
+                    key,
+                    problem,
+                });
             }
         }
         if !self.local_auth && self.oidc.is_empty() {
@@ -63,11 +69,21 @@ impl Config {
 /// `earlier_sections` are the sections before it in the file. Two sections may have the same issuer only if
 /// one is for the REST API and the other for WebSocket clients.
 fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static str, &'static str)> {
-    let Oidc { issuer, audiences, client_ids, required_claims, r#for: uses, hubs, .. } = section;
-    let overlaps =
-        |other: &Oidc| other.issuer == *issuer && other.r#for.iter().any(|used| uses.contains(used));
+    let Oidc {
+        issuer,
+        audiences,
+        client_ids,
+        required_claims,
+        r#for: uses,
+        hubs,
+        ..
+    } = section;
+    let overlaps = |other: &Oidc| {
+        other.issuer == *issuer && other.r#for.iter().any(|used| uses.contains(used))
+    };
     let is_refused = |url: &Option<Url>| url.as_ref().is_some_and(|url| !section.may_fetch(url));
-    let url_problem = "must be an https URL without a user (http needs loopback or allow_insecure_http)";
+    let url_problem =
+        "must be an https URL without a user (http needs loopback or allow_insecure_http)";
     Some(if issuer.is_empty() || section.key_source().is_none() {
         (
             "issuer",
@@ -78,8 +94,13 @@ fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static s
     } else if is_refused(&section.jwks_url) {
         ("jwks_url", url_problem)
     } else if earlier_sections.iter().any(overlaps) {
-        ("issuer", "is in an earlier section too: use at most one section for rest and one for clients")
-    } else if (audiences.is_empty() && client_ids.is_empty()) || audiences.iter().any(String::is_empty) {
+        (
+            "issuer",
+            "is in an earlier section too: use at most one section for rest and one for clients",
+        )
+    } else if (audiences.is_empty() && client_ids.is_empty())
+        || audiences.iter().any(String::is_empty)
+    {
         (
             "audiences",
             "needs at least one audience, and none may be empty (for tokens without aud, set client_ids)",
@@ -87,19 +108,29 @@ fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static s
     } else if client_ids.iter().any(|id| id.is_empty() || id == "*") {
         ("client_ids", "needs complete client ids")
     } else if client_ids.iter().any(|id| section.has_audience(id)) {
-        ("client_ids", "has an id that is in audiences too, which would accept that client's ID tokens")
+        (
+            "client_ids",
+            "has an id that is in audiences too, which would accept that client's ID tokens",
+        )
     } else if !client_ids.is_empty() && required_claims.is_empty() {
         (
             "client_ids",
             "needs required_claims that only access tokens have, such as { token_use = \"access\" }",
         )
-    } else if required_claims.iter().any(|(name, value)| name.is_empty() || value.is_empty()) {
+    } else if required_claims
+        .iter()
+        .any(|(name, value)| name.is_empty() || value.is_empty())
+    {
         ("required_claims", "may have no empty name or value")
     } else if required_claims.keys().any(|name| has_credentials(name)) {
         ("required_claims", "has a name that looks like a secret")
     } else if uses.is_empty() {
         ("for", "needs \"rest\", \"clients\" or both")
-    } else if hubs.is_empty() || hubs.iter().any(|hub| hub != "*" && HubName::new(hub).is_err()) {
+    } else if hubs.is_empty()
+        || hubs
+            .iter()
+            .any(|hub| hub != "*" && HubName::new(hub).is_err())
+    {
         ("hubs", "needs complete hub names, or \"*\" for all")
     } else {
         return None;
@@ -122,7 +153,9 @@ mod tests {
     }
 
     fn sections(count: usize) -> String {
-        (0..count).map(|number| section(&format!("https://a/{number}"), "")).collect()
+        (0..count)
+            .map(|number| section(&format!("https://a/{number}"), ""))
+            .collect()
     }
 
     #[test]
@@ -134,26 +167,62 @@ mod tests {
             (section("https://a?b", ""), "oidc[0].issuer must be"),
             (sections(1).repeat(2), "oidc[1].issuer is in an earlier"),
             (section("https://a", "audiences = []"), "oidc[0].audiences"),
-            (section("", "jwks_url = 'https://a/keys'"), "oidc[0].issuer must be"),
-            (section("https://a", "jwks_url = 'http://a/keys'"), "oidc[0].jwks_url must be"),
             (
-                section("https://a", "discovery_url = 'file:///a'\nallow_insecure_http = true"),
+                section("", "jwks_url = 'https://a/keys'"),
+                "oidc[0].issuer must be",
+            ),
+            (
+                section("https://a", "jwks_url = 'http://a/keys'"),
+                "oidc[0].jwks_url must be",
+            ),
+            (
+                section(
+                    "https://a",
+                    "discovery_url = 'file:///a'\nallow_insecure_http = true",
+                ),
                 "oidc[0].discovery_url must be",
             ),
-            (section("https://a", "client_ids = ['*']"), "client_ids needs complete"),
-            (section("https://a", "client_ids = ['app']"), "client_ids needs required_claims"),
-            (section("https://a", "client_ids = ['app']\naudiences = ['app/']"), "ID tokens"),
-            (section("https://a", "audiences = []\nrequired_claims = { a = 'b' }"), "oidc[0].audiences"),
-            (section("https://a", "required_claims = { a = '' }"), "oidc[0].required_claims"),
-            (section("https://a", "audience = 'a'"), "did you mean audiences"),
+            (
+                section("https://a", "client_ids = ['*']"),
+                "client_ids needs complete",
+            ),
+            (
+                section("https://a", "client_ids = ['app']"),
+                "client_ids needs required_claims",
+            ),
+            (
+                section("https://a", "client_ids = ['app']\naudiences = ['app/']"),
+                "ID tokens",
+            ),
+            (
+                section("https://a", "audiences = []\nrequired_claims = { a = 'b' }"),
+                "oidc[0].audiences",
+            ),
+            (
+                section("https://a", "required_claims = { a = '' }"),
+                "oidc[0].required_claims",
+            ),
+            (
+                section("https://a", "audience = 'a'"),
+                "did you mean audiences",
+            ),
             (section("https://a", "for = []"), "oidc[0].for"),
             (section("https://a", "hubs = []"), "oidc[0].hubs"),
             (section("https://a", "hubs = ['chat*']"), "oidc[0].hubs"),
-            (section("https://a", "keys_refresh_seconds = 3601"), "oidc[0].keys_refresh_seconds"),
-            (section("https://a", "keys_cooldown_seconds = 0"), "oidc[0].keys_cooldown_seconds"),
+            (
+                section("https://a", "keys_refresh_seconds = 3601"),
+                "oidc[0].keys_refresh_seconds",
+            ),
+            (
+                section("https://a", "keys_cooldown_seconds = 0"),
+                "oidc[0].keys_cooldown_seconds",
+            ),
             (sections(OIDC_SECTIONS_MAX + 1), "at most 16"),
             ("local_auth = false".to_owned(), "needs an [[oidc]]"),
-            ("tls_client_certificates = 'optional'".to_owned(), "needs TLS"),
+            (
+                "tls_client_certificates = 'optional'".to_owned(),
+                "needs TLS",
+            ),
             ("tls_client_ca = 'a'".to_owned(), "has no effect"),
             (
                 "tls_self_signed = true\ntls_client_certificates = 'required'".to_owned(),
@@ -168,8 +237,11 @@ mod tests {
     #[test]
     fn values_at_the_limits_are_accepted() {
         load(&sections(OIDC_SECTIONS_MAX)).unwrap();
-        load(&section("http://localhost:1/", "keys_refresh_seconds = 3600\nkeys_cooldown_seconds = 1"))
-            .unwrap();
+        load(&section(
+            "http://localhost:1/",
+            "keys_refresh_seconds = 3600\nkeys_cooldown_seconds = 1",
+        ))
+        .unwrap();
         load(&(section("https://a", "") + &section("https://a", "for = ['clients']"))).unwrap();
     }
 
@@ -180,13 +252,17 @@ mod tests {
             let cluster = load(&format!(
                 "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nallow_unchecked_sync = true\n{clients}"
             ));
-            assert_eq!(cluster.unwrap().warnings(), vec![ConfigWarning::UsersCreateHubs; warnings]);
+            assert_eq!(
+                cluster.unwrap().warnings(),
+                vec![ConfigWarning::UsersCreateHubs; warnings]
+            );
         }
     }
 
     #[test]
     fn plain_http_beside_required_certificates_gets_a_warning() {
-        let required = "tls_self_signed = true\ntls_client_certificates = 'required'\ntls_client_ca = 'a'";
+        let required =
+            "tls_self_signed = true\ntls_client_certificates = 'required'\ntls_client_ca = 'a'";
         assert_eq!(load(required).unwrap().warnings(), []);
         let both = load(&format!("{required}\nlisten = '127.0.0.1:1'")).unwrap();
         assert_eq!(both.warnings(), [ConfigWarning::ClientCertificateBypass]);

@@ -19,7 +19,11 @@ pub use identity::IdentityConfigError;
 
 impl Config {
     pub(super) fn check_public_urls(&self) -> Result<(), ConfigError> {
-        if self.public_urls.iter().all(is_base_url) { Ok(()) } else { Err(ConfigError::BadPublicUrl) }
+        if self.public_urls.iter().all(is_base_url) {
+            Ok(())
+        } else {
+            Err(ConfigError::BadPublicUrl)
+        }
     }
 
     /// Returns the first error in the configuration, if any. It does not look for secrets that cannot be read
@@ -37,7 +41,9 @@ impl Config {
         }
         self.check_identity()?;
         self.check_listeners()?;
-        if self.client_address_from != ClientAddressFrom::Connection && self.trusted_proxies.is_empty() {
+        if self.client_address_from != ClientAddressFrom::Connection
+            && self.trusted_proxies.is_empty()
+        {
             return Err(ConfigError::NoTrustedProxies);
         }
         self.check_admin_key()?;
@@ -46,16 +52,25 @@ impl Config {
             return Err(ConfigError::BadTracesUrl);
         }
         for hub in self.hubs.keys() {
-            HubName::new(hub).map_err(|error| ConfigError::BadHubName { hub: hub.clone(), error })?;
+            HubName::new(hub).map_err(|error| ConfigError::BadHubName {
+                hub: hub.clone(),
+                error,
+            })?;
         }
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
         self.check_message_id_keys()?;
         // Check that the hubs' history fits in the memory allowed for it. It is unknown how many hubs without
         // their own section in the file will be created, so assume one.
-        let (needed_bytes, bytes_max) = (self.history_memory_bytes(1), self.history_memory_bytes_max());
+        let (needed_bytes, bytes_max) = (
+            self.history_memory_bytes(1),
+            self.history_memory_bytes_max(),
+        );
         if needed_bytes > bytes_max {
-            return Err(ConfigError::HistoryMemory { needed_bytes, bytes_max });
+            return Err(ConfigError::HistoryMemory {
+                needed_bytes,
+                bytes_max,
+            });
         }
         self.check_ack_windows()
     }
@@ -65,8 +80,15 @@ impl Config {
     fn check_message_id_keys(&self) -> Result<(), ConfigError> {
         const KEY: &str = "message_id_metadata";
         for (hub, rules) in self.distinct_rules() {
-            if rules.message_id_key().is_some_and(|name| Metadata::new([(name, "")]).is_err()) {
-                let key = if hub.is_empty() { KEY.to_owned() } else { hub_key(hub, KEY) };
+            if rules
+                .message_id_key()
+                .is_some_and(|name| Metadata::new([(name, "")]).is_err())
+            {
+                let key = if hub.is_empty() {
+                    KEY.to_owned()
+                } else {
+                    hub_key(hub, KEY)
+                };
                 return Err(ConfigError::BadMetadataKey { key });
             }
         }
@@ -75,10 +97,16 @@ impl Config {
 
     /// Checks that no two enabled listeners need the same port.
     fn check_listeners(&self) -> Result<(), ConfigError> {
-        let enabled = self.listeners().into_iter().filter_map(|(name, address)| Some((name, address?)));
+        let enabled = self
+            .listeners()
+            .into_iter()
+            .filter_map(|(name, address)| Some((name, address?)));
         let enabled: Vec<_> = enabled.collect();
         for (index, &second) in enabled.iter().enumerate() {
-            if let Some(&first) = enabled[..index].iter().find(|first| are_in_conflict(first.1, second.1)) {
+            if let Some(&first) = enabled[..index]
+                .iter()
+                .find(|first| are_in_conflict(first.1, second.1))
+            {
                 return Err(ConfigError::PortConflict(Box::new([first, second])));
             }
         }
@@ -93,10 +121,16 @@ impl Config {
     /// first request before it gets to the duplicate, and execute both.
     fn check_ack_windows(&self) -> Result<(), ConfigError> {
         const KEY: &str = "ack_window_ids";
-        let maximum = Self::schema()["properties"][KEY]["maximum"].as_u64().unwrap_or(u64::MAX);
-        let check = |key: &str, ids| check_range(key, ids as u64, self.pending_requests_max as u64..=maximum);
+        let maximum = Self::schema()["properties"][KEY]["maximum"]
+            .as_u64()
+            .unwrap_or(u64::MAX);
+        let check = |key: &str, ids| {
+            check_range(key, ids as u64, self.pending_requests_max as u64..=maximum)
+        };
         check(KEY, self.ack_window_ids)?;
-        self.hubs.keys().try_for_each(|hub| check(&hub_key(hub, KEY), self.hub(hub).ack_window_ids))
+        self.hubs
+            .keys()
+            .try_for_each(|hub| check(&hub_key(hub, KEY), self.hub(hub).ack_window_ids))
     }
 }
 
@@ -107,25 +141,37 @@ fn check_against_schema(key: &str, value: &Value, schema: &Value) -> Result<(), 
     match value {
         Value::Number(number) => {
             let range = limit("minimum").unwrap_or(0)..=limit("maximum").unwrap_or(u64::MAX);
-            number.as_u64().map_or(Ok(()), |number| check_range(key, number, range))
+            number
+                .as_u64()
+                .map_or(Ok(()), |number| check_range(key, number, range))
         }
         Value::Array(items) => {
-            if let Some(maximum) = limit("maxItems").filter(|maximum| items.len() as u64 > *maximum) {
-                return Err(ConfigError::TooManyEntries { key: key.to_owned(), maximum });
+            if let Some(maximum) = limit("maxItems").filter(|maximum| items.len() as u64 > *maximum)
+            {
+                return Err(ConfigError::TooManyEntries {
+                    key: key.to_owned(),
+                    maximum,
+                });
             }
             items.iter().enumerate().try_for_each(|(index, item)| {
-                let key = if item.is_object() { &format!("{key}[{index}]") } else { key };
+                let key = if item.is_object() {
+                    &format!("{key}[{index}]")
+                } else {
+                    key
+                };
                 check_against_schema(key, item, &schema["items"])
             })
         }
-        Value::Object(table) if schema["type"] == "object" => table.iter().try_for_each(|(name, entry)| {
-            let (path, entry_schema) = match schema["properties"].get(name) {
-                Some(entry_schema) => (format!("{key}.{name}"), entry_schema),
-                // The name is not in the schema but chosen by the user, such as a hub's name, so quote it.
-                None => (format!("{key}.{name:?}"), &schema["additionalProperties"]),
-            };
-            check_against_schema(path.trim_start_matches('.'), entry, entry_schema)
-        }),
+        Value::Object(table) if schema["type"] == "object" => {
+            table.iter().try_for_each(|(name, entry)| {
+                let (path, entry_schema) = match schema["properties"].get(name) {
+                    Some(entry_schema) => (format!("{key}.{name}"), entry_schema),
+                    // The name is not in the schema but chosen by the user, such as a hub's name, so quote it.
+                    None => (format!("{key}.{name:?}"), &schema["additionalProperties"]),
+                };
+                check_against_schema(path.trim_start_matches('.'), entry, entry_schema)
+            })
+        }
         _ => Ok(()),
     }
 }
@@ -135,11 +181,18 @@ fn check_range(key: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), 
         return Ok(());
     }
     let (minimum, maximum) = range.into_inner();
-    Err(ConfigError::OutOfRange { key: key.to_owned(), value, minimum, maximum })
+    Err(ConfigError::OutOfRange {
+        key: key.to_owned(),
+        value,
+        minimum,
+        maximum,
+    })
 }
 
 /// Returns true if the two addresses cannot be bound at the same time.
 fn are_in_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
-    a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_wildcard)
+    a.port() == b.port()
+        && a.port() != 0
+        && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_wildcard)
 }

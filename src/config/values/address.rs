@@ -66,7 +66,10 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> 
     if name.eq_ignore_ascii_case("localhost") {
         return Ok((Ipv4Addr::LOCALHOST, port).into());
     }
-    let resolved = (name, port).to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
+    let resolved = (name, port)
+        .to_socket_addrs()
+        .ok()
+        .and_then(|mut addresses| addresses.next());
     resolved.ok_or_else(|| BadListenAddress::UnresolvedHost(name.to_owned()))
 }
 
@@ -78,7 +81,9 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> 
 pub fn parse_public_url(text: &str) -> Result<Url, BadPublicUrl> {
     match Url::parse(text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => return Ok(url),
-        Ok(url) if matches!(url.scheme(), "ws" | "wss") => return Err(BadPublicUrl::WebSocketScheme),
+        Ok(url) if matches!(url.scheme(), "ws" | "wss") => {
+            return Err(BadPublicUrl::WebSocketScheme);
+        }
         // Any other scheme may really be a host: `chat.example.com:8443` parses as a URL with the scheme
         // `chat.example.com`. So check below whether the text is a host that only lacks a scheme.
         Ok(_) | Err(_) => {}
@@ -89,7 +94,10 @@ pub fn parse_public_url(text: &str) -> Result<Url, BadPublicUrl> {
     match with_scheme {
         Ok(url) if is_host && url.has_host() => {
             let scheme = if is_loopback(&url) { "http" } else { "https" };
-            Err(BadPublicUrl::NoScheme { text: text.to_owned(), scheme })
+            Err(BadPublicUrl::NoScheme {
+                text: text.to_owned(),
+                scheme,
+            })
         }
         _ => Err(BadPublicUrl::Malformed),
     }
@@ -124,14 +132,21 @@ pub fn deserialize_optional_listen<'de, D: Deserializer<'de>>(
 }
 
 /// Deserializes a listen address.
-pub fn deserialize_listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+pub fn deserialize_listen<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<SocketAddr, D::Error> {
     parse_listen_address(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 /// Deserializes a list of public URLs.
-pub fn deserialize_public_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Url>, D::Error> {
+pub fn deserialize_public_urls<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Url>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
-    texts.iter().map(|text| parse_public_url(text).map_err(D::Error::custom)).collect()
+    texts
+        .iter()
+        .map(|text| parse_public_url(text).map_err(D::Error::custom))
+        .collect()
 }
 
 #[cfg(test)]
@@ -146,7 +161,11 @@ mod tests {
             ("localhost:8080", "127.0.0.1:8080"),
             ("LocalHost:1", "127.0.0.1:1"),
         ] {
-            assert_eq!(parse_listen_address(text), Ok(address.parse().unwrap()), "{text}");
+            assert_eq!(
+                parse_listen_address(text),
+                Ok(address.parse().unwrap()),
+                "{text}"
+            );
         }
     }
 
@@ -191,14 +210,32 @@ mod tests {
             ("[::1]:80", "http"),
         ] {
             let error = parse_public_url(host).unwrap_err();
-            assert!(error.to_string().ends_with(&format!("write {scheme}://{host}")), "{error}");
+            assert!(
+                error
+                    .to_string()
+                    .ends_with(&format!("write {scheme}://{host}")),
+                "{error}"
+            );
         }
-        assert_eq!(parse_public_url("wss://chat.example.com"), Err(BadPublicUrl::WebSocketScheme));
-        for bad in
-            ["", "/wps", "ftp://chat.example.com", "user:hidden@chat.example.com", "https://", "two words"]
-        {
+        assert_eq!(
+            parse_public_url("wss://chat.example.com"),
+            Err(BadPublicUrl::WebSocketScheme)
+        );
+        for bad in [
+            "",
+            "/wps",
+            "ftp://chat.example.com",
+            "user:hidden@chat.example.com",
+            "https://",
+            "two words",
+        ] {
             assert_eq!(parse_public_url(bad), Err(BadPublicUrl::Malformed), "{bad}");
-            assert!(!parse_public_url(bad).unwrap_err().to_string().contains("hidden"));
+            assert!(
+                !parse_public_url(bad)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("hidden")
+            );
         }
         assert!(parse_public_url("https://chat.example.com/wps").is_ok());
     }

@@ -43,7 +43,9 @@ impl FromStr for AddressRange {
     type Err = BadAddressRange;
 
     fn from_str(text: &str) -> Result<Self, BadAddressRange> {
-        let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        let network = text
+            .parse::<IpNet>()
+            .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         let network = network.map_err(|_| BadAddressRange)?;
         Ok(Self(unmap_ipv4(network).map_or(network, IpNet::V4)))
     }
@@ -51,7 +53,9 @@ impl FromStr for AddressRange {
 
 /// Returns the IPv4 network that an IPv4-mapped IPv6 network stands for, or `None` for any other network.
 fn unmap_ipv4(network: IpNet) -> Option<Ipv4Net> {
-    let IpNet::V6(network) = network else { return None };
+    let IpNet::V6(network) = network else {
+        return None;
+    };
     let prefix_bits = network.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_BITS)?;
     Ipv4Net::new(network.addr().to_ipv4_mapped()?, prefix_bits).ok()
 }
@@ -70,7 +74,12 @@ mod tests {
 
     #[test]
     fn trusting_every_address_gives_a_warning() {
-        for (range, warnings) in [("0.0.0.0/0", 1), ("::/0", 1), ("::ffff:0:0/96", 1), ("10.0.0.0/8", 0)] {
+        for (range, warnings) in [
+            ("0.0.0.0/0", 1),
+            ("::/0", 1),
+            ("::ffff:0:0/96", 1),
+            ("10.0.0.0/8", 0),
+        ] {
             let text = format!("trusted_proxies = [\"{range}\"]");
             let config = crate::config::Config::from_toml(&text, Default::default()).unwrap();
             assert_eq!(config.warnings().len(), warnings, "{range}");
@@ -94,7 +103,11 @@ mod tests {
             ("::1", "::1", true),
         ] {
             let range: AddressRange = range.parse().unwrap();
-            assert_eq!(range.contains(address.parse().unwrap()), is_in, "{address} in {range:?}");
+            assert_eq!(
+                range.contains(address.parse().unwrap()),
+                is_in,
+                "{address} in {range:?}"
+            );
         }
     }
 
@@ -110,7 +123,11 @@ mod tests {
             ("::/0", "10.0.0.1", false),
         ] {
             let range: AddressRange = range.parse().unwrap();
-            assert_eq!(range.contains(address.parse().unwrap()), is_in, "{address} in {range:?}");
+            assert_eq!(
+                range.contains(address.parse().unwrap()),
+                is_in,
+                "{address} in {range:?}"
+            );
         }
     }
 

@@ -6,7 +6,8 @@ mod origin;
 mod url_template;
 
 pub use address::{
-    BadListenAddress, BadPublicUrl, is_loopback, parse_listen_address, parse_public_url, reachable_ip,
+    BadListenAddress, BadPublicUrl, is_loopback, parse_listen_address, parse_public_url,
+    reachable_ip,
 };
 pub use address_range::{AddressRange, BadAddressRange};
 pub use origin::{AllowedOrigin, BadOrigin};

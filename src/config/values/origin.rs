@@ -50,8 +50,11 @@ impl AllowedOrigin {
             Self::Any => true,
             Self::Exact(allowed) => allowed == origin,
             Self::Subdomains { prefix, suffix } => {
-                let subdomain = origin.strip_prefix(prefix).and_then(|host| host.strip_suffix(suffix));
-                let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+                let subdomain = origin
+                    .strip_prefix(prefix)
+                    .and_then(|host| host.strip_suffix(suffix));
+                let is_label_byte =
+                    |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
                 let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_label_byte);
                 subdomain.is_some_and(|subdomain| subdomain.split('.').all(is_label))
             }
@@ -64,7 +67,9 @@ impl Serialize for AllowedOrigin {
         match self {
             Self::Any => serializer.serialize_str("*"),
             Self::Exact(origin) => serializer.serialize_str(origin),
-            Self::Subdomains { prefix, suffix } => serializer.collect_str(&format_args!("{prefix}*{suffix}")),
+            Self::Subdomains { prefix, suffix } => {
+                serializer.collect_str(&format_args!("{prefix}*{suffix}"))
+            }
         }
     }
 }
@@ -85,18 +90,27 @@ impl FromStr for AllowedOrigin {
         let parent = normalize(&format!("{scheme}://{parent}"))?;
         let (scheme, parent) = parent.split_once("://").ok_or(BadOrigin)?;
         // An IP address has no subdomains.
-        let is_domain = parent.split(':').next().is_some_and(|host| host.parse::<Ipv4Addr>().is_err());
+        let is_domain = parent
+            .split(':')
+            .next()
+            .is_some_and(|host| host.parse::<Ipv4Addr>().is_err());
         if parent.starts_with('[') || !is_domain {
             return Err(BadOrigin);
         }
-        Ok(Self::Subdomains { prefix: format!("{scheme}://"), suffix: format!(".{parent}") })
+        Ok(Self::Subdomains {
+            prefix: format!("{scheme}://"),
+            suffix: format!(".{parent}"),
+        })
     }
 }
 
 /// Normalizes an origin to the form that browsers send.
 fn normalize(text: &str) -> Result<String, BadOrigin> {
     let url = Url::parse(text).map_err(|_| BadOrigin)?;
-    let host = url.host_str().filter(|host| !host.is_empty()).ok_or(BadOrigin)?;
+    let host = url
+        .host_str()
+        .filter(|host| !host.is_empty())
+        .ok_or(BadOrigin)?;
     let has_extra_parts = !matches!(url.path(), "" | "/")
         || url.query().is_some()
         || url.fragment().is_some()
@@ -107,7 +121,11 @@ fn normalize(text: &str) -> Result<String, BadOrigin> {
         return Err(BadOrigin);
     }
     let port = url.port().map_or(String::new(), |port| format!(":{port}"));
-    Ok(format!("{}://{}{port}", url.scheme(), host.to_ascii_lowercase()))
+    Ok(format!(
+        "{}://{}{port}",
+        url.scheme(),
+        host.to_ascii_lowercase()
+    ))
 }
 
 impl TryFrom<String> for AllowedOrigin {
@@ -132,7 +150,10 @@ mod tests {
             ("capacitor://localhost", "capacitor://localhost"),
             ("Ionic://LocalHost", "ionic://localhost"),
             ("app://shop:7", "app://shop:7"),
-            ("chrome-extension://abcdefghijklmnop", "chrome-extension://abcdefghijklmnop"),
+            (
+                "chrome-extension://abcdefghijklmnop",
+                "chrome-extension://abcdefghijklmnop",
+            ),
             ("null", "null"),
         ] {
             let allowed: AllowedOrigin = text.parse().unwrap();
@@ -145,8 +166,11 @@ mod tests {
     #[test]
     fn a_wildcard_matches_all_subdomains() {
         let subdomains: AllowedOrigin = "HTTPS://*.Example.com".parse().unwrap();
-        for origin in ["https://a.example.com", "https://a-b.c_d.example.com", "https://xn--4ca.example.com"]
-        {
+        for origin in [
+            "https://a.example.com",
+            "https://a-b.c_d.example.com",
+            "https://xn--4ca.example.com",
+        ] {
             assert!(subdomains.matches(origin), "{origin}");
         }
         for origin in [

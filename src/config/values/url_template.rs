@@ -75,7 +75,11 @@ pub struct EventUrl {
 }
 
 /// The characters that are percent-encoded in substituted values: all but the unreserved characters of URLs.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 impl UrlTemplate {
     /// Parses a template, calling `read_secret` to resolve each secret reference.
@@ -87,7 +91,10 @@ impl UrlTemplate {
         if scheme.eq_ignore_ascii_case("tunnel") {
             return Err(BadUrlTemplate::Tunnel);
         }
-        let host = after_scheme.split(['/', '?', '#', '\\']).next().unwrap_or_default();
+        let host = after_scheme
+            .split(['/', '?', '#', '\\'])
+            .next()
+            .unwrap_or_default();
         if host.contains(['{', '}']) {
             return Err(BadUrlTemplate::PlaceholderInHost);
         }
@@ -100,7 +107,12 @@ impl UrlTemplate {
                 String::new()
             })
         })?;
-        let template = Self { parts, text_without_query, secret_files, problem };
+        let template = Self {
+            parts,
+            text_without_query,
+            secret_files,
+            problem,
+        };
         // Validate the template by filling in sample names.
         template.url("hub", "event")?;
         template.for_hub("hub")?;
@@ -121,7 +133,11 @@ impl UrlTemplate {
         }
         let url = self.url(hub, &marker)?;
         let pieces: Vec<String> = url.as_str().split(&marker).map(str::to_owned).collect();
-        let event_count = self.parts.iter().filter(|part| **part == Part::Event).count();
+        let event_count = self
+            .parts
+            .iter()
+            .filter(|part| **part == Part::Event)
+            .count();
         if pieces.len() == event_count + 1 {
             Ok(EventUrl { pieces })
         } else {
@@ -131,7 +147,9 @@ impl UrlTemplate {
 
     /// Returns true if requests to this URL leave the machine unencrypted.
     pub fn is_unencrypted_remote(&self) -> bool {
-        let Ok(url) = self.url("hub", "event") else { return true };
+        let Ok(url) = self.url("hub", "event") else {
+            return true;
+        };
         url.scheme() == "http" && !is_loopback(&url)
     }
 
@@ -150,7 +168,11 @@ impl UrlTemplate {
             && url.has_host()
             && !has_login(&url)
             && url.fragment().is_none();
-        if is_valid { Ok(url) } else { Err(BadUrlTemplate::InvalidUrl) }
+        if is_valid {
+            Ok(url)
+        } else {
+            Err(BadUrlTemplate::InvalidUrl)
+        }
     }
 }
 
@@ -162,7 +184,9 @@ impl EventUrl {
 
     /// Returns true if the scheme is `https`.
     pub fn is_https(&self) -> bool {
-        self.pieces.first().is_some_and(|piece| piece.starts_with("https:"))
+        self.pieces
+            .first()
+            .is_some_and(|piece| piece.starts_with("https:"))
     }
 
     /// Returns the URL for the given event name.
@@ -182,15 +206,29 @@ impl fmt::Debug for EventUrl {
 
 impl fmt::Display for UrlTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, remaining) = self.text_without_query.split_once("://").unwrap_or_default();
+        let (scheme, remaining) = self
+            .text_without_query
+            .split_once("://")
+            .unwrap_or_default();
         // Skip extra slashes after `://`, as a URL parser does, so that the host is found.
         let remaining = remaining.trim_start_matches(['/', '\\']);
-        let (host, path) = remaining.split_at(remaining.find(['/', '\\']).unwrap_or(remaining.len()));
+        let (host, path) =
+            remaining.split_at(remaining.find(['/', '\\']).unwrap_or(remaining.len()));
         write!(f, "{scheme}://{host}")?;
         path.split(['/', '\\']).skip(1).try_for_each(|segment| {
-            let name = segment.strip_prefix('{').and_then(|remaining| remaining.strip_suffix('}'));
+            let name = segment
+                .strip_prefix('{')
+                .and_then(|remaining| remaining.strip_suffix('}'));
             let is_placeholder = name.is_some_and(|name| !name.contains('}'));
-            write!(f, "/{}", if is_placeholder || segment.is_empty() { segment } else { MASK })
+            write!(
+                f,
+                "/{}",
+                if is_placeholder || segment.is_empty() {
+                    segment
+                } else {
+                    MASK
+                }
+            )
         })
     }
 }
@@ -211,15 +249,20 @@ impl TryFrom<String> for UrlTemplate {
 
 impl Serialize for UrlTemplate {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let url = self.url("{hub}", "{event}").map_err(serde::ser::Error::custom)?;
+        let url = self
+            .url("{hub}", "{event}")
+            .map_err(serde::ser::Error::custom)?;
         let display_text = if url.query().is_some() {
             format!("{}?{MASK}", self.text_without_query)
         } else {
             self.text_without_query.clone()
         };
         let problem = self.problem.as_ref().map(ToString::to_string);
-        Masked { problem, ..Masked::new(display_text, url.as_str(), self.secret_files.clone()) }
-            .serialize(serializer)
+        Masked {
+            problem,
+            ..Masked::new(display_text, url.as_str(), self.secret_files.clone())
+        }
+        .serialize(serializer)
     }
 }
 
@@ -232,15 +275,19 @@ fn parse_parts(
     let mut remaining = text;
     while let Some(brace_index) = remaining.find(['{', '}']) {
         let (literal, braced) = remaining.split_at(brace_index);
-        let after_open_brace = braced.strip_prefix('{').ok_or(BadUrlTemplate::UnknownPlaceholder)?;
-        let (name, after_close_brace) =
-            after_open_brace.split_once('}').ok_or(BadUrlTemplate::UnknownPlaceholder)?;
+        let after_open_brace = braced
+            .strip_prefix('{')
+            .ok_or(BadUrlTemplate::UnknownPlaceholder)?;
+        let (name, after_close_brace) = after_open_brace
+            .split_once('}')
+            .ok_or(BadUrlTemplate::UnknownPlaceholder)?;
         parts.push(Part::Text(literal.to_owned()));
         parts.push(match name.to_ascii_lowercase().as_str() {
             "hub" => Part::Hub,
             "event" => Part::Event,
             _ => {
-                let reference = SecretReference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?;
+                let reference =
+                    SecretReference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?;
                 Part::Text(utf8_percent_encode(&read_secret(&reference), ESCAPED).to_string())
             }
         });
@@ -262,25 +309,42 @@ mod tests {
     }
 
     fn expand(template: &str, hub: &str, event: &str) -> String {
-        parse(template).unwrap().for_hub(hub).unwrap().for_event(event)
+        parse(template)
+            .unwrap()
+            .for_hub(hub)
+            .unwrap()
+            .for_event(event)
     }
 
     #[test]
     fn placeholders_are_filled_in_whatever_their_case() {
-        let url = expand("https://app.internal/hooks/{HUB}/{Event}?code=s3", "Lobby", "chat.say");
+        let url = expand(
+            "https://app.internal/hooks/{HUB}/{Event}?code=s3",
+            "Lobby",
+            "chat.say",
+        );
         assert_eq!(url, "https://app.internal/hooks/Lobby/chat.say?code=s3");
         assert_eq!(expand("http://a.example", "h", "e"), "http://a.example/");
-        assert_eq!(expand("HTTP://A.example:80/{event}?e={event}", "h", "e"), "http://a.example/e?e=e");
+        assert_eq!(
+            expand("HTTP://A.example:80/{event}?e={event}", "h", "e"),
+            "http://a.example/e?e=e"
+        );
         assert_eq!(
             expand("http://a.example/event/eventx/{event}", "eventxx", "e"),
             "http://a.example/event/eventx/e"
         );
-        assert_eq!(expand("http://[::1]:3000/{hub}", "h", "e"), "http://[::1]:3000/h");
+        assert_eq!(
+            expand("http://[::1]:3000/{hub}", "h", "e"),
+            "http://[::1]:3000/h"
+        );
     }
 
     #[test]
     fn a_host_may_contain_the_word_event_in_any_case() {
-        assert_eq!(expand("https://EventHub.example/{event}", "chat", "e"), "https://eventhub.example/e");
+        assert_eq!(
+            expand("https://EventHub.example/{event}", "chat", "e"),
+            "https://eventhub.example/e"
+        );
     }
 
     #[test]
@@ -314,14 +378,32 @@ mod tests {
             ("http://a.example:99999/", BadUrlTemplate::InvalidUrl),
             ("http://a.example/{event}/../x", BadUrlTemplate::InvalidUrl),
             ("http://{hub}.example/", BadUrlTemplate::PlaceholderInHost),
-            ("http://a.example:{env:CODE}/", BadUrlTemplate::PlaceholderInHost),
+            (
+                "http://a.example:{env:CODE}/",
+                BadUrlTemplate::PlaceholderInHost,
+            ),
             ("http://a.example{event}", BadUrlTemplate::PlaceholderInHost),
-            ("http://a.example/{event", BadUrlTemplate::UnknownPlaceholder),
-            ("http://a.example/event}", BadUrlTemplate::UnknownPlaceholder),
+            (
+                "http://a.example/{event",
+                BadUrlTemplate::UnknownPlaceholder,
+            ),
+            (
+                "http://a.example/event}",
+                BadUrlTemplate::UnknownPlaceholder,
+            ),
             ("http://a.example/{}", BadUrlTemplate::UnknownPlaceholder),
-            ("http://a.example/{env:}", BadUrlTemplate::UnknownPlaceholder),
-            ("http://a.example/{{event}}", BadUrlTemplate::UnknownPlaceholder),
-            ("http://a.example/?c={@Microsoft.KeyVault(SecretUri=x)}", BadUrlTemplate::UnknownPlaceholder),
+            (
+                "http://a.example/{env:}",
+                BadUrlTemplate::UnknownPlaceholder,
+            ),
+            (
+                "http://a.example/{{event}}",
+                BadUrlTemplate::UnknownPlaceholder,
+            ),
+            (
+                "http://a.example/?c={@Microsoft.KeyVault(SecretUri=x)}",
+                BadUrlTemplate::UnknownPlaceholder,
+            ),
         ] {
             assert_eq!(parse(text).err(), Some(error), "{text}");
         }
@@ -329,19 +411,29 @@ mod tests {
 
     #[test]
     fn neither_query_nor_variables_are_shown() {
-        let template = parse("http://a.example/{env:CODE}/{event}?code=hidden&more={env:CODE}").unwrap();
+        let template =
+            parse("http://a.example/{env:CODE}/{event}?code=hidden&more={env:CODE}").unwrap();
         assert_eq!(template.to_string(), "http://a.example/{env:CODE}/{event}");
         let url = template.for_hub("h").unwrap();
         let display_text = format!("{template:?} {url:?}");
-        assert!(!display_text.contains("hidden") && !display_text.contains("s3"), "{display_text}");
+        assert!(
+            !display_text.contains("hidden") && !display_text.contains("s3"),
+            "{display_text}"
+        );
     }
 
     #[test]
     fn literal_segments_of_the_path_are_masked() {
         for (text, expected) in [
             ("http://a.example:1", "http://a.example:1"),
-            ("http://a.example/hidden/{hub}/", "http://a.example/***/{hub}/"),
-            ("http://a.example\\hidden/{hub}hidden{event}", "http://a.example/***/***"),
+            (
+                "http://a.example/hidden/{hub}/",
+                "http://a.example/***/{hub}/",
+            ),
+            (
+                "http://a.example\\hidden/{hub}hidden{event}",
+                "http://a.example/***/***",
+            ),
         ] {
             assert_eq!(parse(text).unwrap().to_string(), expected);
         }
@@ -359,7 +451,11 @@ mod tests {
             ("http://127.9.9.9/", false),
             ("http://[::1]/", false),
         ] {
-            assert_eq!(parse(url).unwrap().is_unencrypted_remote(), expected, "{url}");
+            assert_eq!(
+                parse(url).unwrap().is_unencrypted_remote(),
+                expected,
+                "{url}"
+            );
         }
     }
 }

@@ -134,15 +134,26 @@ impl Admission {
     /// Creates admission control for the process's current descriptor limit. Rejected connections are counted
     /// in `counters`.
     pub fn new(config: &Config, counters: Arc<Counters>) -> Arc<Self> {
-        Arc::new(Self::with_descriptor_limit(config, descriptor_limit(), counters))
+        Arc::new(Self::with_descriptor_limit(
+            config,
+            descriptor_limit(),
+            counters,
+        ))
     }
 
-    fn with_descriptor_limit(config: &Config, descriptors_max: Option<u64>, counters: Arc<Counters>) -> Self {
-        let address_limiter = config.connections_per_address_max.map(|connections_max| AddressLimiter {
-            connections_max,
-            trusted_proxies: config.trusted_proxies.clone(),
-            connections: Mutex::default(),
-        });
+    fn with_descriptor_limit(
+        config: &Config,
+        descriptors_max: Option<u64>,
+        counters: Arc<Counters>,
+    ) -> Self {
+        let address_limiter =
+            config
+                .connections_per_address_max
+                .map(|connections_max| AddressLimiter {
+                    connections_max,
+                    trusted_proxies: config.trusted_proxies.clone(),
+                    connections: Mutex::default(),
+                });
         Self {
             descriptors_max,
             connections: AtomicU64::new(0),
@@ -181,7 +192,8 @@ impl Admission {
         let http_descriptors = (max / 16).clamp(HTTP_DESCRIPTORS_MIN, HTTP_DESCRIPTORS_MAX);
         let reserved = resume_threshold(max) + PROCESS_DESCRIPTORS + http_descriptors;
         Some(SocketBudget {
-            descriptors: usize::try_from(max.saturating_sub(reserved).max(max / 4)).unwrap_or(usize::MAX),
+            descriptors: usize::try_from(max.saturating_sub(reserved).max(max / 4))
+                .unwrap_or(usize::MAX),
             resume_reserve: http_descriptors as usize / 2,
             hub_descriptors: Box::new(hub_descriptors),
         })
@@ -195,24 +207,40 @@ impl Admission {
     /// Counts an accepted connection until the returned permit is dropped. If `is_address_limited` is true,
     /// the connection also counts against the address `peer`, and `None` is returned if that address is at
     /// its connection limit.
-    pub(super) fn acquire(self: &Arc<Self>, peer: IpAddr, is_address_limited: bool) -> Option<Permit> {
+    pub(super) fn acquire(
+        self: &Arc<Self>,
+        peer: IpAddr,
+        is_address_limited: bool,
+    ) -> Option<Permit> {
         let address_guard = self.acquire_for_address(peer, is_address_limited)?;
         self.connections.fetch_add(1, Ordering::Relaxed);
-        Some(Permit { connection: Arc::new(ConnectionGuard(address_guard)), _client: None })
+        Some(Permit {
+            connection: Arc::new(ConnectionGuard(address_guard)),
+            _client: None,
+        })
     }
 
     /// Like [`Admission::acquire`], but counts only against the address, not against the descriptors.
-    fn acquire_for_address(self: &Arc<Self>, peer: IpAddr, is_address_limited: bool) -> Option<AddressGuard> {
+    fn acquire_for_address(
+        self: &Arc<Self>,
+        peer: IpAddr,
+        is_address_limited: bool,
+    ) -> Option<AddressGuard> {
         let address = match &self.address_limiter {
             Some(address_limiter) if is_address_limited => address_limiter.acquire(peer)?,
             _ => None,
         };
-        Some(AddressGuard { admission: Arc::clone(self), address })
+        Some(AddressGuard {
+            admission: Arc::clone(self),
+            address,
+        })
     }
 
     /// Returns which connections can be admitted now.
     pub(super) fn capacity(&self) -> Capacity {
-        let Some(max) = self.descriptors_max else { return Capacity::Available };
+        let Some(max) = self.descriptors_max else {
+            return Capacity::Available;
+        };
         let free_descriptors = max.saturating_sub(self.used_descriptors(max));
         if free_descriptors <= exhaustion_threshold(max) {
             Capacity::Exhausted
@@ -231,13 +259,19 @@ impl Admission {
     ///
     /// Returns true if enough descriptors are free, or will be once the evicted connections have closed.
     pub(super) fn free_capacity(&self) -> bool {
-        let Some(max) = self.descriptors_max else { return true };
-        let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.evicting_count();
+        let Some(max) = self.descriptors_max else {
+            return true;
+        };
+        let free_descriptors =
+            max.saturating_sub(self.used_descriptors(max)) + self.evicting_count();
         let shortfall = (resume_threshold(max) + 1).saturating_sub(free_descriptors);
         let mut pools = self.pools();
         pools.sort_by_key(|pool| std::cmp::Reverse(pool.evictable_count()));
         let eviction_threshold = usize::try_from(max / 8).unwrap_or(usize::MAX);
-        let evict_socket = || self.sockets().is_some_and(|sockets| sockets.evict_above(eviction_threshold));
+        let evict_socket = || {
+            self.sockets()
+                .is_some_and(|sockets| sockets.evict_above(eviction_threshold))
+        };
         (0..shortfall).all(|_| pools.iter().any(|pool| pool.evict_oldest()) || evict_socket())
     }
 
@@ -252,14 +286,21 @@ impl Admission {
     /// Returns the number of evicted connections that are about to release their descriptors.
     fn evicting_count(&self) -> u64 {
         let evicted = self.sockets().map_or(0, |sockets| sockets.evicting_count());
-        self.pools().iter().map(|pool| pool.evicting_count()).sum::<u64>() + evicted as u64
+        self.pools()
+            .iter()
+            .map(|pool| pool.evicting_count())
+            .sum::<u64>()
+            + evicted as u64
     }
 
     /// Returns the number of descriptors that count as used. This includes those set aside for hubs, even if
     /// the hubs have not opened their files yet. `max` is the descriptor limit.
     fn used_descriptors(&self, max: u64) -> u64 {
-        let hub_descriptors = self.sockets().map_or(0, |sockets| sockets.hub_descriptors());
-        self.open_descriptors(max).max(self.connections.load(Ordering::Relaxed) + hub_descriptors as u64)
+        let hub_descriptors = self
+            .sockets()
+            .map_or(0, |sockets| sockets.hub_descriptors());
+        self.open_descriptors(max)
+            .max(self.connections.load(Ordering::Relaxed) + hub_descriptors as u64)
     }
 
     /// Returns the number of open descriptors.
@@ -272,14 +313,19 @@ impl Admission {
         let estimate = connections + self.other_descriptors.load(Ordering::Relaxed);
         let mut counted_at = self.counted_at.lock();
         let now = Instant::now();
-        let is_stale = counted_at.is_none_or(|time| now.saturating_duration_since(time) >= COUNT_AGE_MAX);
+        let is_stale =
+            counted_at.is_none_or(|time| now.saturating_duration_since(time) >= COUNT_AGE_MAX);
         if !is_stale && estimate < max / 2 {
             return estimate;
         }
-        let open_count = reported_descriptor_count().or_else(|| is_stale.then(count_descriptors)?);
-        let Some(open_count) = open_count else { return estimate };
+        let open_count =
+            reported_descriptor_count().or_else(|| is_stale.then(count_descriptors)?);
+        let Some(open_count) = open_count else {
+            return estimate;
+        };
         *counted_at = Some(now);
-        self.other_descriptors.store(open_count.saturating_sub(connections), Ordering::Relaxed);
+        self.other_descriptors
+            .store(open_count.saturating_sub(connections), Ordering::Relaxed);
         open_count.max(connections)
     }
 }
@@ -299,7 +345,10 @@ fn exhaustion_threshold(descriptors_max: u64) -> u64 {
 /// Returns the number of open descriptors if the system reports it directly. Since version 6.2, Linux reports
 /// it as the size of `/proc/self/fd`.
 fn reported_descriptor_count() -> Option<u64> {
-    std::fs::metadata(PROC_FD_DIR).ok().map(|metadata| metadata.len()).filter(|count| *count > 0)
+    std::fs::metadata(PROC_FD_DIR)
+        .ok()
+        .map(|metadata| metadata.len())
+        .filter(|count| *count > 0)
 }
 
 /// Counts the open descriptors by listing them, which is slow. Returns `None` if they can't be listed.
@@ -317,7 +366,11 @@ impl AddressLimiter {
     /// * `None` if the address is at its limit. The connection is not counted, and must be rejected.
     fn acquire(&self, peer: IpAddr) -> Option<Option<IpAddr>> {
         let peer = peer.to_canonical();
-        if self.trusted_proxies.iter().any(|range| range.contains(peer)) {
+        if self
+            .trusted_proxies
+            .iter()
+            .any(|range| range.contains(peer))
+        {
             return Some(None);
         }
         let address = client_network(peer);
@@ -346,8 +399,15 @@ impl Permit {
     /// it. If `is_address_limited` is true, the new permit also counts against `client`, and `None` is
     /// returned if that address is at its connection limit.
     pub(super) fn for_client(&self, client: IpAddr, is_address_limited: bool) -> Option<Self> {
-        let guard = self.connection.0.admission.acquire_for_address(client, is_address_limited)?;
-        Some(Self { connection: Arc::clone(&self.connection), _client: Some(Arc::new(guard)) })
+        let guard = self
+            .connection
+            .0
+            .admission
+            .acquire_for_address(client, is_address_limited)?;
+        Some(Self {
+            connection: Arc::clone(&self.connection),
+            _client: Some(Arc::new(guard)),
+        })
     }
 }
 
@@ -360,7 +420,9 @@ impl Drop for ConnectionGuard {
 
 impl Drop for AddressGuard {
     fn drop(&mut self) {
-        if let (Some(address_limiter), Some(address)) = (&self.admission.address_limiter, self.address) {
+        if let (Some(address_limiter), Some(address)) =
+            (&self.admission.address_limiter, self.address)
+        {
             address_limiter.release(address);
         }
     }
@@ -370,10 +432,17 @@ impl Drop for AddressGuard {
 mod tests {
     use super::*;
 
-    fn admission(configure: impl FnOnce(&mut Config), descriptors_max: Option<u64>) -> Arc<Admission> {
+    fn admission(
+        configure: impl FnOnce(&mut Config),
+        descriptors_max: Option<u64>,
+    ) -> Arc<Admission> {
         let mut config = Config::default();
         configure(&mut config);
-        Arc::new(Admission::with_descriptor_limit(&config, descriptors_max, Arc::default()))
+        Arc::new(Admission::with_descriptor_limit(
+            &config,
+            descriptors_max,
+            Arc::default(),
+        ))
     }
 
     fn ip(text: &str) -> IpAddr {
@@ -382,24 +451,37 @@ mod tests {
 
     #[test]
     fn as_descriptors_run_out_only_resumes_are_admitted_and_then_nothing() {
-        let open_count = reported_descriptor_count().or_else(count_descriptors).unwrap();
+        let open_count = reported_descriptor_count()
+            .or_else(count_descriptors)
+            .unwrap();
         // Other tests open and close descriptors concurrently.
         let slack = 1000;
-        let with_free = |free_descriptors: u64| admission(|_| {}, Some(open_count + free_descriptors));
+        let with_free =
+            |free_descriptors: u64| admission(|_| {}, Some(open_count + free_descriptors));
         assert_eq!(admission(|_| {}, None).capacity(), Capacity::Available);
-        assert_eq!(with_free(10 * (open_count + slack)).capacity(), Capacity::Available);
+        assert_eq!(
+            with_free(10 * (open_count + slack)).capacity(),
+            Capacity::Available
+        );
         assert_eq!(admission(|_| {}, Some(1)).capacity(), Capacity::Exhausted);
         let admission = with_free(100 * slack);
-        admission.connections.store(open_count + 96 * slack, Ordering::Relaxed);
+        admission
+            .connections
+            .store(open_count + 96 * slack, Ordering::Relaxed);
         assert_eq!(admission.capacity(), Capacity::ResumesOnly);
-        admission.connections.store(open_count + 99 * slack, Ordering::Relaxed);
+        admission
+            .connections
+            .store(open_count + 99 * slack, Ordering::Relaxed);
         assert_eq!(admission.capacity(), Capacity::Exhausted);
     }
 
     #[test]
     fn reserves_have_a_minimum_size_under_a_low_limit() {
         assert_eq!((resume_threshold(64), exhaustion_threshold(64)), (16, 8));
-        assert_eq!((resume_threshold(20_000), exhaustion_threshold(20_000)), (1000, 400));
+        assert_eq!(
+            (resume_threshold(20_000), exhaustion_threshold(20_000)),
+            (1000, 400)
+        );
     }
 
     #[test]
@@ -410,12 +492,18 @@ mod tests {
         assert!(first.is_some() && second.is_some());
         assert!(admission.acquire(ip("192.0.2.1"), true).is_none());
         assert!(admission.acquire(ip("192.0.2.2"), true).is_some());
-        assert!(admission.acquire(ip("192.0.2.1"), false).is_some(), "where addresses don't count");
+        assert!(
+            admission.acquire(ip("192.0.2.1"), false).is_some(),
+            "where addresses don't count"
+        );
         drop(first);
         assert!(admission.acquire(ip("192.0.2.1"), true).is_some());
         drop(second);
         let address_limiter = admission.address_limiter.as_ref().unwrap();
-        assert!(address_limiter.connections.lock().is_empty(), "nothing is kept of who has gone");
+        assert!(
+            address_limiter.connections.lock().is_empty(),
+            "nothing is kept of who has gone"
+        );
         assert_eq!(admission.connections.load(Ordering::Relaxed), 0);
     }
 
@@ -423,7 +511,11 @@ mod tests {
     fn all_addresses_of_an_ipv6_network_count_as_one() {
         let admission = admission(|config| config.connections_per_address_max = Some(1), None);
         let _first = admission.acquire(ip("2001:db8:1:2::1"), true).unwrap();
-        assert!(admission.acquire(ip("2001:db8:1:2:ffff::1"), true).is_none());
+        assert!(
+            admission
+                .acquire(ip("2001:db8:1:2:ffff::1"), true)
+                .is_none()
+        );
         assert!(admission.acquire(ip("2001:db8:1:3::1"), true).is_some());
     }
 
@@ -434,7 +526,9 @@ mod tests {
             config.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
         };
         let admission = admission(configure, None);
-        let permits: Vec<_> = (0..10).map(|_| admission.acquire(ip("10.1.2.3"), true)).collect();
+        let permits: Vec<_> = (0..10)
+            .map(|_| admission.acquire(ip("10.1.2.3"), true))
+            .collect();
         assert!(permits.iter().all(Option::is_some));
         let _first = admission.acquire(ip("11.1.2.3"), true).unwrap();
         assert!(admission.acquire(ip("11.1.2.3"), true).is_none());

@@ -254,11 +254,23 @@ impl Pool {
         }
         let sequence = state.next_sequence();
         let stage_visit = AtomicU64::new(StageVisitId::new(Stage::AwaitingRequest, sequence).0);
-        let signals = Arc::new(Signals { stage_visit, ..Signals::default() });
-        let entry = Entry { address, stage: Stage::AwaitingRequest, sequence, signals: Arc::clone(&signals) };
+        let signals = Arc::new(Signals {
+            stage_visit,
+            ..Signals::default()
+        });
+        let entry = Entry {
+            address,
+            stage: Stage::AwaitingRequest,
+            sequence,
+            signals: Arc::clone(&signals),
+        };
         let key = state.entries.insert(entry);
         state.occupy_slot(key, address, Stage::AwaitingRequest, sequence);
-        Some(Arc::new(PoolHandle { pool: Arc::clone(self), key, signals }))
+        Some(Arc::new(PoolHandle {
+            pool: Arc::clone(self),
+            key,
+            signals,
+        }))
     }
 
     /// Makes room for another connection in `class`, by evicting one if the class is at its limit. Returns
@@ -354,7 +366,9 @@ impl PoolHandle {
     /// * If the connection was evicted, returns `None`.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
-            return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));
+            return self
+                .set_stage(Stage::Upgrading)
+                .then(|| UpgradingGuard(Arc::clone(self)));
         }
         self.start_request();
         None
@@ -385,8 +399,11 @@ impl PoolHandle {
 
     /// Records that a write to the client has blocked, or is no longer blocked.
     pub fn set_stalled(&self, is_stalled: bool) {
-        let (from, to) =
-            if is_stalled { (Stage::Handling, Stage::Stalled) } else { (Stage::Stalled, Stage::Handling) };
+        let (from, to) = if is_stalled {
+            (Stage::Handling, Stage::Stalled)
+        } else {
+            (Stage::Stalled, Stage::Handling)
+        };
         if self.stage() == from {
             self.set_stage(to);
         }
@@ -418,20 +435,26 @@ impl PoolHandle {
     /// this connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
         let mut state = self.pool.state.lock();
-        let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else { return false };
+        let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else {
+            return false;
+        };
         if let Some(class) = to.class().filter(|class| from.class() != Some(*class))
             && !self.pool.ensure_capacity(&mut state, class)
         {
             return false;
         }
         let sequence = state.next_sequence();
-        let Some(entry) = state.entries.get_mut(self.key) else { return false };
+        let Some(entry) = state.entries.get_mut(self.key) else {
+            return false;
+        };
         let previous_sequence = std::mem::replace(&mut entry.sequence, sequence);
         entry.stage = to;
         let address = entry.address;
         state.release_slot(address, from, previous_sequence);
         state.occupy_slot(self.key, address, to, sequence);
-        self.signals.stage_visit.store(StageVisitId::new(to, sequence).0, Ordering::Relaxed);
+        self.signals
+            .stage_visit
+            .store(StageVisitId::new(to, sequence).0, Ordering::Relaxed);
         drop(state);
         self.notify_if_slot_freed(from, Some(to));
         true
@@ -501,7 +524,10 @@ mod tests {
         let second = insert(&pool).unwrap();
         let third = insert(&pool).unwrap();
         assert!(is_evicted(&first) && !is_evicted(&second));
-        assert!(!first.start_request(), "whoever has been sent away gets no place back");
+        assert!(
+            !first.start_request(),
+            "whoever has been sent away gets no place back"
+        );
         drop(second);
         let _fourth = insert(&pool).unwrap();
         assert!(!is_evicted(&third), "there was a free place");
@@ -520,7 +546,10 @@ mod tests {
         let mut waiting = Box::pin(pool.insert(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(upgrading);
-        assert!(waiting.now_or_never().is_some(), "the application is asked: that takes no place");
+        assert!(
+            waiting.now_or_never().is_some(),
+            "the application is asked: that takes no place"
+        );
         drop(other);
     }
 
@@ -606,7 +635,10 @@ mod tests {
         let first = pool_handle.stage_visit();
         assert!(pool_handle.start_request());
         pool_handle.mark_idle();
-        assert_eq!((first.stage(), pool_handle.stage()), (Stage::Idle, Stage::Idle));
+        assert_eq!(
+            (first.stage(), pool_handle.stage()),
+            (Stage::Idle, Stage::Idle)
+        );
         assert_ne!(first, pool_handle.stage_visit());
         for (number, stage) in Stage::ALL.into_iter().enumerate() {
             assert_eq!(stage as usize, number);
@@ -628,7 +660,11 @@ mod tests {
         assert_eq!(pool.evicting_count(), 2);
         drop((idle, first, busy));
         assert_eq!(
-            (pool.evictable_count(), pool.evicting_count(), pool.state.lock().entries.len()),
+            (
+                pool.evictable_count(),
+                pool.evicting_count(),
+                pool.state.lock().entries.len()
+            ),
             (0, 0, 0)
         );
     }

@@ -19,7 +19,11 @@ pub(super) struct RankedGroups<K, V> {
 
 impl<K, V> Default for RankedGroups<K, V> {
     fn default() -> Self {
-        Self { items: BTreeMap::new(), counts: BTreeMap::new(), ranking: BTreeMap::new() }
+        Self {
+            items: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            ranking: BTreeMap::new(),
+        }
     }
 }
 
@@ -56,7 +60,10 @@ impl<K: Ord + Copy, V: Copy> RankedGroups<K, V> {
 
     /// Returns the lowest sequence number among the items of `key`.
     fn oldest(&self, key: K) -> Option<u64> {
-        self.items.range((key, 0)..=(key, u64::MAX)).next().map(|((_, sequence), _)| *sequence)
+        self.items
+            .range((key, 0)..=(key, u64::MAX))
+            .next()
+            .map(|((_, sequence), _)| *sequence)
     }
 
     /// Takes `key` out of the ranking before its items change, and returns their number.
@@ -95,6 +102,9 @@ mod tests {
             order.push(sequence);
         }
         assert_eq!(order, [2, 1, 3, 4]);
-        assert_eq!((groups.len(), groups.counts.len(), groups.ranking.len()), (0, 0, 0));
+        assert_eq!(
+            (groups.len(), groups.counts.len(), groups.ranking.len()),
+            (0, 0, 0)
+        );
     }
 }

@@ -93,11 +93,16 @@ impl State {
     /// Removes a slot's earlier charge, if any, and charges the slot to `principal`. The slot is left charged
     /// to nobody if `principal` is `None` or the slot was evicted.
     fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
-        let Some(entry) = self.slots.get_mut(key) else { return };
+        let Some(entry) = self.slots.get_mut(key) else {
+            return;
+        };
         self.last_sequence += 1;
-        let principal_key =
-            principal.filter(|_| !entry.is_evicted).map(|principal| (principal, self.last_sequence));
-        if let Some((principal, sequence)) = std::mem::replace(&mut entry.principal_key, principal_key) {
+        let principal_key = principal
+            .filter(|_| !entry.is_evicted)
+            .map(|principal| (principal, self.last_sequence));
+        if let Some((principal, sequence)) =
+            std::mem::replace(&mut entry.principal_key, principal_key)
+        {
             self.by_principal.remove(principal, sequence);
         }
         if let Some((principal, sequence)) = principal_key {
@@ -138,13 +143,24 @@ impl SocketRegistry {
         let mut state = self.state.lock();
         let is_over_limit = state.used_slots() >= max;
         let own_slots = state.by_principal.count(principal) + 1;
-        let can_evict = || state.by_principal.largest().is_some_and(|(count, _)| count > own_slots);
+        let can_evict = || {
+            state
+                .by_principal
+                .largest()
+                .is_some_and(|(count, _)| count > own_slots)
+        };
         if state.is_closing || is_over_limit && !can_evict() {
             return None;
         }
-        let key = state.slots.insert(Entry { is_over_limit, ..Entry::default() });
+        let key = state.slots.insert(Entry {
+            is_over_limit,
+            ..Entry::default()
+        });
         state.charge(key, Some(principal));
-        Some(SocketSlot { sockets: Arc::clone(self), key })
+        Some(SocketSlot {
+            sockets: Arc::clone(self),
+            key,
+        })
     }
 
     /// Reserves a slot for a resume, even at the limit, because the session's previous socket may still hold
@@ -153,12 +169,17 @@ impl SocketRegistry {
     pub fn reserve_for_resume(self: &Arc<Self>) -> Option<SocketSlot> {
         let mut state = self.state.lock();
         let key = (!state.is_closing).then(|| state.slots.insert(Entry::default()))?;
-        Some(SocketSlot { sockets: Arc::clone(self), key })
+        Some(SocketSlot {
+            sockets: Arc::clone(self),
+            key,
+        })
     }
 
     /// Returns the number of sockets that the file descriptor limit allows.
     fn sockets_max_by_descriptors(&self) -> usize {
-        let Some(budget) = &self.budget else { return usize::MAX };
+        let Some(budget) = &self.budget else {
+            return usize::MAX;
+        };
         budget.descriptors.saturating_sub(self.hub_descriptors())
     }
 
@@ -172,17 +193,27 @@ impl SocketRegistry {
         let keys: Vec<_> = {
             let mut state = self.state.lock();
             state.is_closing = true;
-            state.slots.iter().filter(|(_, entry)| entry.open.is_some()).map(|(key, _)| key).collect()
+            state
+                .slots
+                .iter()
+                .filter(|(_, entry)| entry.open.is_some())
+                .map(|(key, _)| key)
+                .collect()
         };
         let started_at = Instant::now();
         let count = keys.len();
-        let close_times = (0..count).map(|index| started_at + drain.mul_f64(index as f64 / count as f64));
+        let close_times =
+            (0..count).map(|index| started_at + drain.mul_f64(index as f64 / count as f64));
         let mut scheduled = close_times.zip(keys).peekable();
         let mut to_close = Vec::new();
         loop {
             let now = Instant::now();
-            to_close.extend(std::iter::from_fn(|| scheduled.next_if(|(close_at, _)| *close_at <= now)));
-            to_close.retain(|&(close_at, key)| !self.try_to_close(key, now >= close_at + IN_FLIGHT_TIMEOUT));
+            to_close.extend(std::iter::from_fn(|| {
+                scheduled.next_if(|(close_at, _)| *close_at <= now)
+            }));
+            to_close.retain(|&(close_at, key)| {
+                !self.try_to_close(key, now >= close_at + IN_FLIGHT_TIMEOUT)
+            });
             if to_close.is_empty() && scheduled.peek().is_none() && now >= started_at + drain {
                 return;
             }
@@ -193,8 +224,12 @@ impl SocketRegistry {
     /// Closes a socket if it has no requests in flight, or if `is_overdue` is true. Returns false if the
     /// socket stays open.
     fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
-        let outbox =
-            self.state.lock().slots.get(key).and_then(|entry| Some(Arc::clone(&entry.open.as_ref()?.outbox)));
+        let outbox = self
+            .state
+            .lock()
+            .slots
+            .get(key)
+            .and_then(|entry| Some(Arc::clone(&entry.open.as_ref()?.outbox)));
         let Some(outbox) = outbox else { return true };
         let may_close = is_overdue || outbox.lock().pending_requests() == 0;
         if may_close {
@@ -216,12 +251,15 @@ impl SocketRegistry {
     /// that has come back to this gateway keeps its socket for a while.
     pub fn evacuate(&self, scope: EvacuationScope) {
         let outbox_to_close = |socket: &mut OpenSocket| {
-            let should_close =
-                std::mem::replace(&mut socket.saw_evacuation, true) || scope == EvacuationScope::All;
+            let should_close = std::mem::replace(&mut socket.saw_evacuation, true)
+                || scope == EvacuationScope::All;
             should_close.then(|| Arc::clone(&socket.outbox))
         };
         let mut state = self.state.lock();
-        let open_sockets = state.slots.values_mut().filter_map(|entry| entry.open.as_mut());
+        let open_sockets = state
+            .slots
+            .values_mut()
+            .filter_map(|entry| entry.open.as_mut());
         let outboxes: Vec<_> = open_sockets.filter_map(outbox_to_close).collect();
         drop(state);
         outboxes.iter().for_each(close_going_away);
@@ -234,7 +272,9 @@ impl SocketRegistry {
 
     /// Returns the number of descriptors that are set aside for the open hubs.
     pub fn hub_descriptors(&self) -> usize {
-        self.budget.as_ref().map_or(0, |budget| (budget.hub_descriptors)())
+        self.budget
+            .as_ref()
+            .map_or(0, |budget| (budget.hub_descriptors)())
     }
 
     /// Evicts the oldest socket of the principal that has the most, if that principal has more than `count`
@@ -242,8 +282,13 @@ impl SocketRegistry {
     /// connection.
     pub fn evict_above(&self, count: usize) -> bool {
         let mut state = self.state.lock();
-        let largest = state.by_principal.largest().filter(|(sockets, _)| *sockets > count);
-        let Some((sockets, key)) = largest else { return false };
+        let largest = state
+            .by_principal
+            .largest()
+            .filter(|(sockets, _)| *sockets > count);
+        let Some((sockets, key)) = largest else {
+            return false;
+        };
         state.charge(key, None);
         state.evicting_count += 1;
         let writer = state.slots.get_mut(key).and_then(|entry| {
@@ -286,14 +331,17 @@ impl SocketSlot {
     ///
     /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
-        let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
-        let excess_descriptors =
-            (used_slots + hub_descriptors).saturating_sub(self.sockets.sockets_max_by_descriptors());
+        let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else {
+            return false;
+        };
+        let excess_descriptors = (used_slots + hub_descriptors)
+            .saturating_sub(self.sockets.sockets_max_by_descriptors());
         let excess_sockets = used_slots.saturating_sub(self.sockets.sockets_max);
         // Evict only as many sockets as this session needs, even if the process is further over its limits.
         let slots_to_free = usize::from(is_over_limit);
-        let evictions_needed =
-            excess_descriptors.min(slots_to_free + hub_descriptors).max(excess_sockets.min(slots_to_free));
+        let evictions_needed = excess_descriptors
+            .min(slots_to_free + hub_descriptors)
+            .max(excess_sockets.min(slots_to_free));
         (0..evictions_needed).all(|_| self.sockets.evict_above(own_slots + hub_descriptors))
     }
 
@@ -304,9 +352,19 @@ impl SocketSlot {
     /// `principal`. Returns false if that is needed but there is no such principal, or if this slot was
     /// evicted itself.
     pub fn confirm_resume(&mut self, principal: Principal) -> bool {
-        let Some((own_slots, used_slots, _)) = self.charge(principal) else { return false };
-        let resume_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.resume_reserve);
-        used_slots <= self.sockets.sockets_max_by_descriptors().saturating_add(resume_reserve)
+        let Some((own_slots, used_slots, _)) = self.charge(principal) else {
+            return false;
+        };
+        let resume_reserve = self
+            .sockets
+            .budget
+            .as_ref()
+            .map_or(0, |budget| budget.resume_reserve);
+        used_slots
+            <= self
+                .sockets
+                .sockets_max_by_descriptors()
+                .saturating_add(resume_reserve)
             || self.sockets.evict_above(own_slots)
     }
 
@@ -314,9 +372,17 @@ impl SocketSlot {
     /// and [`Entry::is_over_limit`], or `None` if this slot was evicted.
     fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
         let mut state = self.sockets.state.lock();
-        let is_over_limit = state.slots.get(self.key).filter(|entry| !entry.is_evicted)?.is_over_limit;
+        let is_over_limit = state
+            .slots
+            .get(self.key)
+            .filter(|entry| !entry.is_evicted)?
+            .is_over_limit;
         state.charge(self.key, Some(principal));
-        Some((state.by_principal.count(principal), state.used_slots(), is_over_limit))
+        Some((
+            state.by_principal.count(principal),
+            state.used_slots(),
+            is_over_limit,
+        ))
     }
 
     /// Marks the socket as open, and stores its outbox and connection permit. Closes the socket at once if
@@ -324,8 +390,11 @@ impl SocketSlot {
     pub fn mark_open(&mut self, outbox: &SharedOutbox, permit: Option<Permit>) {
         let mut state = self.sockets.state.lock();
         if let Some(entry) = state.slots.get_mut(self.key) {
-            entry.open =
-                Some(OpenSocket { outbox: Arc::clone(outbox), saw_evacuation: false, _permit: permit });
+            entry.open = Some(OpenSocket {
+                outbox: Arc::clone(outbox),
+                saw_evacuation: false,
+                _permit: permit,
+            });
         }
         let is_closing = state.is_closing;
         drop(state);
@@ -353,7 +422,11 @@ impl Drop for SocketSlot {
     fn drop(&mut self) {
         let mut state = self.sockets.state.lock();
         state.charge(self.key, None);
-        if state.slots.remove(self.key).is_some_and(|entry| entry.is_evicted) {
+        if state
+            .slots
+            .remove(self.key)
+            .is_some_and(|entry| entry.is_evicted)
+        {
             state.evicting_count -= 1;
         }
     }
@@ -361,7 +434,9 @@ impl Drop for SocketSlot {
 
 /// Closes a socket with 1001 after its pending output.
 fn close_going_away(outbox: &SharedOutbox) {
-    let writer = outbox.lock().close(CloseRequest::AfterFlush(Close::GOING_AWAY));
+    let writer = outbox
+        .lock()
+        .close(CloseRequest::AfterFlush(Close::GOING_AWAY));
     if let Some(writer) = writer {
         writer.wake();
     }
@@ -374,14 +449,23 @@ mod tests {
     use bytes::BytesMut;
     use futures_util::FutureExt;
     use oncewire_protocol::log::Time;
-    use oncewire_protocol::session::{AttachId, Outbox, OutboxLimits, RequestLimits, TransmitStatus};
+    use oncewire_protocol::session::{
+        AttachId, Outbox, OutboxLimits, RequestLimits, TransmitStatus,
+    };
     use oncewire_protocol::wire::{Subprotocol, UserId};
 
     use super::*;
 
     fn outbox() -> (SharedOutbox, AttachId) {
-        let limits = OutboxLimits { messages_max: 1, bytes_max: 1 };
-        let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
+        let limits = OutboxLimits {
+            messages_max: 1,
+            bytes_max: 1,
+        };
+        let request_limits = RequestLimits {
+            requests_max: 1,
+            request_bytes_max: 1,
+            reply_bytes_max: 1,
+        };
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
         let epoch = outbox.attach();
         (Arc::new(Mutex::new(outbox)), epoch)
@@ -391,7 +475,11 @@ mod tests {
         Principal::new(Some(&UserId::new(name)), None)
     }
 
-    fn admit(sockets: &Arc<SocketRegistry>, name: &str, hub_descriptors: usize) -> Option<SocketSlot> {
+    fn admit(
+        sockets: &Arc<SocketRegistry>,
+        name: &str,
+        hub_descriptors: usize,
+    ) -> Option<SocketSlot> {
         let mut slot = sockets.reserve(user(name))?;
         slot.confirm(user(name), hub_descriptors).then_some(slot)
     }
@@ -408,19 +496,28 @@ mod tests {
         assert_eq!((first.len(), sockets.evicting_count()), (10, 0));
         let second = admit_until_full(&sockets, "b");
         assert_eq!((second.len(), sockets.evicting_count()), (5, 5));
-        let singles: Vec<_> =
-            (0..20).filter_map(|sequence| admit(&sockets, &sequence.to_string(), 0)).collect();
+        let singles: Vec<_> = (0..20)
+            .filter_map(|sequence| admit(&sockets, &sequence.to_string(), 0))
+            .collect();
         assert_eq!(singles.len(), 8, "everybody keeps one");
         drop((first, second, singles));
         assert_eq!(
-            (sockets.count(), sockets.evicting_count(), sockets.state.lock().by_principal.len()),
+            (
+                sockets.count(),
+                sockets.evicting_count(),
+                sockets.state.lock().by_principal.len()
+            ),
             (0, 0, 0)
         );
     }
 
     #[test]
     fn hubs_and_resumes_count_against_the_descriptors() {
-        let budget = SocketBudget { descriptors: 25, resume_reserve: 2, hub_descriptors: Box::new(|| 5) };
+        let budget = SocketBudget {
+            descriptors: 25,
+            resume_reserve: 2,
+            hub_descriptors: Box::new(|| 5),
+        };
         let sockets = SocketRegistry::with_budget(None, Some(budget), Arc::default());
         let slots = admit_until_full(&sockets, "a");
         let resume = |name| {
@@ -428,7 +525,10 @@ mod tests {
             slot.confirm_resume(user(name)).then_some(slot)
         };
         let resumed: Vec<_> = std::iter::from_fn(|| resume("a")).collect();
-        assert_eq!((slots.len(), resumed.len(), sockets.evicting_count()), (20, 2, 0));
+        assert_eq!(
+            (slots.len(), resumed.len(), sockets.evicting_count()),
+            (20, 2, 0)
+        );
         let _other = resume("b").unwrap();
         assert_eq!(sockets.evicting_count(), 1);
         let _with_hub = admit(&sockets, "c", 5).unwrap();
@@ -437,7 +537,9 @@ mod tests {
 
     fn progress(outbox: &SharedOutbox, epoch: AttachId) -> TransmitStatus {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-        outbox.lock().transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop())
+        outbox
+            .lock()
+            .transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop())
     }
 
     #[test]
@@ -461,7 +563,10 @@ mod tests {
         let taking_over = sockets.reserve_for_resume();
         assert!(taking_over.is_some());
         drop(half_open);
-        assert!(sockets.reserve(user("a")).is_none(), "the place is taken still");
+        assert!(
+            sockets.reserve(user("a")).is_none(),
+            "the place is taken still"
+        );
         sockets.close_all(Duration::ZERO).now_or_never().unwrap();
         assert!(sockets.reserve_for_resume().is_none());
     }
@@ -470,7 +575,9 @@ mod tests {
     fn open(sockets: &Arc<SocketRegistry>) -> (SocketSlot, impl Fn() -> bool + use<>) {
         let ((outbox, epoch), mut slot) = (outbox(), sockets.reserve(user("a")).unwrap());
         slot.mark_open(&outbox, None);
-        (slot, move || progress(&outbox, epoch) != TransmitStatus::Idle)
+        (slot, move || {
+            progress(&outbox, epoch) != TransmitStatus::Idle
+        })
     }
 
     #[tokio::test(start_paused = true)]
@@ -479,8 +586,18 @@ mod tests {
         let open_sockets: Vec<_> = (0..4).map(|_| open(&sockets)).collect();
         let mut draining = std::pin::pin!(sockets.close_all(Duration::from_secs(20)));
         for expected in 1..=4 {
-            assert!(tokio::time::timeout(Duration::from_millis(4_900), &mut draining).await.is_err());
-            assert_eq!(open_sockets.iter().filter(|(_, is_closed)| is_closed()).count(), expected);
+            assert!(
+                tokio::time::timeout(Duration::from_millis(4_900), &mut draining)
+                    .await
+                    .is_err()
+            );
+            assert_eq!(
+                open_sockets
+                    .iter()
+                    .filter(|(_, is_closed)| is_closed())
+                    .count(),
+                expected
+            );
         }
         draining.await;
     }
@@ -495,7 +612,9 @@ mod tests {
             (outbox, epoch, slot)
         });
         let closed = || {
-            open_sockets.each_ref().map(|(outbox, epoch, _)| progress(outbox, *epoch) != TransmitStatus::Idle)
+            open_sockets
+                .each_ref()
+                .map(|(outbox, epoch, _)| progress(outbox, *epoch) != TransmitStatus::Idle)
         };
         let mut draining = std::pin::pin!(sockets.close_all(Duration::ZERO));
         let mut ends_within = async |time| tokio::time::timeout(time, &mut draining).await.is_ok();
@@ -532,8 +651,14 @@ mod tests {
         assert_eq!(progress(&open, open_epoch), TransmitStatus::Idle);
         sockets.close_all(Duration::ZERO).now_or_never().unwrap();
         late_slot.mark_open(&late, None);
-        assert_eq!(progress(&open, open_epoch), TransmitStatus::Close(Close::GOING_AWAY));
-        assert_eq!(progress(&late, late_epoch), TransmitStatus::Close(Close::GOING_AWAY));
+        assert_eq!(
+            progress(&open, open_epoch),
+            TransmitStatus::Close(Close::GOING_AWAY)
+        );
+        assert_eq!(
+            progress(&late, late_epoch),
+            TransmitStatus::Close(Close::GOING_AWAY)
+        );
         assert!(sockets.reserve(user("a")).is_none());
     }
 }

@@ -21,7 +21,9 @@ pub enum Rejection {
     #[error("too many connections from this address")]
     AddressLimit,
     /// Few file descriptors are left, and the request does not resume a session.
-    #[error("the gateway is near its open file limit and accepts only clients that resume a session")]
+    #[error(
+        "the gateway is near its open file limit and accepts only clients that resume a session"
+    )]
     DescriptorLimit,
     /// `http_connections_max` is reached, and all those connections are serving requests.
     #[error("too many HTTP connections")]
@@ -78,10 +80,14 @@ impl RejectionReporter {
         Self {
             counters,
             pool_limit_throttle: throttle("closing idle connections at the connection limit"),
-            address_limit_throttle: throttle("rejecting connections at connections_per_address_max"),
+            address_limit_throttle: throttle(
+                "rejecting connections at connections_per_address_max",
+            ),
             descriptors_throttle: throttle("rejecting clients at the open file limit"),
             http_limit_throttle: throttle("rejecting HTTP requests at http_connections_max"),
-            proxy_header_throttle: throttle("rejecting connections without a PROXY protocol header"),
+            proxy_header_throttle: throttle(
+                "rejecting connections without a PROXY protocol header",
+            ),
         }
     }
 
@@ -103,9 +109,10 @@ impl RejectionReporter {
                 "rejecting clients: nearly all file descriptors are in use, and the rest are reserved for \
                  clients that resume a session; raise the open file limit (ulimit -n)",
             ),
-            Rejection::HttpConnectionLimit => {
-                (&self.http_limit_throttle, "rejecting HTTP requests: http_connections_max is reached")
-            }
+            Rejection::HttpConnectionLimit => (
+                &self.http_limit_throttle,
+                "rejecting HTTP requests: http_connections_max is reached",
+            ),
             Rejection::NoProxyHeader => (
                 &self.proxy_header_throttle,
                 "rejecting connections: a trusted proxy sent no valid PROXY protocol header; enable it in \

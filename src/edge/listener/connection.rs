@@ -59,8 +59,12 @@ pub(super) struct Connection {
 impl Connection {
     /// Starts serving the connection in the background, beginning with the PROXY header if one is required.
     pub(super) fn start(self, stream: TcpStream) {
-        if self.listener.is_public() && proxy::is_header_required(&self.listener.config, self.peer) {
-            self.listener.tasks.clone().spawn(self.read_proxy_header(stream));
+        if self.listener.is_public() && proxy::is_header_required(&self.listener.config, self.peer)
+        {
+            self.listener
+                .tasks
+                .clone()
+                .spawn(self.read_proxy_header(stream));
         } else {
             self.start_serving(stream);
         }
@@ -115,8 +119,12 @@ impl Connection {
     /// reported one. On a public listener, the clone then also counts against that address, and the call
     /// fails if the address is at its connection limit.
     fn permit_for(&self, client: Option<SocketAddr>) -> Result<Permit, Rejection> {
-        let Some(client) = client else { return Ok(self.permit.clone()) };
-        self.permit.for_client(client.ip(), self.listener.is_public()).ok_or(Rejection::AddressLimit)
+        let Some(client) = client else {
+            return Ok(self.permit.clone());
+        };
+        self.permit
+            .for_client(client.ip(), self.listener.is_public())
+            .ok_or(Rejection::AddressLimit)
     }
 
     async fn serve_plain(self, stream: TcpStream) {
@@ -134,7 +142,9 @@ impl Connection {
         });
         match self.run_setup_step(handshake).await {
             None => {}
-            Some(Ok((stream, certificate))) => self.serve_http(stream, Scheme::Https, certificate).await,
+            Some(Ok((stream, certificate))) => {
+                self.serve_http(stream, Scheme::Https, certificate).await
+            }
             Some(Err(error)) => {
                 tracing::debug!(%error, "TLS handshake failed");
                 self.report_rejection(Rejection::TlsFailed);
@@ -157,8 +167,14 @@ impl Connection {
         });
         let mut builder = http1::Builder::new();
         // `TimeoutStream` enforces the timeouts, so hyper's own is disabled.
-        builder.header_read_timeout(None).max_buf_size(HTTP_HEAD_BYTES_MAX);
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+        builder
+            .header_read_timeout(None)
+            .max_buf_size(HTTP_HEAD_BYTES_MAX);
+        let mut connection = pin!(
+            builder
+                .serve_connection(TokioIo::new(stream), service)
+                .with_upgrades()
+        );
         let result = tokio::select! {
             result = connection.as_mut() => result,
             () = self.pool_handle.evicted() => return self.report_eviction(),
@@ -186,29 +202,50 @@ impl Connection {
     }
 
     fn report_eviction(&self) {
-        self.report_rejection(self.pool_handle.close_reason().unwrap_or(Rejection::EvictedAtPoolLimit));
+        self.report_rejection(
+            self.pool_handle
+                .close_reason()
+                .unwrap_or(Rejection::EvictedAtPoolLimit),
+        );
     }
 
     /// Checks and routes one request, and updates the connection's stage in the pool. The response gets
     /// `Connection: close` if the connection has been evicted, or finds no room under `http_connections_max`.
     /// A 503 without a `Retry-After` gets the default one.
-    async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<ResponseBody>, Infallible> {
-        let forwarded = proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
+    async fn handle_request(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<ResponseBody>, Infallible> {
+        let forwarded =
+            proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);
-        let mut response = match self.check_request(&request).and_then(|()| self.permit_for(forwarded)) {
+        let mut response = match self
+            .check_request(&request)
+            .and_then(|()| self.permit_for(forwarded))
+        {
             Err(reason) => {
                 self.listener.admission.report_rejection(reason, client);
                 rejection_response(reason)
             }
             Ok(permit) => self.route(request, client, permit).await,
         };
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS && !self.pool_handle.on_response_ready() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS
+            && !self.pool_handle.on_response_ready()
+        {
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            response.headers_mut().entry(RETRY_AFTER).or_insert(RETRY_SECONDS);
+            response
+                .headers_mut()
+                .entry(RETRY_AFTER)
+                .or_insert(RETRY_SECONDS);
         }
-        Ok(response.map(|body| ResponseBody { body, pool_handle: Arc::clone(&self.pool_handle) }))
+        Ok(response.map(|body| ResponseBody {
+            body,
+            pool_handle: Arc::clone(&self.pool_handle),
+        }))
     }
 
     /// Runs the checks that can reject a request before it is routed.
@@ -224,7 +261,10 @@ impl Connection {
             return Err(Rejection::DescriptorLimit);
         }
         let config = &self.listener.config;
-        if config.is_key_public && self.listener.is_public() && !origin::is_local_request(headers, config) {
+        if config.is_key_public
+            && self.listener.is_public()
+            && !origin::is_local_request(headers, config)
+        {
             return Err(Rejection::ForeignOrigin);
         }
         Ok(())
@@ -235,7 +275,12 @@ impl Connection {
     ///
     /// A request other than an upgrade is rejected instead if this connection has been evicted, or if
     /// `http_connections_max` is reached and no connection can be evicted.
-    async fn route(&self, mut request: Request<Incoming>, client: SocketAddr, permit: Permit) -> Response {
+    async fn route(
+        &self,
+        mut request: Request<Incoming>,
+        client: SocketAddr,
+        permit: Permit,
+    ) -> Response {
         request.extensions_mut().insert(ConnectInfo(client));
         // The request gets only a clone of `permit`, because a handler may drop the request early, and the
         // client must stay counted until the response is ready.
@@ -254,8 +299,8 @@ impl Connection {
             self.listener.admission.free_capacity();
         }
         let pool_handle = Arc::clone(&self.pool_handle);
-        let request =
-            request.map(|body| watch_body(Body::new(body), move || pool_handle.start_reading_body()));
+        let request = request
+            .map(|body| watch_body(Body::new(body), move || pool_handle.start_reading_body()));
         let Ok(response) = self.listener.router.clone().oneshot(request).await;
         response
     }
@@ -282,15 +327,21 @@ fn is_valid_host(host: &[u8]) -> bool {
 /// ignores it and closes the connection after the response.
 fn has_valid_transfer_encoding(headers: &HeaderMap) -> bool {
     let mut encodings = headers.get_all(TRANSFER_ENCODING).iter();
-    let Some(encoding) = encodings.next() else { return true };
-    let is_chunked = encoding.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked");
+    let Some(encoding) = encodings.next() else {
+        return true;
+    };
+    let is_chunked = encoding
+        .as_bytes()
+        .trim_ascii()
+        .eq_ignore_ascii_case(b"chunked");
     is_chunked && encodings.next().is_none()
 }
 
 /// Returns true if the request is an upgrade that asks to resume a session. Its token is not checked.
 fn is_resume<B>(request: &Request<B>) -> bool {
     let query = Query::parse(request.uri().query().unwrap_or_default());
-    request.headers().contains_key(UPGRADE) && query.is_ok_and(|query| query.connection_id.is_some())
+    request.headers().contains_key(UPGRADE)
+        && query.is_ok_and(|query| query.connection_id.is_some())
 }
 
 /// Builds the response to a request that is rejected before routing. The body never quotes the request.
@@ -358,7 +409,11 @@ mod tests {
             (1, Version::HTTP_10, true),
             (2, Version::HTTP_10, false),
         ] {
-            assert_eq!(has_valid_host_header(&hosts(count), version), is_valid, "{count} in {version:?}");
+            assert_eq!(
+                has_valid_host_header(&hosts(count), version),
+                is_valid,
+                "{count} in {version:?}"
+            );
         }
     }
 }

@@ -43,8 +43,14 @@ const ACCEPT_BATCH: usize = 8;
 /// Fails if the socket can't be created, bound to `address` or set to listen.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified();
-    let socket = match Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)) {
-        Err(_) if is_dual_stack => return listen((std::net::Ipv4Addr::UNSPECIFIED, address.port()).into()),
+    let socket = match Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    ) {
+        Err(_) if is_dual_stack => {
+            return listen((std::net::Ipv4Addr::UNSPECIFIED, address.port()).into());
+        }
         socket => socket?,
     };
     if is_dual_stack {
@@ -87,7 +93,12 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Creates a plain HTTP listener whose pool has the limits of `config`.
-    pub fn new(kind: ListenerKind, config: &Arc<Config>, admission: &Arc<Admission>, router: Router) -> Self {
+    pub fn new(
+        kind: ListenerKind,
+        config: &Arc<Config>,
+        admission: &Arc<Admission>,
+        router: Router,
+    ) -> Self {
         Self {
             kind,
             tls: None,
@@ -107,7 +118,10 @@ impl Listener {
     pub async fn run(self, tcp: TcpListener) {
         let listener = Arc::new(self);
         listener.admission.register_pool(&listener.pool);
-        listener.shutdown_token.run_until_cancelled(listener.accept_loop(tcp)).await;
+        listener
+            .shutdown_token
+            .run_until_cancelled(listener.accept_loop(tcp))
+            .await;
     }
 
     async fn accept_loop(self: &Arc<Self>, tcp: TcpListener) {
@@ -127,7 +141,9 @@ impl Listener {
                             Err(reason) => self.admission.report_rejection(reason, peer),
                         }
                     }
-                    Err(error) if is_connection_error(&error) => tracing::debug!(%error, "connection lost"),
+                    Err(error) if is_connection_error(&error) => {
+                        tracing::debug!(%error, "connection lost")
+                    }
                     Err(error) => {
                         log_failure(&error);
                         self.admission.free_capacity();
@@ -147,7 +163,10 @@ impl Listener {
         peer: SocketAddr,
         log_failure: &impl Fn(&dyn Display),
     ) -> Result<Connection, Rejection> {
-        let permit = self.admission.acquire(peer.ip(), self.is_public()).ok_or(Rejection::AddressLimit)?;
+        let permit = self
+            .admission
+            .acquire(peer.ip(), self.is_public())
+            .ok_or(Rejection::AddressLimit)?;
         let capacity = loop {
             match self.admission.capacity() {
                 Capacity::Exhausted => {
@@ -155,15 +174,28 @@ impl Listener {
                     self.admission.free_capacity();
                     // Retry as soon as a connection ends, which takes microseconds after an eviction. A fixed
                     // pause would let a flood of clients fill the kernel's listen backlog.
-                    let _ = timeout(ACCEPT_RETRY_DELAY, self.admission.wait_for_connection_end()).await;
+                    let _ =
+                        timeout(ACCEPT_RETRY_DELAY, self.admission.wait_for_connection_end()).await;
                 }
-                Capacity::ResumesOnly if self.admission.free_capacity() => break Capacity::Available,
+                Capacity::ResumesOnly if self.admission.free_capacity() => {
+                    break Capacity::Available;
+                }
                 capacity => break capacity,
             }
         };
-        let capacity = if self.is_public() { capacity } else { Capacity::Available };
+        let capacity = if self.is_public() {
+            capacity
+        } else {
+            Capacity::Available
+        };
         let pool_handle = self.pool.insert(client_network(peer.ip())).await;
-        Ok(Connection { listener: Arc::clone(self), peer, permit, pool_handle, capacity })
+        Ok(Connection {
+            listener: Arc::clone(self),
+            peer,
+            permit,
+            pool_handle,
+            capacity,
+        })
     }
 
     fn is_public(&self) -> bool {
@@ -177,7 +209,9 @@ impl Listener {
 fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
-        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
+        io::ErrorKind::ConnectionAborted
+            | io::ErrorKind::ConnectionReset
+            | io::ErrorKind::Interrupted
     )
 }
 
@@ -194,8 +228,13 @@ mod tests {
         let has_ipv6 = std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
         let ipv6 = has_ipv6.then_some(IpAddr::from(Ipv6Addr::LOCALHOST));
         for address in ipv6.into_iter().chain([Ipv4Addr::LOCALHOST.into()]) {
-            let _client = tokio::net::TcpStream::connect((address, port)).await.unwrap();
-            assert_eq!(listener.accept().await.unwrap().1.ip().to_canonical(), address);
+            let _client = tokio::net::TcpStream::connect((address, port))
+                .await
+                .unwrap();
+            assert_eq!(
+                listener.accept().await.unwrap().1.ip().to_canonical(),
+                address
+            );
         }
     }
 
@@ -206,6 +245,8 @@ mod tests {
         for code in [ENFILE, EMFILE] {
             assert!(!is_connection_error(&io::Error::from_raw_os_error(code)));
         }
-        assert!(is_connection_error(&io::ErrorKind::ConnectionAborted.into()));
+        assert!(is_connection_error(
+            &io::ErrorKind::ConnectionAborted.into()
+        ));
     }
 }

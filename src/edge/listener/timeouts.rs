@@ -48,7 +48,9 @@ impl Timeouts {
     /// has no read timeout.
     fn read_timeout(&self, stage: Stage) -> Option<(Duration, Rejection)> {
         match stage {
-            Stage::AwaitingRequest | Stage::ReadingHead => Some((self.head, Rejection::HeaderTimeout)),
+            Stage::AwaitingRequest | Stage::ReadingHead => {
+                Some((self.head, Rejection::HeaderTimeout))
+            }
             Stage::Idle => Some((self.idle, Rejection::IdleTimeout)),
             Stage::Upgrading | Stage::Exempt | Stage::Closing => None,
             Stage::Handling | Stage::ReadingBody | Stage::Stalled => None,
@@ -116,13 +118,17 @@ impl<S> TimeoutStream<S> {
             return Poll::Pending;
         };
         let deadline = || Instant::now() + timeout;
-        let (timed_visit, sleep) =
-            self.read_timer.get_or_insert_with(|| (stage_visit, Box::pin(sleep_until(deadline()))));
+        let (timed_visit, sleep) = self
+            .read_timer
+            .get_or_insert_with(|| (stage_visit, Box::pin(sleep_until(deadline()))));
         if *timed_visit != stage_visit {
             *timed_visit = stage_visit;
             sleep.as_mut().reset(deadline());
         }
-        sleep.as_mut().poll(context).map(|()| timeout_error(&self.pool_handle, reason))
+        sleep
+            .as_mut()
+            .poll(context)
+            .map(|()| timeout_error(&self.pool_handle, reason))
     }
 
     /// Tells the pool whether the write is blocked, and starts or cancels the write timeout accordingly.
@@ -138,8 +144,13 @@ impl<S> TimeoutStream<S> {
             return result;
         }
         let timeout = self.timeouts.write;
-        let sleep = self.write_timer.get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + timeout)));
-        sleep.as_mut().poll(context).map(|()| Err(timeout_error(&self.pool_handle, Rejection::WriteTimeout)))
+        let sleep = self
+            .write_timer
+            .get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + timeout)));
+        sleep
+            .as_mut()
+            .poll(context)
+            .map(|()| Err(timeout_error(&self.pool_handle, Rejection::WriteTimeout)))
     }
 }
 
@@ -149,9 +160,13 @@ impl<S: AsTcpStream> TimeoutStream<S> {
     /// If that response is the 101 that upgrades the connection, the stage is neither `Handling` nor `Idle`.
     /// No limit is set then, and the WebSocket keeps the kernel's default buffer.
     fn before_write(&mut self) {
-        if !self.is_send_buffer_limited && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle) {
+        if !self.is_send_buffer_limited
+            && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle)
+        {
             self.is_send_buffer_limited = true;
-            if let Err(error) = SockRef::from(self.stream.as_tcp()).set_send_buffer_size(SEND_BUFFER_BYTES) {
+            if let Err(error) =
+                SockRef::from(self.stream.as_tcp()).set_send_buffer_size(SEND_BUFFER_BYTES)
+            {
                 tracing::debug!(%error, "can't limit the send buffer");
             }
         }
@@ -186,7 +201,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
 }
 
 impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.before_write();
         let result = Pin::new(&mut this.stream).poll_write(context, bytes);

@@ -18,7 +18,11 @@ where
     if body.is_end_stream() {
         return body;
     }
-    Body::new(WatchedBody { body, on_wait: Some(on_wait), guard: None })
+    Body::new(WatchedBody {
+        body,
+        on_wait: Some(on_wait),
+        guard: None,
+    })
 }
 
 /// The body that [`watch_body`] returns.

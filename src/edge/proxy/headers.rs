@@ -20,14 +20,21 @@ const HOPS_MAX: usize = 16;
 ///
 /// The search also stops at an earlier entry that has no valid address, and after `HOPS_MAX` entries. The
 /// result is then the last valid address that was read, although it is that of a trusted proxy.
-pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) -> Option<SocketAddr> {
+pub fn forwarded_client(
+    config: &Config,
+    peer: SocketAddr,
+    headers: &HeaderMap,
+) -> Option<SocketAddr> {
     let (name, parse_address): (_, fn(&[u8]) -> _) = match config.client_address_from {
         ClientAddressFrom::Forwarded => ("forwarded", parse_for_parameter),
         ClientAddressFrom::XForwardedFor => ("x-forwarded-for", parse_node),
         ClientAddressFrom::Connection | ClientAddressFrom::ProxyProtocol => return None,
     };
-    let entries =
-        headers.get_all(name).into_iter().rev().flat_map(|line| rsplit_unquoted(line.as_bytes(), b','));
+    let entries = headers
+        .get_all(name)
+        .into_iter()
+        .rev()
+        .flat_map(|line| rsplit_unquoted(line.as_bytes(), b','));
     let mut hops = entries.take(HOPS_MAX).map_while(parse_address);
     let mut client = None;
     while config.is_trusted_proxy(client.unwrap_or(peer).ip())
@@ -56,15 +63,28 @@ fn parse_for_parameter(entry: &[u8]) -> Option<SocketAddr> {
     if entry.contains(&b'\\') {
         return None;
     }
-    let mut pairs = rsplit_unquoted(entry, b';').filter_map(|pair| pair.split_at_checked("for=".len()));
-    parse_node(pairs.find(|(name, _)| name.eq_ignore_ascii_case(b"for="))?.1)
+    let mut pairs =
+        rsplit_unquoted(entry, b';').filter_map(|pair| pair.split_at_checked("for=".len()));
+    parse_node(
+        pairs
+            .find(|(name, _)| name.eq_ignore_ascii_case(b"for="))?
+            .1,
+    )
 }
 
 /// Parses an IP address with optional quotes, brackets and port, which RFC 7239 calls a "node". The port is 0
 /// if it is absent or obfuscated, that is, starts with `_` (section 6.3).
 fn parse_node(text: &[u8]) -> Option<SocketAddr> {
-    let text = str::from_utf8(text).ok()?.trim_matches('"').split(":_").next()?;
-    let without_port = || text.trim_matches(['[', ']']).parse().map(|ip: IpAddr| SocketAddr::new(ip, 0));
+    let text = str::from_utf8(text)
+        .ok()?
+        .trim_matches('"')
+        .split(":_")
+        .next()?;
+    let without_port = || {
+        text.trim_matches(['[', ']'])
+            .parse()
+            .map(|ip: IpAddr| SocketAddr::new(ip, 0))
+    };
     text.parse().or_else(|_| without_port()).ok()
 }
 
@@ -85,7 +105,11 @@ mod tests {
         for line in lines.lines() {
             headers.append(name, HeaderValue::from_bytes(line.as_bytes()).unwrap());
         }
-        assert_eq!(forwarded_client(&config, ([192, 0, 2, 9], 1).into(), &headers), None, "not trusted");
+        assert_eq!(
+            forwarded_client(&config, ([192, 0, 2, 9], 1).into(), &headers),
+            None,
+            "not trusted"
+        );
         forwarded_client(&config, ([10, 0, 0, 1], 1).into(), &headers)
             .map(|address| address.to_string())
             .unwrap_or_default()
@@ -114,9 +138,15 @@ mod tests {
         for (lines, expected) in [
             ("proto=https; For=192.0.2.1;by=10.0.0.1", "192.0.2.1:0"),
             (r#"for="[2001:db8::1]:4711""#, "[2001:db8::1]:4711"),
-            (r#"for="[2001:db8::1]:_hidden", for=10.0.0.2"#, "[2001:db8::1]:0"),
+            (
+                r#"for="[2001:db8::1]:_hidden", for=10.0.0.2"#,
+                "[2001:db8::1]:0",
+            ),
             (r#"for=6.6.6.6;x="\, for="192.0.2.1""#, "192.0.2.1:0"),
-            (r#"for=192.0.2.1;host="a,for=6.6.6.6;for=6.6.6.6;b""#, "192.0.2.1:0"),
+            (
+                r#"for=192.0.2.1;host="a,for=6.6.6.6;for=6.6.6.6;b""#,
+                "192.0.2.1:0",
+            ),
             (r#"for=192.0.2.1;host="a,for=6.6.6.6;b=\"""#, ""),
             ("for=6.6.6.6, for=_hidden", ""),
             ("for=6.6.6.6, proto=https", ""),
@@ -127,8 +157,12 @@ mod tests {
 
     #[test]
     fn the_number_of_hops_is_limited() {
-        let client_behind =
-            |proxies| client("x-forwarded-for", &format!("192.0.2.1{}", ", 10.0.0.2".repeat(proxies)));
+        let client_behind = |proxies| {
+            client(
+                "x-forwarded-for",
+                &format!("192.0.2.1{}", ", 10.0.0.2".repeat(proxies)),
+            )
+        };
         assert_eq!(client_behind(HOPS_MAX - 1), "192.0.2.1:0");
         assert_eq!(client_behind(HOPS_MAX), "10.0.0.2:0");
     }

@@ -18,7 +18,8 @@ const BINARY_BYTES_MAX: usize = 4096;
 /// and `peer` is a trusted proxy. The header is never optional, because a client could then send a forged one
 /// through a proxy that adds none.
 pub fn is_header_required(config: &Config, peer: SocketAddr) -> bool {
-    config.client_address_from == ClientAddressFrom::ProxyProtocol && config.is_trusted_proxy(peer.ip())
+    config.client_address_from == ClientAddressFrom::ProxyProtocol
+        && config.is_trusted_proxy(peer.ip())
 }
 
 /// Reads the header without consuming any further bytes. Returns the client's address, or `None` if the
@@ -43,20 +44,36 @@ pub async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr
 async fn read_text(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<Option<SocketAddr>> {
     while !header.ends_with(b"\n") && header.len() < TEXT_BYTES_MAX {
         let mut peek_buffer = [0; TEXT_BYTES_MAX];
-        let peeked_bytes = stream.peek(&mut peek_buffer[..TEXT_BYTES_MAX - header.len()]).await?;
-        let line = peek_buffer[..peeked_bytes].split_inclusive(|byte| *byte == b'\n').next();
-        read_more(stream, &mut header, line.ok_or(ErrorKind::UnexpectedEof)?.len()).await?;
+        let peeked_bytes = stream
+            .peek(&mut peek_buffer[..TEXT_BYTES_MAX - header.len()])
+            .await?;
+        let line = peek_buffer[..peeked_bytes]
+            .split_inclusive(|byte| *byte == b'\n')
+            .next();
+        read_more(
+            stream,
+            &mut header,
+            line.ok_or(ErrorKind::UnexpectedEof)?.len(),
+        )
+        .await?;
     }
     let header = v1::Header::try_from(header.as_slice()).map_err(|_| ErrorKind::InvalidData)?;
     Ok(match header.addresses {
-        v1::Addresses::Tcp4(endpoints) => Some((endpoints.source_address, endpoints.source_port).into()),
-        v1::Addresses::Tcp6(endpoints) => Some((endpoints.source_address, endpoints.source_port).into()),
+        v1::Addresses::Tcp4(endpoints) => {
+            Some((endpoints.source_address, endpoints.source_port).into())
+        }
+        v1::Addresses::Tcp6(endpoints) => {
+            Some((endpoints.source_address, endpoints.source_port).into())
+        }
         v1::Addresses::Unknown => None,
     })
 }
 
 /// Reads the rest of a binary header, whose prefix is in `header`.
-async fn read_binary(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<Option<SocketAddr>> {
+async fn read_binary(
+    stream: &mut TcpStream,
+    mut header: Vec<u8>,
+) -> io::Result<Option<SocketAddr>> {
     let fixed @ [_command, _family, high, low] = stream.read_u32().await?.to_be_bytes();
     header.extend(fixed);
     let remaining_bytes = usize::from(u16::from_be_bytes([high, low]));
@@ -67,8 +84,12 @@ async fn read_binary(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<
     let header = v2::Header::try_from(header.as_slice()).map_err(|_| ErrorKind::InvalidData)?;
     Ok(match header.addresses {
         _ if header.command == v2::Command::Local => None,
-        v2::Addresses::IPv4(endpoints) => Some((endpoints.source_address, endpoints.source_port).into()),
-        v2::Addresses::IPv6(endpoints) => Some((endpoints.source_address, endpoints.source_port).into()),
+        v2::Addresses::IPv4(endpoints) => {
+            Some((endpoints.source_address, endpoints.source_port).into())
+        }
+        v2::Addresses::IPv6(endpoints) => {
+            Some((endpoints.source_address, endpoints.source_port).into())
+        }
         v2::Addresses::Unix(_) | v2::Addresses::Unspecified => None,
     })
 }
@@ -88,9 +109,14 @@ mod tests {
     use super::*;
 
     /// Sends the bytes in pieces of this size. Returns the client and what is left in the stream.
-    async fn read(bytes: &[u8], piece_bytes: usize) -> Result<(Option<SocketAddr>, String), ErrorKind> {
+    async fn read(
+        bytes: &[u8],
+        piece_bytes: usize,
+    ) -> Result<(Option<SocketAddr>, String), ErrorKind> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut proxy = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut proxy = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (mut stream, _) = listener.accept().await.unwrap();
         proxy.set_nodelay(true).unwrap();
         let sending = async move {
@@ -124,8 +150,14 @@ mod tests {
     #[tokio::test]
     async fn a_header_is_read_to_its_last_byte_however_it_arrives() {
         for (header, client) in [
-            (b"PROXY TCP4 192.0.2.1 10.0.0.1 4711 80\r\n".to_vec(), Some("192.0.2.1:4711")),
-            (b"PROXY TCP6 2001:db8::1 ::1 4711 80\r\n".to_vec(), Some("[2001:db8::1]:4711")),
+            (
+                b"PROXY TCP4 192.0.2.1 10.0.0.1 4711 80\r\n".to_vec(),
+                Some("192.0.2.1:4711"),
+            ),
+            (
+                b"PROXY TCP6 2001:db8::1 ::1 4711 80\r\n".to_vec(),
+                Some("[2001:db8::1]:4711"),
+            ),
             (b"PROXY UNKNOWN\r\n".to_vec(), None),
             (text(TEXT_BYTES_MAX), None),
             (binary(0x21, 28), Some("192.0.2.1:4711")),
@@ -136,7 +168,10 @@ mod tests {
                 let read = read(&[&header[..], b"GET\r\n"].concat(), piece_bytes).await;
                 assert_eq!(
                     read,
-                    Ok((client.map(|address| address.parse().unwrap()), "GET\r\n".into())),
+                    Ok((
+                        client.map(|address| address.parse().unwrap()),
+                        "GET\r\n".into()
+                    )),
                     "{header:?}"
                 );
             }
@@ -153,10 +188,17 @@ mod tests {
             binary(0x21, 27),
             binary(0x31, 28),
         ] {
-            assert_eq!(read(&wrong, usize::MAX).await, Err(ErrorKind::InvalidData), "{wrong:?}");
+            assert_eq!(
+                read(&wrong, usize::MAX).await,
+                Err(ErrorKind::InvalidData),
+                "{wrong:?}"
+            );
         }
         for truncated in [&[][..], &text(30)[..20], &binary(0x21, 28)[..20]] {
-            assert_eq!(read(truncated, usize::MAX).await, Err(ErrorKind::UnexpectedEof));
+            assert_eq!(
+                read(truncated, usize::MAX).await,
+                Err(ErrorKind::UnexpectedEof)
+            );
         }
     }
 }

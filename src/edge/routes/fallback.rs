@@ -48,7 +48,10 @@ pub(super) async fn add_error_body(response: Response) -> Response {
         status => status.canonical_reason().unwrap_or("The request failed."),
     };
     let (mut head, _) = response.into_parts();
-    head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    head.headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     Response::from_parts(head, Body::from(text))
 }
 
@@ -69,8 +72,14 @@ mod tests {
             .route("/full", get(async || StatusCode::SERVICE_UNAVAILABLE))
             .route("/said", get(async || (StatusCode::CONFLICT, "said")));
         let routes = Router::new().nest("/wps", routes.clone()).merge(routes);
-        let router = routes.fallback(not_found).layer(map_response(add_error_body));
-        let request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
+        let router = routes
+            .fallback(not_found)
+            .layer(map_response(add_error_body));
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .body(Body::empty())
+            .unwrap();
         let response = router.oneshot(request).await.unwrap();
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -79,20 +88,34 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_path_gets_a_404_with_an_explanation() {
-        for (path, expected) in
-            [("/client/hub/chat", "/client/hubs/{hub}"), ("/wps/other", "Not found"), ("/", "Not found")]
-        {
+        for (path, expected) in [
+            ("/client/hub/chat", "/client/hubs/{hub}"),
+            ("/wps/other", "Not found"),
+            ("/", "Not found"),
+        ] {
             let (status, text) = send_request("GET", path).await;
-            assert!(status == 404 && text.contains(expected), "{path}: {status} {text}");
+            assert!(
+                status == 404 && text.contains(expected),
+                "{path}: {status} {text}"
+            );
         }
     }
 
     #[tokio::test]
     async fn empty_error_responses_get_a_body_and_existing_bodies_are_kept() {
-        assert_eq!(send_request("GET", "/wps/there").await, (200, "here".to_owned()));
-        assert_eq!(send_request("POST", "/there").await, (405, "The method is not allowed here.".to_owned()));
+        assert_eq!(
+            send_request("GET", "/wps/there").await,
+            (200, "here".to_owned())
+        );
+        assert_eq!(
+            send_request("POST", "/there").await,
+            (405, "The method is not allowed here.".to_owned())
+        );
         let (status, text) = send_request("GET", "/full").await;
-        assert!(status == 503 && text.contains("Retry the request"), "{text}");
+        assert!(
+            status == 503 && text.contains("Retry the request"),
+            "{text}"
+        );
         assert_eq!(send_request("GET", "/said").await, (409, "said".to_owned()));
     }
 }

@@ -31,7 +31,10 @@ pub fn with_limits(
         label,
         in_flight: Arc::default(),
         counters: Arc::clone(counters),
-        overload_throttle: LogThrottle::new("rejecting HTTP requests at a concurrency limit", label.as_str()),
+        overload_throttle: LogThrottle::new(
+            "rejecting HTTP requests at a concurrency limit",
+            label.as_str(),
+        ),
         timeout_throttle: LogThrottle::new("HTTP requests are timing out", label.as_str()),
     };
     router.layer(from_fn_with_state(Arc::new(limiter), enforce_limits))
@@ -69,7 +72,9 @@ async fn enforce_limits(
     if matches!(limiter.label, RequestAbort::Api) {
         request = request.map(|body| watch_body(body, move || CounterGuard::add(in_flight, -1).0));
     }
-    tokio::time::timeout(limiter.timeout, next.run(request)).await.map_err(|_| limiter.reject_timed_out())
+    tokio::time::timeout(limiter.timeout, next.run(request))
+        .await
+        .map_err(|_| limiter.reject_timed_out())
 }
 
 impl Limiter {
@@ -84,7 +89,9 @@ impl Limiter {
     }
 
     fn reject_timed_out(&self) -> StatusCode {
-        self.counters.http_requests_aborted.inc(RequestAbort::TimedOut);
+        self.counters
+            .http_requests_aborted
+            .inc(RequestAbort::TimedOut);
         let limit = self.label.as_str();
         tracing::debug!(limit, status = 503, "HTTP request timed out");
         if self.timeout_throttle.should_log(Instant::now()) {

@@ -60,14 +60,23 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let api_requests_max = move || API_REQUESTS_MAX + engine.pull_count();
     let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
-    let demo = with_limits(demo, || DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters);
+    let demo = with_limits(
+        demo,
+        || DEMO_REQUESTS_MAX,
+        demo_timeout,
+        RequestAbort::Demo,
+        counters,
+    );
     // This middleware refuses clients of unsupported protocols, such as MQTT. Besides unknown paths, the demo
     // needs it too, because its page is at `/`, where some MQTT clients connect by default.
     let refuse_unsupported = from_fn_with_state(Arc::clone(shared), upgrade::refuse_unsupported);
     let demo = demo.layer(refuse_unsupported.clone());
     let cors = from_fn_with_state(shared.edge.engine.current_config().clone(), apply_cors);
     let http_router = probes.merge(api).merge(demo).layer(cors);
-    let routes = with_prefixes(upgrade::router(shared).merge(http_router), &config.public_urls);
+    let routes = with_prefixes(
+        upgrade::router(shared).merge(http_router),
+        &config.public_urls,
+    );
     routes
         .fallback(fallback::not_found.layer(refuse_unsupported))
         .layer(map_response(fallback::add_error_body))
@@ -76,15 +85,27 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
 /// CORS middleware that lets pages from `allowed_origins` call the HTTP routes. Does nothing if that setting
 /// is empty. Credentials such as cookies are not allowed: pages don't need them, because they send their
 /// token in an explicit header.
-async fn apply_cors(State(active_config): State<ActiveConfig>, request: Request, next: Next) -> Response {
+async fn apply_cors(
+    State(active_config): State<ActiveConfig>,
+    request: Request,
+    next: Next,
+) -> Response {
     let config = active_config.get();
     if config.allowed_origins.is_empty() {
         return next.run(request).await;
     }
     let is_allowed = move |origin: &HeaderValue, _: &request::Parts| {
-        origin.to_str().is_ok_and(|origin| origin::is_listed(origin, &config))
+        origin
+            .to_str()
+            .is_ok_and(|origin| origin::is_listed(origin, &config))
     };
-    let methods = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
+    let methods = [
+        Method::GET,
+        Method::HEAD,
+        Method::POST,
+        Method::PUT,
+        Method::DELETE,
+    ];
     let cors = CorsLayer::new()
         .allow_origin(AllowOrigin::predicate(is_allowed))
         .allow_methods(methods)
@@ -95,18 +116,24 @@ async fn apply_cors(State(active_config): State<ActiveConfig>, request: Request,
 
 /// Serves `routes` at the root and under the path of each public URL.
 fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
-    let prefixes: BTreeSet<_> = public_urls.iter().map(|url| url.path().trim_end_matches('/')).collect();
-    prefixes.into_iter().filter(|prefix| !prefix.is_empty()).fold(routes.clone(), |router, prefix| {
-        // By default, axum panics on a path segment that starts with `:` or `*`, its syntax for parameters up
-        // to version 0.7. Turn that check off, because a public URL may have such a segment.
-        let router = router.without_v07_checks().nest(prefix, routes.clone());
-        // `nest` serves the root route at `/prefix` but not at `/prefix/`, so add the latter.
-        let at_root = ServiceBuilder::new().map_request(|mut request: Request| {
-            *request.uri_mut() = Uri::from_static("/");
-            request
-        });
-        router.route_service(&format!("{prefix}/"), at_root.service(routes.clone()))
-    })
+    let prefixes: BTreeSet<_> = public_urls
+        .iter()
+        .map(|url| url.path().trim_end_matches('/'))
+        .collect();
+    prefixes
+        .into_iter()
+        .filter(|prefix| !prefix.is_empty())
+        .fold(routes.clone(), |router, prefix| {
+            // By default, axum panics on a path segment that starts with `:` or `*`, its syntax for parameters up
+            // to version 0.7. Turn that check off, because a public URL may have such a segment.
+            let router = router.without_v07_checks().nest(prefix, routes.clone());
+            // `nest` serves the root route at `/prefix` but not at `/prefix/`, so add the latter.
+            let at_root = ServiceBuilder::new().map_request(|mut request: Request| {
+                *request.uri_mut() = Uri::from_static("/");
+                request
+            });
+            router.route_service(&format!("{prefix}/"), at_root.service(routes.clone()))
+        })
 }
 
 #[cfg(test)]
@@ -130,11 +157,24 @@ mod tests {
 
     #[tokio::test]
     async fn routes_are_served_at_the_root_and_under_each_public_urls_path() {
-        let routes = Router::new().route("/client/", get(async || "")).route("/a/{b}", get(async || ""));
-        let public =
-            urls(&["https://h", "https://h/wps/", "http://g/wps", "https://h/x/y", "https://h/*z/:w/{v}"]);
+        let routes = Router::new()
+            .route("/client/", get(async || ""))
+            .route("/a/{b}", get(async || ""));
+        let public = urls(&[
+            "https://h",
+            "https://h/wps/",
+            "http://g/wps",
+            "https://h/x/y",
+            "https://h/*z/:w/{v}",
+        ]);
         let router = with_prefixes(routes, &public);
-        for path in ["/client/", "/wps/client/", "/wps/a/1", "/x/y/a/1", "/*z/:w/%7Bv%7D/a/1"] {
+        for path in [
+            "/client/",
+            "/wps/client/",
+            "/wps/a/1",
+            "/x/y/a/1",
+            "/*z/:w/%7Bv%7D/a/1",
+        ] {
             assert_eq!(status(&router, path).await, StatusCode::OK, "{path}");
         }
         for path in ["/wps", "/x/client/", "/y/client/", "/wps/wps/client/"] {
@@ -146,10 +186,23 @@ mod tests {
     async fn a_slow_request_times_out_with_503() {
         let counters = Arc::<Counters>::default();
         let routes = Router::new().route("/slow", get(async || std::future::pending::<()>().await));
-        let router =
-            with_limits(routes, || API_REQUESTS_MAX, Duration::from_secs(30), RequestAbort::Api, &counters);
-        assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(counters.http_requests_aborted.iter().any(|count| count == ("timed_out", 1)));
+        let router = with_limits(
+            routes,
+            || API_REQUESTS_MAX,
+            Duration::from_secs(30),
+            RequestAbort::Api,
+            &counters,
+        );
+        assert_eq!(
+            status(&router, "/slow").await,
+            StatusCode::SERVICE_UNAVAILABLE
+        );
+        assert!(
+            counters
+                .http_requests_aborted
+                .iter()
+                .any(|count| count == ("timed_out", 1))
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -161,7 +214,13 @@ mod tests {
         };
         let counters = Arc::<Counters>::default();
         let router = Router::new().route("/slow", get(slow));
-        let router = with_limits(router, || DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestAbort::Demo, &counters);
+        let router = with_limits(
+            router,
+            || DEMO_REQUESTS_MAX,
+            DEMO_TIMEOUT,
+            RequestAbort::Demo,
+            &counters,
+        );
         let running: Vec<_> = (0..DEMO_REQUESTS_MAX)
             .map(|_| {
                 let router = router.clone();
@@ -171,8 +230,19 @@ mod tests {
         for _ in 0..DEMO_REQUESTS_MAX {
             starts.recv().await.unwrap();
         }
-        assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(running.iter().all(|request| !request.is_finished()), "shed at once, not timed out");
-        assert!(counters.http_requests_aborted.iter().any(|count| count == ("demo_requests_max", 1)));
+        assert_eq!(
+            status(&router, "/slow").await,
+            StatusCode::SERVICE_UNAVAILABLE
+        );
+        assert!(
+            running.iter().all(|request| !request.is_finished()),
+            "shed at once, not timed out"
+        );
+        assert!(
+            counters
+                .http_requests_aborted
+                .iter()
+                .any(|count| count == ("demo_requests_max", 1))
+        );
     }
 }

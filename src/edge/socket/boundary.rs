@@ -58,7 +58,9 @@ impl BoundaryTracker {
     pub(super) fn advance(&mut self, mut bytes: &[u8]) {
         while let Some(&byte) = bytes.first() {
             if let FramePart::Payload = self.part {
-                let skipped = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                let skipped = usize::try_from(self.remaining)
+                    .unwrap_or(usize::MAX)
+                    .min(bytes.len());
                 self.remaining -= skipped as u64;
                 bytes = &bytes[skipped..];
                 if self.is_data {
@@ -88,19 +90,37 @@ impl BoundaryTracker {
                 let is_masked = byte & MASK_BIT != 0;
                 self.remaining = 0;
                 match byte & !MASK_BIT {
-                    LENGTH_IN_2_BYTES => self.part = FramePart::ExtendedLength { bytes_left: 2, is_masked },
-                    LENGTH_IN_8_BYTES => self.part = FramePart::ExtendedLength { bytes_left: 8, is_masked },
+                    LENGTH_IN_2_BYTES => {
+                        self.part = FramePart::ExtendedLength {
+                            bytes_left: 2,
+                            is_masked,
+                        }
+                    }
+                    LENGTH_IN_8_BYTES => {
+                        self.part = FramePart::ExtendedLength {
+                            bytes_left: 8,
+                            is_masked,
+                        }
+                    }
                     length => {
                         self.remaining = u64::from(length);
                         self.start_payload(is_masked);
                     }
                 }
             }
-            FramePart::ExtendedLength { bytes_left, is_masked } => {
+            FramePart::ExtendedLength {
+                bytes_left,
+                is_masked,
+            } => {
                 self.remaining = self.remaining << 8 | u64::from(byte);
                 match bytes_left - 1 {
                     0 => self.start_payload(is_masked),
-                    bytes_left => self.part = FramePart::ExtendedLength { bytes_left, is_masked },
+                    bytes_left => {
+                        self.part = FramePart::ExtendedLength {
+                            bytes_left,
+                            is_masked,
+                        }
+                    }
                 }
             }
             FramePart::Payload => {}
@@ -126,8 +146,11 @@ impl BoundaryTracker {
         }
         let frame_bytes = std::mem::take(&mut self.frame_bytes);
         self.largest_frame_bytes = self.largest_frame_bytes.max(frame_bytes);
-        self.fragments_bytes =
-            if self.is_in_message { self.fragments_bytes.saturating_add(frame_bytes) } else { 0 };
+        self.fragments_bytes = if self.is_in_message {
+            self.fragments_bytes.saturating_add(frame_bytes)
+        } else {
+            0
+        };
     }
 
     /// Returns the estimated number of bytes that the frame reader holds for a partial message, including
@@ -205,7 +228,9 @@ mod tests {
         let mut sent = Vec::new();
         let mut expected = Vec::new();
         for frames in messages {
-            frames.iter().for_each(|(first, payload)| sent.extend(frame(*first, *payload)));
+            frames
+                .iter()
+                .for_each(|(first, payload)| sent.extend(frame(*first, *payload)));
             expected.push(sent.len());
         }
         assert_eq!(boundaries(&sent, 1), expected);
@@ -224,13 +249,21 @@ mod tests {
         let mut tracker = BoundaryTracker::default();
         let first = frame(0x01, 70_000);
         tracker.advance(&first[..10_014]);
-        assert_eq!(tracker.partial_message_bytes(), 10_004, "the head of the frame is not kept");
+        assert_eq!(
+            tracker.partial_message_bytes(),
+            10_004,
+            "the head of the frame is not kept"
+        );
         tracker.advance(&first[10_014..]);
         assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 70_004);
         for _ in 0..1000 {
             tracker.advance(&frame(0x89, 100));
         }
-        assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 70_004, "pings are answered and forgotten");
+        assert_eq!(
+            tracker.partial_message_bytes(),
+            70_004 + 2 * 70_004,
+            "pings are answered and forgotten"
+        );
         tracker.advance(&frame(0x00, 1_000));
         assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 71_008);
         tracker.advance(&frame(0x80, 0));

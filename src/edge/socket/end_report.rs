@@ -14,9 +14,19 @@ pub(super) fn report(
     end: ReadEnd,
     gateway_close_cause: Option<GatewayCloseCause>,
 ) {
-    let EndReport { end, closed_by, code, text } = classify(end, gateway_close_cause.as_ref());
+    let EndReport {
+        end,
+        closed_by,
+        code,
+        text,
+    } = classify(end, gateway_close_cause.as_ref());
     info.counters.sockets_ended.inc(end);
-    let SocketInfo { hub, connection_id, peer, .. } = info;
+    let SocketInfo {
+        hub,
+        connection_id,
+        peer,
+        ..
+    } = info;
     let (peer, reason) = (peer.map(tracing::field::display), end.as_str());
     tracing::debug!(%hub, %connection_id, user, peer, reason, closed_by, code, text, "socket ended");
 }
@@ -37,27 +47,51 @@ struct EndReport<'a> {
 
 /// Returns the log fields for a socket's end. The arguments are those of [`report`].
 fn classify(end: ReadEnd, gateway_close_cause: Option<&GatewayCloseCause>) -> EndReport<'_> {
-    let without_frame = |end, closed_by| EndReport { end, closed_by, code: None, text: None };
+    let without_frame = |end, closed_by| EndReport {
+        end,
+        closed_by,
+        code: None,
+        text: None,
+    };
     let with_frame = |end, Close { code, reason }: Close| {
         let (code, text) = (Some(code as u16), Some(reason));
-        EndReport { end, closed_by: "gateway", code, text }
+        EndReport {
+            end,
+            closed_by: "gateway",
+            code,
+            text,
+        }
     };
     match (gateway_close_cause, end) {
         (Some(GatewayCloseCause::Closed(frame)), _) => {
             // A close frame has a two-byte header, a two-byte code, and then the reason.
-            let code = frame.get(2..4).and_then(|code| code.try_into().ok()).map(u16::from_be_bytes);
-            let text = frame.get(4..).and_then(|text| std::str::from_utf8(text).ok());
-            EndReport { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text }
+            let code = frame
+                .get(2..4)
+                .and_then(|code| code.try_into().ok())
+                .map(u16::from_be_bytes);
+            let text = frame
+                .get(4..)
+                .and_then(|text| std::str::from_utf8(text).ok());
+            EndReport {
+                end: SocketEnd::ClosedByGateway,
+                closed_by: "gateway",
+                code,
+                text,
+            }
         }
         (Some(GatewayCloseCause::Silent), _) => without_frame(SocketEnd::PingTimeout, "gateway"),
         (Some(GatewayCloseCause::Detached), _) => without_frame(SocketEnd::TakenOver, "gateway"),
         (None, ReadEnd::Violation(close)) => with_frame(SocketEnd::ProtocolViolation, close),
-        (None, ReadEnd::Aborted) => {
-            with_frame(SocketEnd::PartialMessageEvicted, Close::NO_MEMORY_FOR_MESSAGE)
-        }
-        (None, ReadEnd::PeerClosed(PeerClose(code))) => {
-            EndReport { end: SocketEnd::ClientClosed, closed_by: "client", code, text: None }
-        }
+        (None, ReadEnd::Aborted) => with_frame(
+            SocketEnd::PartialMessageEvicted,
+            Close::NO_MEMORY_FOR_MESSAGE,
+        ),
+        (None, ReadEnd::PeerClosed(PeerClose(code))) => EndReport {
+            end: SocketEnd::ClientClosed,
+            closed_by: "client",
+            code,
+            text: None,
+        },
         (None, ReadEnd::Lost) => without_frame(SocketEnd::Lost, "network"),
     }
 }
@@ -74,7 +108,12 @@ mod tests {
         for end in [ReadEnd::PeerClosed(PeerClose(Some(1008))), ReadEnd::Lost] {
             let actual = classify(end, Some(&by_gateway));
             let (code, text) = (Some(1008), Some(Close::OUTBOX_FULL.reason));
-            let expected = EndReport { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text };
+            let expected = EndReport {
+                end: SocketEnd::ClosedByGateway,
+                closed_by: "gateway",
+                code,
+                text,
+            };
             assert_eq!(actual, expected, "{end:?}");
         }
         let by_client = classify(ReadEnd::PeerClosed(PeerClose(Some(4001))), None);
@@ -83,12 +122,24 @@ mod tests {
             (SocketEnd::ClientClosed, "client", Some(4001))
         );
         assert_eq!(classify(ReadEnd::Lost, None).closed_by, "network");
-        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayCloseCause::Silent)).end, SocketEnd::PingTimeout);
-        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayCloseCause::Detached)).end, SocketEnd::TakenOver);
+        assert_eq!(
+            classify(ReadEnd::Lost, Some(&GatewayCloseCause::Silent)).end,
+            SocketEnd::PingTimeout
+        );
+        assert_eq!(
+            classify(ReadEnd::Lost, Some(&GatewayCloseCause::Detached)).end,
+            SocketEnd::TakenOver
+        );
         let violation = classify(ReadEnd::Violation(Close::BROKEN_FRAMING), None);
-        assert_eq!((violation.end, violation.code), (SocketEnd::ProtocolViolation, Some(1002)));
+        assert_eq!(
+            (violation.end, violation.code),
+            (SocketEnd::ProtocolViolation, Some(1002))
+        );
         let aborted = classify(ReadEnd::Aborted, None);
-        assert_eq!((aborted.end, aborted.code), (SocketEnd::PartialMessageEvicted, Some(1013)));
+        assert_eq!(
+            (aborted.end, aborted.code),
+            (SocketEnd::PartialMessageEvicted, Some(1013))
+        );
         let goodbye = GatewayCloseCause::Closed(frames::close(&Close::NORMAL));
         assert_eq!(classify(ReadEnd::Lost, Some(&goodbye)).code, Some(1000));
     }

@@ -37,7 +37,11 @@ pub(super) struct InboundBuffer {
 impl InboundBuffer {
     /// Creates a buffer that contains `read_ahead`, the bytes received after the upgrade request.
     pub(super) fn new(read_ahead: &[u8]) -> Self {
-        Self { bytes: read_ahead.to_vec(), position: 0, end: read_ahead.len() }
+        Self {
+            bytes: read_ahead.to_vec(),
+            position: 0,
+            end: read_ahead.len(),
+        }
     }
 
     /// Reads once from the connection. The new bytes replace the buffer's contents, which must have been
@@ -50,9 +54,15 @@ impl InboundBuffer {
         let mut bytes = SCRATCH.take();
         bytes.resize(READ_BYTES_MAX, 0);
         let mut buffer = ReadBuf::new(&mut bytes);
-        let result = Pin::new(io).poll_read(context, &mut buffer).map_ok(|()| buffer.filled().len());
+        let result = Pin::new(io)
+            .poll_read(context, &mut buffer)
+            .map_ok(|()| buffer.filled().len());
         if let Poll::Ready(Ok(end @ 1..)) = result {
-            *self = Self { bytes, position: 0, end };
+            *self = Self {
+                bytes,
+                position: 0,
+                end,
+            };
         } else {
             SCRATCH.set(bytes);
         }
@@ -116,7 +126,11 @@ pub(super) fn frame_reader(inbound: InboundBuffer, limits: FrameLimits) -> Box<F
         .write_buffer_size(0)
         .max_message_size(Some(limits.message_bytes_max))
         .max_frame_size(Some(limits.message_bytes_max));
-    Box::new(WebSocket::from_raw_socket(inbound, Role::Server, Some(config)))
+    Box::new(WebSocket::from_raw_socket(
+        inbound,
+        Role::Server,
+        Some(config),
+    ))
 }
 
 /// Reads and discards everything up to the end of the stream. Closing a connection with unread bytes would
@@ -157,10 +171,18 @@ mod tests {
         let mut received = read_all(&mut inbound, 3);
         inbound.clear();
         let mut reads = 0;
-        while poll_fn(|context| inbound.poll_fill(&mut io, context)).await.unwrap() > 0 {
+        while poll_fn(|context| inbound.poll_fill(&mut io, context))
+            .await
+            .unwrap()
+            > 0
+        {
             received.extend(read_all(&mut inbound, 100));
             inbound.clear();
-            assert_eq!(inbound.bytes.capacity(), 0, "an idle socket keeps no buffer");
+            assert_eq!(
+                inbound.bytes.capacity(),
+                0,
+                "an idle socket keeps no buffer"
+            );
             reads += 1;
         }
         assert!(received == sent);

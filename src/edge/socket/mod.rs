@@ -149,7 +149,14 @@ impl SocketSetup<'_> {
         R: AsyncRead + Unpin + Send + Sync + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { tasks, read_ahead, socket, slot, info, settings } = self;
+        let Self {
+            tasks,
+            read_ahead,
+            socket,
+            slot,
+            info,
+            settings,
+        } = self;
         let ping_interval = Duration::from_secs(settings.ping_seconds);
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let writer = Writer::new(write_half, driver, socket.clock().clone(), ping_interval);
@@ -171,9 +178,14 @@ pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     }
 }
 
-async fn refuse_resume_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_handle: &PoolHandle) {
+async fn refuse_resume_on(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    pool_handle: &PoolHandle,
+) {
     let close = async {
-        stream.write_all(&frames::close(&Close::RECOVERY_REFUSED)).await?;
+        stream
+            .write_all(&frames::close(&Close::RECOVERY_REFUSED))
+            .await?;
         stream.shutdown().await?;
         inbound::drain(&mut stream).await
     };
@@ -238,7 +250,11 @@ mod tests {
     /// Every idle session pays for these futures. Another variable held across an `await` shows up here.
     #[tokio::test]
     async fn the_tasks_of_a_socket_are_small() {
-        let engine = Engine::new(Arc::new(Config::default()), Arc::new(MemoryStore::default()), BootId(1));
+        let engine = Engine::new(
+            Arc::new(Config::default()),
+            Arc::new(MemoryStore::default()),
+            BootId(1),
+        );
         let hub = HubName::new("chat").unwrap();
         let connection_id = ConnectionId::new("c");
         let new_session = NewSession {
@@ -255,9 +271,17 @@ mod tests {
             producer: None,
             token_lifetime_ms: None,
         };
-        let socket = engine.get_or_create_hub(&hub).await.unwrap().open(new_session).await.unwrap();
+        let socket = engine
+            .get_or_create_hub(&hub)
+            .await
+            .unwrap()
+            .open(new_session)
+            .await
+            .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (read_half, write_half) = stream.into_split();
         let settings = Settings {
             encoding: Encoding::Json,
@@ -269,7 +293,12 @@ mod tests {
         };
         let link = Link::new();
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
-        let writer = Writer::new(TcpWriteHalf(write_half), driver, socket.clock().clone(), CLOSE_TIMEOUT);
+        let writer = Writer::new(
+            TcpWriteHalf(write_half),
+            driver,
+            socket.clock().clone(),
+            CLOSE_TIMEOUT,
+        );
         let slot = SocketRegistry::new(None).reserve_for_resume().unwrap();
         let partial_messages = PartialMessages::new(Arc::clone(engine.memory_budget()));
         let info = Box::new(SocketInfo {
@@ -281,9 +310,13 @@ mod tests {
             engine: None,
         });
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
-        let (reader_bytes, writer_bytes) = (size_of_val(&reader.run()), size_of_val(&writer.run(slot)));
+        let (reader_bytes, writer_bytes) =
+            (size_of_val(&reader.run()), size_of_val(&writer.run(slot)));
         // Up to 392 bytes, a future and tokio's bookkeeping fit in an allocation of 512 bytes.
         // The writer's size includes the hub's clock, which it needs to check message expiry.
-        assert!(reader_bytes <= 392 && writer_bytes <= 360, "{reader_bytes}, {writer_bytes}");
+        assert!(
+            reader_bytes <= 392 && writer_bytes <= 360,
+            "{reader_bytes}, {writer_bytes}"
+        );
     }
 }

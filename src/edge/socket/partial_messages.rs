@@ -28,21 +28,33 @@ impl PartialMessages {
     /// Creates the accounting, which charges partial messages to `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> Arc<Self> {
         let abort_throttle = LogThrottle::new("closing sockets to free partial messages", "");
-        Arc::new(Self { budget, abort_throttle })
+        Arc::new(Self {
+            budget,
+            abort_throttle,
+        })
     }
 
     /// Returns the guard that charges a socket's partial message to the budget, starting at 0 bytes. To abort
     /// the message, the budget signals the socket's tasks through `link`.
-    pub fn new_charge(&self, info: &SocketInfo, user_id: Option<&UserId>, link: &Link) -> PartialCharge {
-        let account =
-            Account { hub: HubId::of(&info.hub), principal: Principal::of(user_id, &info.connection_id) };
+    pub fn new_charge(
+        &self,
+        info: &SocketInfo,
+        user_id: Option<&UserId>,
+        link: &Link,
+    ) -> PartialCharge {
+        let account = Account {
+            hub: HubId::of(&info.hub),
+            principal: Principal::of(user_id, &info.connection_id),
+        };
         PartialCharge::new(&self.budget, account, Some(Arc::new(link.downgrade())))
     }
 
     /// Logs a throttled warning that a socket's partial message was aborted.
     pub fn log_abort(&self, info: &SocketInfo, user: Option<&str>) {
         if self.abort_throttle.should_log(Instant::now()) {
-            let SocketInfo { hub, connection_id, .. } = info;
+            let SocketInfo {
+                hub, connection_id, ..
+            } = info;
             tracing::warn!(
                 %hub, %connection_id, user,
                 "closing a socket with 1013: message_memory_bytes_max is reached, and its user or hub has \
@@ -76,17 +88,27 @@ mod tests {
         let budget = Arc::new(MemoryBudget::new(10_000));
         let partial_messages = PartialMessages::new(Arc::clone(&budget));
         let links: Vec<_> = (0..4).map(|_| Link::new()).collect();
-        let mut charges: Vec<_> = links.iter().map(|link| new_charge(&partial_messages, link)).collect();
+        let mut charges: Vec<_> = links
+            .iter()
+            .map(|link| new_charge(&partial_messages, link))
+            .collect();
         for (charge, bytes) in charges.iter_mut().zip([2_000, 4_000, 3_000]) {
             assert!(charge.set(bytes));
         }
-        assert!(links.iter().all(|link| !link.take_abort_request()), "there is room");
+        assert!(
+            links.iter().all(|link| !link.take_abort_request()),
+            "there is room"
+        );
         assert!(charges[3].set(1_500));
         let aborted: Vec<_> = links.iter().map(|link| link.take_abort_request()).collect();
         assert_eq!(aborted, [false, true, false, false]);
         assert_eq!(budget.partial_message_bytes(), 6_500);
         assert!(charges[1].set(9_000));
-        assert_eq!(budget.partial_message_bytes(), 6_500, "it is not counted a second time");
+        assert_eq!(
+            budget.partial_message_bytes(),
+            6_500,
+            "it is not counted a second time"
+        );
         charges.remove(1);
         assert!(charges[0].set(1_000));
         assert_eq!(budget.partial_message_bytes(), 5_500);

@@ -13,7 +13,9 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use oncewire_protocol::driver::socket::{Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader};
+use oncewire_protocol::driver::socket::{
+    Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader,
+};
 use oncewire_protocol::hub::SocketEnd;
 use oncewire_protocol::session::PartialCharge;
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind, unshare};
@@ -72,12 +74,16 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         };
         Self {
             io,
-            websocket: (!read_ahead.is_empty()).then(|| frame_reader(InboundBuffer::new(read_ahead), limits)),
+            websocket: (!read_ahead.is_empty())
+                .then(|| frame_reader(InboundBuffer::new(read_ahead), limits)),
             limits,
             socket,
             link,
             info,
-            driver: SocketReader { encoding: settings.encoding, raw_target: settings.raw_target },
+            driver: SocketReader {
+                encoding: settings.encoding,
+                raw_target: settings.raw_target,
+            },
             boundary: BoundaryTracker::default(),
             partial_charge: None,
             has_more_frames: false,
@@ -85,7 +91,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Runs until the socket has ended and the engine has been notified.
-    #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice in each task")]
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an async fn would store its arguments twice in each task"
+    )]
     pub(super) fn run(mut self) -> impl Future<Output = ()> {
         async move {
             let _guard = self.link.reader_guard();
@@ -118,7 +127,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 return self.interruption_reason();
             }
             let link = self.link.clone();
-            let Some(next_batch) = unless_aborted(&link, poll_fn(|context| self.poll_batch(context))).await
+            let Some(next_batch) =
+                unless_aborted(&link, poll_fn(|context| self.poll_batch(context))).await
             else {
                 return self.interruption_reason();
             };
@@ -129,13 +139,20 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Returns true if a message of `bytes` bytes is too large for the store, whose own limit can be below
     /// the configured one.
     fn exceeds_store_limit(&self, bytes: usize) -> bool {
-        self.info.engine.as_ref().is_some_and(|engine| bytes > engine.message_bytes_max(&self.info.hub))
+        self.info
+            .engine
+            .as_ref()
+            .is_some_and(|engine| bytes > engine.message_bytes_max(&self.info.hub))
     }
 
     /// Returns the reason why reading was interrupted: `Aborted` if the memory budget aborted the partial
     /// message, or `Lost` if the writer task ended.
     fn interruption_reason(&self) -> ReadEnd {
-        if self.link.take_abort_request() { ReadEnd::Aborted } else { ReadEnd::Lost }
+        if self.link.take_abort_request() {
+            ReadEnd::Aborted
+        } else {
+            ReadEnd::Lost
+        }
     }
 
     /// Returns the next batch of requests, from frames left over from the last read or else from one new
@@ -155,7 +172,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 }
                 Poll::Ready(self.decode_batch())
             }
-            Poll::Ready(_) => Poll::Ready(ReadBatch { end: Some(ReadEnd::Lost), ..ReadBatch::default() }),
+            Poll::Ready(_) => Poll::Ready(ReadBatch {
+                end: Some(ReadEnd::Lost),
+                ..ReadBatch::default()
+            }),
         }
     }
 
@@ -164,7 +184,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// start of a message or of a control frame.
     fn decode_batch(&mut self) -> ReadBatch {
         let mut batch = ReadBatch::default();
-        let Some(mut websocket) = self.websocket.take() else { return batch };
+        let Some(mut websocket) = self.websocket.take() else {
+            return batch;
+        };
         if !std::mem::take(&mut self.has_more_frames) {
             self.boundary.advance(websocket.get_ref().unread());
         }
@@ -178,7 +200,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             message_count += 1;
             match websocket.read() {
                 Ok(message)
-                    if message.len() > STORE_CHECK_BYTES && self.exceeds_store_limit(message.len()) =>
+                    if message.len() > STORE_CHECK_BYTES
+                        && self.exceeds_store_limit(message.len()) =>
                 {
                     batch.end = Some(ReadEnd::Violation(Close::MESSAGE_TOO_LARGE));
                 }
@@ -205,9 +228,18 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             self.partial_charge = None;
             return;
         }
-        let new_charge =
-            || Box::new(self.info.partial_messages.new_charge(&self.info, self.socket.user_id(), &self.link));
-        if !self.partial_charge.get_or_insert_with(new_charge).set(bytes) {
+        let new_charge = || {
+            Box::new(self.info.partial_messages.new_charge(
+                &self.info,
+                self.socket.user_id(),
+                &self.link,
+            ))
+        };
+        if !self
+            .partial_charge
+            .get_or_insert_with(new_charge)
+            .set(bytes)
+        {
             self.link.request_abort();
         }
     }
@@ -238,7 +270,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             Message::Binary(data) => (FrameKind::Binary, data),
             Message::Ping(content) => return self.link.queue_pong(&content),
             Message::Pong(content) => {
-                batch.pong = self.socket.attachment().receive_pong(&content).or(batch.pong);
+                batch.pong = self
+                    .socket
+                    .attachment()
+                    .receive_pong(&content)
+                    .or(batch.pong);
                 return;
             }
             Message::Frame(_) => return,
@@ -255,9 +291,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         // `data` is a slice of the frame reader's buffer, which an earlier, larger message may have grown.
         // The slice would keep that whole buffer allocated, while only its own size is charged to the memory
         // budget. So copy `data` if the buffer is much larger.
-        let data = unshare(data, self.boundary.buffer_bytes().max(self.limits.buffer_bytes));
+        let data = unshare(
+            data,
+            self.boundary.buffer_bytes().max(self.limits.buffer_bytes),
+        );
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
-        if let Err(error) = self.driver.decode_into(self.socket.attachment(), kind, &data, batch) {
+        if let Err(error) = self
+            .driver
+            .decode_into(self.socket.attachment(), kind, &data, batch)
+        {
             tracing::debug!(connection_id = %self.info.connection_id, %error, "message refused");
         }
     }
@@ -266,7 +308,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     fn end_from_error(&self, error: &Error) -> ReadEnd {
         match error {
             Error::Capacity(_) => ReadEnd::Violation(Close::MESSAGE_TOO_LARGE),
-            Error::Utf8(_) => ReadEnd::Violation(DecodeError::Malformed.close(self.driver.encoding)),
+            Error::Utf8(_) => {
+                ReadEnd::Violation(DecodeError::Malformed.close(self.driver.encoding))
+            }
             Error::Protocol(_) => ReadEnd::Violation(Close::BROKEN_FRAMING),
             _ => ReadEnd::Lost,
         }
@@ -298,7 +342,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 self.socket.report_end(SocketEnd::Closed).await;
                 unless_aborted(&self.link, pin!(drain(&mut self.io))).await;
                 let is_complete = Instant::now() < writer_deadline;
-                self.socket.close(if is_complete { end } else { SocketEnd::Closed }).await;
+                self.socket
+                    .close(if is_complete { end } else { SocketEnd::Closed })
+                    .await;
             }
             NotifyOrder::Immediately => self.socket.close(end).await,
             NotifyOrder::BeforeDrain => {

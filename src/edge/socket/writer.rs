@@ -7,7 +7,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use oncewire_protocol::driver::socket::{CloseHandshake, CloseMode, Connection, Scratch, SocketWriter};
+use oncewire_protocol::driver::socket::{
+    CloseHandshake, CloseMode, Connection, Scratch, SocketWriter,
+};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, timeout};
 
@@ -59,19 +61,34 @@ impl<W: AsyncWrite + Unpin> Connection for Io<W> {
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
-    pub(super) fn new(io: W, driver: SocketWriter, clock: HubClock, ping_interval: Duration) -> Self {
-        Self { io: Io(io), driver, clock, ping_interval, timer: None }
+    pub(super) fn new(
+        io: W,
+        driver: SocketWriter,
+        clock: HubClock,
+        ping_interval: Duration,
+    ) -> Self {
+        Self {
+            io: Io(io),
+            driver,
+            clock,
+            ping_interval,
+            timer: None,
+        }
     }
 
     /// Runs until the socket is closed, and holds `slot`, the socket's place under the connection limit,
     /// until then. Notifies the socket's reader when it finishes or is dropped.
-    #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice in each task")]
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an async fn would store its arguments twice in each task"
+    )]
     pub(super) fn run(mut self, slot: SocketSlot) -> impl Future<Output = ()> {
         async move {
             let _slot = slot;
             let _guard = self.driver.link().writer_guard();
             let mut ping_timer = pin!(tokio::time::sleep(self.ping_interval));
-            let close_mode = poll_fn(|context| self.poll_frames(ping_timer.as_mut(), context)).await;
+            let close_mode =
+                poll_fn(|context| self.poll_frames(ping_timer.as_mut(), context)).await;
             if let Some(close_handshake) = self.end(close_mode) {
                 close_handshake.await;
             }
@@ -87,22 +104,35 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 
     /// Writes pending frames and pings. Returns `Ready` when the socket is to be closed.
-    fn poll_frames(&mut self, mut ping_timer: Pin<&mut Sleep>, context: &mut Context<'_>) -> Poll<CloseMode> {
+    fn poll_frames(
+        &mut self,
+        mut ping_timer: Pin<&mut Sleep>,
+        context: &mut Context<'_>,
+    ) -> Poll<CloseMode> {
         if self.driver.update_waker(context.waker()) || ping_timer.is_elapsed() {
             while ping_timer.as_mut().poll(context).is_ready() {
                 if let Some(close_mode) = self.driver.tick() {
                     return Poll::Ready(close_mode);
                 }
-                ping_timer.as_mut().reset(Instant::now() + self.ping_interval);
+                ping_timer
+                    .as_mut()
+                    .reset(Instant::now() + self.ping_interval);
             }
         }
         let now = LazyCell::new(|| self.clock.now());
-        let close_mode =
-            SCRATCH.with_borrow_mut(|scratch| self.driver.poll(&now, &mut self.io, scratch, context));
-        let wait_ms =
-            self.driver.poll_timeout().filter(|deadline| *deadline > *now).map(|deadline| deadline.0 - now.0);
+        let close_mode = SCRATCH
+            .with_borrow_mut(|scratch| self.driver.poll(&now, &mut self.io, scratch, context));
+        let wait_ms = self
+            .driver
+            .poll_timeout()
+            .filter(|deadline| *deadline > *now)
+            .map(|deadline| deadline.0 - now.0);
         self.timer = wait_ms.map(|ms| Box::pin(tokio::time::sleep(Duration::from_millis(ms))));
-        if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
+        if self
+            .timer
+            .as_mut()
+            .is_some_and(|timer| timer.as_mut().poll(context).is_ready())
+        {
             context.waker().wake_by_ref();
         }
         close_mode
@@ -110,8 +140,15 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 }
 
 /// Closes the socket gracefully. Ignores errors, and gives up after `CLOSE_TIMEOUT`.
-async fn close_gracefully<W: AsyncWrite + Unpin>(mut close_handshake: CloseHandshake, mut io: Io<W>) {
-    let _ = timeout(CLOSE_TIMEOUT, poll_fn(|context| close_handshake.poll(&mut io, context))).await;
+async fn close_gracefully<W: AsyncWrite + Unpin>(
+    mut close_handshake: CloseHandshake,
+    mut io: Io<W>,
+) {
+    let _ = timeout(
+        CLOSE_TIMEOUT,
+        poll_fn(|context| close_handshake.poll(&mut io, context)),
+    )
+    .await;
 }
 
 #[cfg(test)]
@@ -120,7 +157,9 @@ mod tests {
 
     use oncewire_protocol::driver::socket::Link;
     use oncewire_protocol::hub::{Attachment, SessionHandle, SessionKey};
-    use oncewire_protocol::session::{CloseRequest, Outbox, OutboxLimits, RequestLimits, SharedOutbox};
+    use oncewire_protocol::session::{
+        CloseRequest, Outbox, OutboxLimits, RequestLimits, SharedOutbox,
+    };
     use oncewire_protocol::wire::{Close, Subprotocol};
     use parking_lot::Mutex;
     use tokio::io::AsyncReadExt;
@@ -132,17 +171,33 @@ mod tests {
 
     /// Returns a writer with its link and its session's outbox.
     fn writer<W: AsyncWrite + Unpin>(io: W) -> (Writer<W>, Link, SharedOutbox) {
-        let limits = OutboxLimits { messages_max: 100, bytes_max: 1 << 20 };
-        let request_limits =
-            RequestLimits { requests_max: 10, request_bytes_max: 1000, reply_bytes_max: 1000 };
+        let limits = OutboxLimits {
+            messages_max: 100,
+            bytes_max: 1 << 20,
+        };
+        let request_limits = RequestLimits {
+            requests_max: 10,
+            request_bytes_max: 1000,
+            reply_bytes_max: 1000,
+        };
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
         let attach_id = outbox.attach();
         let outbox = Arc::new(Mutex::new(outbox));
-        let session = SessionHandle { key: SessionKey::default(), attach_id };
-        let attachment = Attachment { session, outbox: Arc::clone(&outbox) };
+        let session = SessionHandle {
+            key: SessionKey::default(),
+            attach_id,
+        };
+        let attachment = Attachment {
+            session,
+            outbox: Arc::clone(&outbox),
+        };
         let link = Link::new();
         let driver = SocketWriter::new(attachment, link.clone());
-        (Writer::new(io, driver, HubClock::for_test(), PING_INTERVAL), link, outbox)
+        (
+            Writer::new(io, driver, HubClock::for_test(), PING_INTERVAL),
+            link,
+            outbox,
+        )
     }
 
     fn slot() -> SocketSlot {

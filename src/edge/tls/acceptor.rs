@@ -36,19 +36,29 @@ impl Acceptor {
         resolver: Arc<dyn ResolvesServerCert>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, TlsError> {
-        Ok(Self(Arc::new(RwLock::new(build_server_config(resolver, provider, Arc::new(NoClientAuth))?))))
+        Ok(Self(Arc::new(RwLock::new(build_server_config(
+            resolver,
+            provider,
+            Arc::new(NoClientAuth),
+        )?))))
     }
 
     /// Performs the handshake. Returns the TLS stream and the client's certificate, if it sent one.
     ///
     /// # Errors
     /// Fails if the client disconnects or the handshake fails.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Option<ClientCertificate>)> {
-        let limit_buffer = |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
+    pub async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(Stream, Option<ClientCertificate>)> {
+        let limit_buffer =
+            |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         let acceptor = TlsAcceptor::from(Arc::clone(&self.0.read()));
         let stream = acceptor.accept_with(stream, limit_buffer).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let certificate = chain.first().map(|leaf| ClientCertificate(leaf.as_ref().into()));
+        let certificate = chain
+            .first()
+            .map(|leaf| ClientCertificate(leaf.as_ref().into()));
         Ok((stream, certificate))
     }
 
@@ -65,7 +75,11 @@ impl Acceptor {
         file: PathBuf,
         is_required: bool,
     ) -> Result<Watcher<ClientCaFile>, TlsError> {
-        let mut ca_file = ClientCaFile { acceptor: self.clone(), file, is_required };
+        let mut ca_file = ClientCaFile {
+            acceptor: self.clone(),
+            file,
+            is_required,
+        };
         let pem = ca_file.read()?;
         ca_file.apply(pem.clone())?;
         Ok(Watcher::new(ca_file, Some(pem)))
@@ -119,8 +133,13 @@ impl Reloadable for ClientCaFile {
     type Error = TlsError;
 
     fn read(&self) -> Result<Vec<u8>, TlsError> {
-        let unreadable = |source| CertificateError::Unreadable { path: self.file.clone(), source };
-        std::fs::read(&self.file).map_err(unreadable).map_err(TlsError::ClientCa)
+        let unreadable = |source| CertificateError::Unreadable {
+            path: self.file.clone(),
+            source,
+        };
+        std::fs::read(&self.file)
+            .map_err(unreadable)
+            .map_err(TlsError::ClientCa)
     }
 
     fn file_bytes(pem: &Vec<u8>) -> Vec<&[u8]> {
@@ -128,8 +147,10 @@ impl Reloadable for ClientCaFile {
     }
 
     fn apply(&mut self, pem: Vec<u8>) -> Result<bool, TlsError> {
-        let verifier = client_auth::ca_verifier(&pem, &self.file, self.is_required, self.acceptor.provider());
-        self.acceptor.set_client_verifier(verifier.map_err(TlsError::ClientCa)?)?;
+        let verifier =
+            client_auth::ca_verifier(&pem, &self.file, self.is_required, self.acceptor.provider());
+        self.acceptor
+            .set_client_verifier(verifier.map_err(TlsError::ClientCa)?)?;
         Ok(true)
     }
 

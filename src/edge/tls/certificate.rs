@@ -50,11 +50,20 @@ pub(super) struct PemFiles {
 }
 
 /// Reads the certificate file and the key file.
-pub(super) fn read_files(certificate_path: &Path, key_path: &Path) -> Result<PemFiles, CertificateError> {
+pub(super) fn read_files(
+    certificate_path: &Path,
+    key_path: &Path,
+) -> Result<PemFiles, CertificateError> {
     let read = |path: &Path| {
-        std::fs::read(path).map_err(|source| CertificateError::Unreadable { path: path.to_owned(), source })
+        std::fs::read(path).map_err(|source| CertificateError::Unreadable {
+            path: path.to_owned(),
+            source,
+        })
     };
-    Ok(PemFiles { certificate: read(certificate_path)?, key: read(key_path)? })
+    Ok(PemFiles {
+        certificate: read(certificate_path)?,
+        key: read(key_path)?,
+    })
 }
 
 /// Parses a certificate chain and its key, and checks that they match. The paths are used only in errors.
@@ -65,26 +74,32 @@ pub(super) fn parse(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, CertificateError> {
     let chain = parse_chain(&contents.certificate, certificate_path)?;
-    let private_key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| match error {
-        pem::Error::NoItemsFound => CertificateError::NoKey(key_path.to_owned()),
-        _ => CertificateError::BadKey(key_path.to_owned()),
-    })?;
+    let private_key =
+        PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| match error {
+            pem::Error::NoItemsFound => CertificateError::NoKey(key_path.to_owned()),
+            _ => CertificateError::BadKey(key_path.to_owned()),
+        })?;
     CertifiedKey::from_der(chain, private_key, provider).map_err(|error| match error {
-        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            CertificateError::Mismatch { certificate: certificate_path.to_owned(), key: key_path.to_owned() }
-        }
+        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => CertificateError::Mismatch {
+            certificate: certificate_path.to_owned(),
+            key: key_path.to_owned(),
+        },
         _ => CertificateError::BadKey(key_path.to_owned()),
     })
 }
 
 fn parse_chain(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let bad_certificate = || CertificateError::BadCertificate(path.to_owned());
-    let chain: Vec<_> =
-        CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|_| bad_certificate())?;
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<_, _>>()
+        .map_err(|_| bad_certificate())?;
     if chain.is_empty() {
         return Err(CertificateError::NoCertificate(path.to_owned()));
     }
-    match chain.iter().all(|certificate| ParsedCertificate::try_from(certificate).is_ok()) {
+    match chain
+        .iter()
+        .all(|certificate| ParsedCertificate::try_from(certificate).is_ok())
+    {
         true => Ok(chain),
         false => Err(bad_certificate()),
     }

@@ -11,7 +11,9 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::{
+    DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+};
 
 use super::certificate::CertificateError;
 
@@ -31,11 +33,19 @@ pub(super) fn ca_verifier(
     let bad_certificate = || CertificateError::BadCertificate(path.to_owned());
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
-        roots.add(certificate.map_err(|_| bad_certificate())?).map_err(|_| bad_certificate())?;
+        roots
+            .add(certificate.map_err(|_| bad_certificate())?)
+            .map_err(|_| bad_certificate())?;
     }
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-    let verifier = if is_required { verifier } else { verifier.allow_unauthenticated() };
-    verifier.build().map_err(|_| CertificateError::NoCertificate(path.to_owned()))
+    let verifier = if is_required {
+        verifier
+    } else {
+        verifier.allow_unauthenticated()
+    };
+    verifier
+        .build()
+        .map_err(|_| CertificateError::NoCertificate(path.to_owned()))
 }
 
 /// A verifier that accepts clients without a certificate, and any certificate whose key the client owns.
@@ -99,11 +109,15 @@ mod tests {
     #[tokio::test]
     async fn a_copied_certificate_is_useless_without_its_key() {
         let provider = Arc::new(ring::default_provider());
-        let [owner, thief] = [(); 2].map(|()| generate_simple_self_signed(["localhost".to_owned()]).unwrap());
+        let [owner, thief] =
+            [(); 2].map(|()| generate_simple_self_signed(["localhost".to_owned()]).unwrap());
         let with_key = |key: &rcgen::KeyPair| {
             let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
             let key = provider.key_provider.load_private_key(key).unwrap();
-            Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![owner.cert.der().clone()], key)))
+            Arc::new(SingleCertAndKey::from(CertifiedKey::new(
+                vec![owner.cert.der().clone()],
+                key,
+            )))
         };
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -123,8 +137,8 @@ mod tests {
                     .with_root_certificates(trusted.clone())
                     .with_client_cert_resolver(with_key(&key_holder.signing_key));
                 let (client_io, server_io) = tokio::io::duplex(64 * 1024);
-                let connecting =
-                    TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), client_io);
+                let connecting = TlsConnector::from(Arc::new(client))
+                    .connect("localhost".try_into().unwrap(), client_io);
                 let (accepted, _client) = tokio::join!(server.accept(server_io), connecting);
                 assert_eq!(accepted.is_ok(), is_accepted, "{version:?}");
             }

@@ -70,9 +70,14 @@ impl Tls {
     /// Fails if a file can't be read or its contents are not usable.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let watcher = CertificateFiles::load(certificate.into(), key.into(), Arc::clone(&provider))?;
+        let watcher =
+            CertificateFiles::load(certificate.into(), key.into(), Arc::clone(&provider))?;
         let acceptor = Acceptor::new(watcher.target().resolver.clone(), provider)?;
-        Ok(Self { acceptor, client_ca_watcher: None, certificate_watcher: Some(watcher) })
+        Ok(Self {
+            acceptor,
+            client_ca_watcher: None,
+            certificate_watcher: Some(watcher),
+        })
     }
 
     /// Uses a self-signed certificate for localhost and the hosts of `public_urls`. If `directory` is given,
@@ -86,7 +91,11 @@ impl Tls {
         let certificate =
             self_signed::load_or_generate(directory, public_urls, SystemTime::now(), &provider)?;
         let acceptor = Acceptor::new(CertificateResolver::new(certificate), provider)?;
-        Ok(Self { acceptor, client_ca_watcher: None, certificate_watcher: None })
+        Ok(Self {
+            acceptor,
+            client_ca_watcher: None,
+            certificate_watcher: None,
+        })
     }
 
     /// Sets the policy for client certificates, according to `mode`:
@@ -110,7 +119,8 @@ impl Tls {
             (_, file) => {
                 let file = file.map(Path::to_owned).unwrap_or_default();
                 let is_required = mode == ClientCertificates::Required;
-                self.client_ca_watcher = Some(self.acceptor.request_client_cert(file, is_required)?);
+                self.client_ca_watcher =
+                    Some(self.acceptor.request_client_cert(file, is_required)?);
             }
         }
         Ok(self)

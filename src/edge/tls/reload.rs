@@ -46,7 +46,15 @@ impl CertificateFiles {
         let contents = certificate::read_files(&certificate_path, &key_path)?;
         let certified_key = certificate::parse(&contents, &certificate_path, &key_path, &provider)?;
         let resolver = CertificateResolver::new(certified_key);
-        Ok(Watcher::new(Self { certificate_path, key_path, resolver, provider }, Some(contents)))
+        Ok(Watcher::new(
+            Self {
+                certificate_path,
+                key_path,
+                resolver,
+                provider,
+            },
+            Some(contents),
+        ))
     }
 }
 
@@ -63,7 +71,12 @@ impl Reloadable for CertificateFiles {
     }
 
     fn apply(&mut self, contents: PemFiles) -> Result<bool, CertificateError> {
-        let Self { certificate_path, key_path, resolver, provider } = self;
+        let Self {
+            certificate_path,
+            key_path,
+            resolver,
+            provider,
+        } = self;
         let certified_key = certificate::parse(&contents, certificate_path, key_path, provider)?;
         *resolver.0.write() = Arc::new(certified_key);
         Ok(true)
@@ -107,11 +120,17 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             publish(directory.path(), "1", &generate_pair());
             for name in ["cert.pem", "key.pem"] {
-                std::os::unix::fs::symlink(Path::new("now").join(name), directory.path().join(name)).unwrap();
+                std::os::unix::fs::symlink(
+                    Path::new("now").join(name),
+                    directory.path().join(name),
+                )
+                .unwrap();
             }
-            let [certificate, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
+            let [certificate, key] =
+                ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
             let watcher =
-                CertificateFiles::load(certificate, key, Arc::new(ring::default_provider())).unwrap();
+                CertificateFiles::load(certificate, key, Arc::new(ring::default_provider()))
+                    .unwrap();
             Self { directory, watcher }
         }
 
@@ -165,15 +184,22 @@ mod tests {
     fn invalid_files_are_reported_once_and_the_old_certificate_stays() {
         let mut fixture = Fixture::new();
         let original = fixture.current_certificate();
-        for bad in ["garbage", "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"] {
+        for bad in [
+            "garbage",
+            "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
+        ] {
             fixture.write("key.pem", bad);
-            let refusals: Vec<_> =
-                (0..5).map(|_| matches!(fixture.watcher.poll(), Outcome::Refused(_))).collect();
+            let refusals: Vec<_> = (0..5)
+                .map(|_| matches!(fixture.watcher.poll(), Outcome::Refused(_)))
+                .collect();
             assert_eq!(refusals, [false, true, false, false, false]);
         }
         fs::remove_file(fixture.directory.path().join("cert.pem")).unwrap();
         assert!(matches!(fixture.watcher.poll(), Outcome::Unchanged));
-        assert!(matches!(fixture.watcher.poll(), Outcome::Refused(CertificateError::Unreadable { .. })));
+        assert!(matches!(
+            fixture.watcher.poll(),
+            Outcome::Refused(CertificateError::Unreadable { .. })
+        ));
         assert_eq!(fixture.current_certificate(), original);
         let (certificate, key) = generate_pair();
         fixture.write("cert.pem", &certificate);

@@ -49,15 +49,23 @@ pub(super) fn load_or_generate(
 ) -> Result<CertifiedKey, TlsError> {
     let names = subject_names(public_urls);
     let parse = |pem: &str, path: &Path| {
-        let contents = PemFiles { certificate: pem.as_bytes().to_vec(), key: pem.as_bytes().to_vec() };
+        let contents = PemFiles {
+            certificate: pem.as_bytes().to_vec(),
+            key: pem.as_bytes().to_vec(),
+        };
         certificate::parse(&contents, path, path, provider)
     };
     let Some(directory) = directory else {
         tracing::info!(?names, "generated a temporary self-signed certificate");
-        return Ok(parse(&generate(&names, now)?, Path::new(KEY_AND_CERTIFICATE_FILE))?);
+        return Ok(parse(
+            &generate(&names, now)?,
+            Path::new(KEY_AND_CERTIFICATE_FILE),
+        )?);
     };
     let path = directory.join(KEY_AND_CERTIFICATE_FILE);
-    let stored = fs::read_to_string(&path).ok().filter(|pem| is_reusable(pem, &names, now));
+    let stored = fs::read_to_string(&path)
+        .ok()
+        .filter(|pem| is_reusable(pem, &names, now));
     let stored = stored.and_then(|pem| Some((parse(&pem, &path).ok()?, pem)));
     let (certified_key, pem) = match stored {
         Some(stored) => stored,
@@ -78,7 +86,11 @@ pub(super) fn load_or_generate(
 
 /// Returns the host names and addresses that the certificate must cover.
 fn subject_names(public_urls: &[Url]) -> Vec<String> {
-    let loopback = ["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string(), Ipv6Addr::LOCALHOST.to_string()];
+    let loopback = [
+        "localhost".to_owned(),
+        Ipv4Addr::LOCALHOST.to_string(),
+        Ipv6Addr::LOCALHOST.to_string(),
+    ];
     let public = public_urls.iter().filter_map(|url| {
         Some(match url.host()? {
             Host::Domain(name) => name.to_owned(),
@@ -101,7 +113,9 @@ fn generate(names: &[String], now: SystemTime) -> Result<String, TlsError> {
     let key = KeyPair::generate().map_err(TlsError::SelfSigned)?;
     let mut params = CertificateParams::new(names).map_err(TlsError::SelfSigned)?;
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, "Oncewire, self-signed");
+    params
+        .distinguished_name
+        .push(DnType::CommonName, "Oncewire, self-signed");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.not_before = (now - BACKDATE).into();
     params.not_after = expires_at.into();
@@ -119,11 +133,15 @@ fn generate(names: &[String], now: SystemTime) -> Result<String, TlsError> {
 /// than `VALIDITY_LEFT_MIN`.
 fn is_reusable(pem: &str, names: &[String], now: SystemTime) -> bool {
     let mut lines = pem.lines();
-    let has_same_names =
-        lines.next().and_then(|line| line.strip_prefix(NAMES_PREFIX)) == Some(names.join(" ").as_str());
-    let expires_at: Option<u64> =
-        lines.next().and_then(|line| line.strip_prefix(EXPIRY_PREFIX)?.parse().ok());
-    has_same_names && expires_at.is_some_and(|expires_at| unix_seconds(now + VALIDITY_LEFT_MIN) < expires_at)
+    let has_same_names = lines
+        .next()
+        .and_then(|line| line.strip_prefix(NAMES_PREFIX))
+        == Some(names.join(" ").as_str());
+    let expires_at: Option<u64> = lines
+        .next()
+        .and_then(|line| line.strip_prefix(EXPIRY_PREFIX)?.parse().ok());
+    has_same_names
+        && expires_at.is_some_and(|expires_at| unix_seconds(now + VALIDITY_LEFT_MIN) < expires_at)
 }
 
 /// Creates or replaces a file atomically and durably. `mode` gives its Unix permission bits.
@@ -137,17 +155,26 @@ fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> 
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&temp_path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, path)?;
-        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        path.parent()
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     };
-    write().map_err(|source| TlsError::Unwritable { path: path.to_owned(), source })
+    write().map_err(|source| TlsError::Unwritable {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
+    time.duration_since(UNIX_EPOCH)
+        .map_or(0, |elapsed| elapsed.as_secs())
 }
 
 #[cfg(test)]
@@ -167,15 +194,23 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            Self { directory: tempfile::tempdir().unwrap(), now: SystemTime::now() }
+            Self {
+                directory: tempfile::tempdir().unwrap(),
+                now: SystemTime::now(),
+            }
         }
 
         /// Returns the certificate that a start `days` days later would use.
         fn certificate_after(&self, public_urls: &[&str], days: u32) -> Vec<u8> {
             let urls: Vec<Url> = public_urls.iter().map(|url| url.parse().unwrap()).collect();
             let now = self.now + days * DAY;
-            let certified_key =
-                load_or_generate(Some(self.directory.path()), &urls, now, &ring::default_provider()).unwrap();
+            let certified_key = load_or_generate(
+                Some(self.directory.path()),
+                &urls,
+                now,
+                &ring::default_provider(),
+            )
+            .unwrap();
             certified_key.cert[0].to_vec()
         }
 
@@ -186,13 +221,25 @@ mod tests {
 
     #[test]
     fn the_names_are_loopback_and_the_public_hosts_without_duplicates() {
-        let urls: Vec<Url> =
-            [HOST, "http://chat.example.com", "https://localhost:1", "http://[::2]", "http://10.0.0.1"]
-                .map(|url| url.parse().unwrap())
-                .to_vec();
+        let urls: Vec<Url> = [
+            HOST,
+            "http://chat.example.com",
+            "https://localhost:1",
+            "http://[::2]",
+            "http://10.0.0.1",
+        ]
+        .map(|url| url.parse().unwrap())
+        .to_vec();
         assert_eq!(
             subject_names(&urls),
-            ["localhost", "127.0.0.1", "::1", "chat.example.com", "::2", "10.0.0.1"]
+            [
+                "localhost",
+                "127.0.0.1",
+                "::1",
+                "chat.example.com",
+                "::2",
+                "10.0.0.1"
+            ]
         );
     }
 
@@ -216,14 +263,23 @@ mod tests {
         // A file left by an interrupted write.
         fs::write(fixture.path("self-signed.pem.unfinished"), "half").unwrap();
         let original = fixture.certificate_after(&[], 0);
-        let mode = |name: &str| fs::metadata(fixture.path(name)).unwrap().permissions().mode() & 0o777;
+        let mode = |name: &str| {
+            fs::metadata(fixture.path(name))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777
+        };
         assert_eq!(mode(KEY_AND_CERTIFICATE_FILE), 0o600);
         assert!(!fixture.path("self-signed.pem.unfinished").exists());
         let certificate = fs::read_to_string(fixture.path(CERTIFICATE_FILE)).unwrap();
         assert!(certificate.starts_with(CERTIFICATE_BEGIN) && !certificate.contains("PRIVATE"));
         fs::remove_file(fixture.path(CERTIFICATE_FILE)).unwrap();
         assert_eq!(fixture.certificate_after(&[], 0), original);
-        assert_eq!(fs::read_to_string(fixture.path(CERTIFICATE_FILE)).unwrap(), certificate);
+        assert_eq!(
+            fs::read_to_string(fixture.path(CERTIFICATE_FILE)).unwrap(),
+            certificate
+        );
     }
 
     #[test]
@@ -236,8 +292,8 @@ mod tests {
             assert_ne!(fixture.certificate_after(&[], 0), first);
         }
         let nowhere = fixture.path("nowhere");
-        let refused =
-            load_or_generate(Some(&nowhere), &[], fixture.now, &ring::default_provider()).unwrap_err();
+        let refused = load_or_generate(Some(&nowhere), &[], fixture.now, &ring::default_provider())
+            .unwrap_err();
         assert!(refused.to_string().contains("nowhere"), "{refused}");
     }
 }

@@ -25,7 +25,9 @@ pub(super) fn build_connect_event(
 ) -> ConnectRequest {
     let query = request.uri.query().unwrap_or_default();
     let parsed_query = Query::parse(query).unwrap_or_default();
-    let claims = access_token(request, &parsed_query).map(all_claims).unwrap_or_default();
+    let claims = access_token(request, &parsed_query)
+        .map(all_claims)
+        .unwrap_or_default();
     ConnectRequest {
         hub: params.hub.clone(),
         connection_id,
@@ -33,10 +35,15 @@ pub(super) fn build_connect_event(
         roles: params.roles.clone(),
         groups: params.groups.clone(),
         claims,
-        certificate: request.extensions.get().map(|ClientCertificate(der)| der.to_vec()),
+        certificate: request
+            .extensions
+            .get()
+            .map(|ClientCertificate(der)| der.to_vec()),
         query: parameters(query),
         headers: headers(request),
-        subprotocols: offered_names(&offered_subprotocols(&request.headers)).map(str::to_owned).collect(),
+        subprotocols: offered_names(&offered_subprotocols(&request.headers))
+            .map(str::to_owned)
+            .collect(),
     }
 }
 
@@ -47,33 +54,44 @@ pub(super) fn build_connect_event(
 /// client that gets a subprotocol it did not offer must fail the connection (RFC 6455, section 4.1).
 pub(super) fn select_subprotocol(name: &str, offer: &str) -> Option<SubprotocolSelection> {
     let exact = offered_names(offer).find(|offered| *offered == name);
-    let spelling = exact.or_else(|| offered_names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));
+    let spelling =
+        exact.or_else(|| offered_names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));
     let spelling = spelling?.to_owned();
     let subprotocol = Subprotocol::from_name(&spelling).unwrap_or(Subprotocol::Raw);
-    Some(SubprotocolSelection { subprotocol, offered_name: Some(spelling) })
+    Some(SubprotocolSelection {
+        subprotocol,
+        offered_name: Some(spelling),
+    })
 }
 
 fn offered_names(offer: &str) -> impl Iterator<Item = &str> {
-    offer.split(',').map(str::trim).filter(|name| !name.is_empty())
+    offer
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
 }
 
 /// Returns the decoded query parameters in order, without the access token. Invalid UTF-8 is converted
 /// lossily.
 fn parameters(query: &str) -> Vec<(String, Vec<String>)> {
-    let forwarded =
-        query::parameters(query).filter(|parameter| !parameter.name.eq_ignore_ascii_case("access_token"));
-    group_by_name(forwarded.map(|parameter| (parameter.name.into_owned(), parameter.value.into_owned())))
+    let forwarded = query::parameters(query)
+        .filter(|parameter| !parameter.name.eq_ignore_ascii_case("access_token"));
+    group_by_name(
+        forwarded.map(|parameter| (parameter.name.into_owned(), parameter.value.into_owned())),
+    )
 }
 
 /// Returns the headers with lower-case names, without `Authorization` and internal headers. Invalid UTF-8 is
 /// converted lossily.
 fn headers(request: &request::Parts) -> Vec<(String, Vec<String>)> {
-    let forwarded = request
-        .headers
-        .iter()
-        .filter(|(name, _)| **name != AUTHORIZATION && !name.as_str().starts_with(INTERNAL_HEADER_PREFIX));
+    let forwarded = request.headers.iter().filter(|(name, _)| {
+        **name != AUTHORIZATION && !name.as_str().starts_with(INTERNAL_HEADER_PREFIX)
+    });
     group_by_name(forwarded.map(|(name, value)| {
-        (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+        (
+            name.as_str().to_owned(),
+            String::from_utf8_lossy(value.as_bytes()).into_owned(),
+        )
     }))
 }
 
@@ -117,35 +135,56 @@ mod tests {
             raw_target: None,
             token_expiry: None,
         };
-        build_connect_event(&request.body(()).unwrap().into_parts().0, &params, ConnectionId::new("c"))
+        build_connect_event(
+            &request.body(()).unwrap().into_parts().0,
+            &params,
+            ConnectionId::new("c"),
+        )
     }
 
     fn pairs(list: &[(&str, &[&str])]) -> Vec<(String, Vec<String>)> {
         let owned = |values: &[&str]| values.iter().map(|value| (*value).to_owned()).collect();
-        list.iter().map(|(name, values)| ((*name).to_owned(), owned(values))).collect()
+        list.iter()
+            .map(|(name, values)| ((*name).to_owned(), owned(values)))
+            .collect()
     }
 
     #[test]
     fn the_event_has_the_tokens_user_roles_groups_and_claims() {
         let event = connect_event(&format!("/client/hubs/chat?access_token={TOKEN}"), &[]);
-        assert_eq!((event.hub.as_str(), event.connection_id.as_str()), ("chat", "c"));
+        assert_eq!(
+            (event.hub.as_str(), event.connection_id.as_str()),
+            ("chat", "c")
+        );
         assert_eq!(event.user_id, Some(UserId::new("ann")));
         assert_eq!((event.roles, event.groups.len()), (vec!["r".to_owned()], 1));
-        assert_eq!(event.claims, pairs(&[("exp", &["7"]), ("role", &["r"]), ("sub", &["ann"])]));
+        assert_eq!(
+            event.claims,
+            pairs(&[("exp", &["7"]), ("role", &["r"]), ("sub", &["ann"])])
+        );
         assert_eq!((event.query, event.headers), (Vec::new(), Vec::new()));
     }
 
     #[test]
     fn the_token_is_removed_from_the_query_and_the_headers() {
-        let query = format!("/client/?a=1&ACCESS_Token={TOKEN}&b=%C3%A9+x&a=2&A=3&c&access_token=x&d=%FF");
+        let query =
+            format!("/client/?a=1&ACCESS_Token={TOKEN}&b=%C3%A9+x&a=2&A=3&c&access_token=x&d=%FF");
         let in_query = connect_event(&query, &[]);
         assert_eq!(
             in_query.query,
-            pairs(&[("a", &["1", "2"]), ("b", &["é x"]), ("A", &["3"]), ("c", &[""]), ("d", &["\u{FFFD}"])])
+            pairs(&[
+                ("a", &["1", "2"]),
+                ("b", &["é x"]),
+                ("A", &["3"]),
+                ("c", &[""]),
+                ("d", &["\u{FFFD}"])
+            ])
         );
         let bearer = format!("Bearer {TOKEN}");
-        let in_header =
-            connect_event("/client/?hub=chat", &[("Authorization", bearer.as_bytes()), ("Host", b"h")]);
+        let in_header = connect_event(
+            "/client/?hub=chat",
+            &[("Authorization", bearer.as_bytes()), ("Host", b"h")],
+        );
         assert_eq!(in_header.claims.len(), 3);
         assert_eq!(in_header.headers, pairs(&[("host", &["h"])]));
         for event in [in_query, in_header] {
@@ -183,17 +222,27 @@ mod tests {
 
     #[test]
     fn subprotocols_are_listed_in_the_clients_order() {
-        let lines: &[(&str, &[u8])] =
-            &[("Sec-WebSocket-Protocol", b"b , a,,"), ("Sec-WebSocket-Protocol", JSON.as_bytes())];
-        assert_eq!(connect_event("/client/?hub=chat", lines).subprotocols, ["b", "a", JSON]);
-        assert!(connect_event("/client/?hub=chat", &[]).subprotocols.is_empty());
+        let lines: &[(&str, &[u8])] = &[
+            ("Sec-WebSocket-Protocol", b"b , a,,"),
+            ("Sec-WebSocket-Protocol", JSON.as_bytes()),
+        ];
+        assert_eq!(
+            connect_event("/client/?hub=chat", lines).subprotocols,
+            ["b", "a", JSON]
+        );
+        assert!(
+            connect_event("/client/?hub=chat", &[])
+                .subprotocols
+                .is_empty()
+        );
     }
 
     #[test]
     fn a_handler_can_choose_only_an_offered_subprotocol() {
         let offer = format!("graphql-ws, Custom, custom, JSON.webpubsub.azure.v1,{RELIABLE}");
         let chosen = |name| {
-            select_subprotocol(name, &offer).map(|selected| (selected.subprotocol, selected.offered_name))
+            select_subprotocol(name, &offer)
+                .map(|selected| (selected.subprotocol, selected.offered_name))
         };
         for (name, subprotocol, spelling) in [
             (RELIABLE, Subprotocol::JsonReliable, RELIABLE),
@@ -203,9 +252,18 @@ mod tests {
             ("custom", Subprotocol::Raw, "custom"),
             ("CUSTOM", Subprotocol::Raw, "Custom"),
         ] {
-            assert_eq!(chosen(name), Some((subprotocol, Some(spelling.to_owned()))), "{name}");
+            assert_eq!(
+                chosen(name),
+                Some((subprotocol, Some(spelling.to_owned()))),
+                "{name}"
+            );
         }
-        for name in ["protobuf.webpubsub.azure.v1", "other", "", "graphql-ws, Custom"] {
+        for name in [
+            "protobuf.webpubsub.azure.v1",
+            "other",
+            "",
+            "graphql-ws, Custom",
+        ] {
             assert_eq!(chosen(name), None, "{name}");
         }
         assert_eq!(select_subprotocol("other", ""), None);

@@ -49,8 +49,9 @@ use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeReques
 
 /// Returns the routes of the client endpoint: `/client/hubs/{hub}` and `/client/?hub={hub}`.
 pub(super) fn router(shared: &Arc<Shared>) -> Router {
-    let hub_in_path =
-        any(async |State(shared), Path::<String>(hub), request| respond(shared, Some(&hub), request).await);
+    let hub_in_path = any(async |State(shared), Path::<String>(hub), request| {
+        respond(shared, Some(&hub), request).await
+    });
     let hub_missing = any(async |State(shared), request| respond(shared, Some(""), request).await);
     let hub_in_query = any(async |State(shared), request| respond(shared, None, request).await);
     Router::new()
@@ -74,7 +75,9 @@ pub(super) async fn refuse_unsupported(
         return next.run(request).await;
     };
     let refusal = Refusal::Unsupported(protocol);
-    shared.refusals.report(&refusal, &RequestInfo::from_request(&request, None));
+    shared
+        .refusals
+        .report(&refusal, &RequestInfo::from_request(&request, None));
     refusal.into_response()
 }
 
@@ -95,8 +98,14 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
     // Boxed, because the future takes kilobytes, and axum moves the handler's future several times.
     match Box::pin(handshake.accept(head, path_hub)).await {
         Ok((response, on_upgrade, outcome)) => {
-            let fault_guard = shared.edge.faults.as_ref().map(|faults| faults.track_upgrade());
-            shared.tasks.spawn(handshake.complete(on_upgrade, outcome, fault_guard));
+            let fault_guard = shared
+                .edge
+                .faults
+                .as_ref()
+                .map(|faults| faults.track_upgrade());
+            shared
+                .tasks
+                .spawn(handshake.complete(on_upgrade, outcome, fault_guard));
             response
         }
         Err(refusal) => {
@@ -163,10 +172,23 @@ impl Handshake {
             return Err(Refusal::Unsupported(UnsupportedProtocol::SocketIo));
         }
         let now = engine::wall_clock().unix_seconds();
-        let validation = validate(&head, path_hub, &self.shared.edge.identity, &self.config, now);
-        let UpgradeRequest { websocket_key, mut selection, kind, is_order_strict } =
-            self.with_deadline(validation).await?;
-        let on_upgrade = head.extensions.remove::<OnUpgrade>().ok_or(Refusal::NotAnUpgrade)?;
+        let validation = validate(
+            &head,
+            path_hub,
+            &self.shared.edge.identity,
+            &self.config,
+            now,
+        );
+        let UpgradeRequest {
+            websocket_key,
+            mut selection,
+            kind,
+            is_order_strict,
+        } = self.with_deadline(validation).await?;
+        let on_upgrade = head
+            .extensions
+            .remove::<OnUpgrade>()
+            .ok_or(Refusal::NotAnUpgrade)?;
         if self.shared.sockets.is_closing() {
             return Err(Refusal::Unavailable);
         }
@@ -186,7 +208,11 @@ impl Handshake {
         if is_order_strict && let Outcome::Attached(client) = &outcome {
             client.socket.attachment().require_strict_order();
         }
-        Ok((switching_protocols(&websocket_key, selection.offered_name.as_deref()), on_upgrade, outcome))
+        Ok((
+            switching_protocols(&websocket_key, selection.offered_name.as_deref()),
+            on_upgrade,
+            outcome,
+        ))
     }
 
     /// Opens a new session, after calling the application's `connect` event handler, if the hub has one.
@@ -200,7 +226,9 @@ impl Handshake {
         let session = PendingSession::new(&self.shared, params, selection, self.request_info.peer);
         let mut session = self.with_deadline(session).await?;
         if session.has_connect_handler() {
-            session = self.without_limits(session.call_connect_handler(head)).await?;
+            session = self
+                .without_limits(session.call_connect_handler(head))
+                .await?;
         }
         // Refuse an MQTT client only now, because the `connect` handler may accept `mqtt` as a custom
         // subprotocol.
@@ -212,15 +240,22 @@ impl Handshake {
         // refuse every client that was validated while anonymous access was allowed. It can retry under the
         // new configuration.
         let is_anonymous = |config: &Config| config.hub(hub.as_str()).anonymous;
-        if is_anonymous(&self.config) && !is_anonymous(&self.shared.edge.engine.current_config().get()) {
+        if is_anonymous(&self.config)
+            && !is_anonymous(&self.shared.edge.engine.current_config().get())
+        {
             return Err(Refusal::Unavailable);
         }
         self.with_deadline(session.open()).await
     }
 
     /// Awaits `step`, and refuses the upgrade if the handshake times out first.
-    async fn with_deadline<T>(&self, step: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
-        timeout_at(self.deadline, step).await.unwrap_or(Err(Refusal::Unavailable))
+    async fn with_deadline<T>(
+        &self,
+        step: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        timeout_at(self.deadline, step)
+            .await
+            .unwrap_or(Err(Refusal::Unavailable))
     }
 
     /// Awaits a `step` that may take long, without a timeout. From now on, the connection no longer counts
@@ -238,9 +273,20 @@ impl Handshake {
     ///
     /// `_fault_guard` is `Some` if fault injection, a testing feature, is enabled. While the guard is held, a
     /// request to inject a fault waits, so that it does not miss this socket.
-    async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome, _fault_guard: Option<TaskTrackerToken>) {
-        let Self { shared, config, request_info: RequestInfo { peer, .. }, deadline, pool_slot, permit } =
-            self;
+    async fn complete(
+        self,
+        on_upgrade: OnUpgrade,
+        outcome: Outcome,
+        _fault_guard: Option<TaskTrackerToken>,
+    ) {
+        let Self {
+            shared,
+            config,
+            request_info: RequestInfo { peer, .. },
+            deadline,
+            pool_slot,
+            permit,
+        } = self;
         let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {
             return tracing::debug!("the upgrade was not completed");
         };
@@ -255,7 +301,14 @@ impl Handshake {
             return;
         };
         drop((pool_slot, pool_handle));
-        let AttachedClient { hub, connection_id, selection, raw_target, socket, mut slot } = *client;
+        let AttachedClient {
+            hub,
+            connection_id,
+            selection,
+            raw_target,
+            socket,
+            mut slot,
+        } = *client;
         slot.mark_open(&socket.attachment().outbox, permit);
         let settings = socket::Settings {
             encoding: selection.subprotocol.encoding(),
@@ -263,15 +316,33 @@ impl Handshake {
             ping_seconds: config.hub(hub.as_str()).websocket_ping_seconds,
             read_buffer_bytes: config.websocket_read_buffer_bytes,
             message_bytes_max: config.websocket_message_bytes_max,
-            faults: shared.edge.faults.clone().filter(|faults| faults.applies_to(&hub)),
+            faults: shared
+                .edge
+                .faults
+                .clone()
+                .filter(|faults| faults.applies_to(&hub)),
         };
         let counters = Arc::clone(shared.edge.engine.counters());
         let partial_messages = Arc::clone(&shared.partial_messages);
         let engine = Some(shared.edge.engine.clone());
-        let info =
-            Box::new(socket::SocketInfo { hub, connection_id, peer, counters, partial_messages, engine });
+        let info = Box::new(socket::SocketInfo {
+            hub,
+            connection_id,
+            peer,
+            counters,
+            partial_messages,
+            engine,
+        });
         let (tasks, read_ahead) = (&shared.tasks, &read_ahead[..]);
-        socket::SocketSetup { tasks, read_ahead, socket, slot, info, settings }.start(stream);
+        socket::SocketSetup {
+            tasks,
+            read_ahead,
+            socket,
+            slot,
+            info,
+            settings,
+        }
+        .start(stream);
     }
 }
 
@@ -285,9 +356,15 @@ fn unwrap_upgraded(upgraded: Upgraded) -> Option<(socket::Stream, Arc<PoolHandle
         }
         Err(upgraded) => upgraded,
     };
-    let encrypted = upgraded.downcast::<TokioIo<TimeoutStream<tls::Stream>>>().ok()?;
+    let encrypted = upgraded
+        .downcast::<TokioIo<TimeoutStream<tls::Stream>>>()
+        .ok()?;
     let (stream, pool_handle) = encrypted.io.into_inner().into_parts();
-    Some((socket::Stream::Tls(Box::new(stream)), pool_handle, encrypted.read_buf))
+    Some((
+        socket::Stream::Tls(Box::new(stream)),
+        pool_handle,
+        encrypted.read_buf,
+    ))
 }
 
 /// Builds the 101 response. It omits `Sec-WebSocket-Extensions`, which declines all extensions.
@@ -296,8 +373,10 @@ fn switching_protocols(websocket_key: &str, subprotocol_name: Option<&str>) -> R
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     let accept = derive_accept_key(websocket_key.as_bytes());
-    let handshake_headers =
-        [(SEC_WEBSOCKET_ACCEPT, Some(accept.as_str())), (SEC_WEBSOCKET_PROTOCOL, subprotocol_name)];
+    let handshake_headers = [
+        (SEC_WEBSOCKET_ACCEPT, Some(accept.as_str())),
+        (SEC_WEBSOCKET_PROTOCOL, subprotocol_name),
+    ];
     for (name, value) in handshake_headers {
         // Both are valid header values: one is base64, and the other comes from a request header.
         if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use axum::http::request;
 use oncewire_protocol::hub::OpenError;
-use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, ProducerEpoch, SessionIdentity};
+use oncewire_protocol::log::{
+    Disconnected, EventSubject, HandlerState, ProducerEpoch, SessionIdentity,
+};
 use oncewire_protocol::session::tagged_connection_id;
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
@@ -80,7 +82,10 @@ impl PendingSession {
         peer: Option<SocketAddr>,
     ) -> Result<Self, Refusal> {
         let principal = Principal::new(params.user_id.as_ref(), peer);
-        let slot = shared.sockets.reserve(principal).ok_or(Refusal::SocketLimit)?;
+        let slot = shared
+            .sockets
+            .reserve(principal)
+            .ok_or(Refusal::SocketLimit)?;
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
@@ -88,18 +93,33 @@ impl PendingSession {
             // Without a user, the session's memory is charged to the client's address, so the connection id
             // carries a tag derived from that address.
             Some(peer) => {
-                let tag = shared.edge.reconnection_tokens.address_tag(client_network(peer.ip()));
+                let tag = shared
+                    .edge
+                    .reconnection_tokens
+                    .address_tag(client_network(peer.ip()));
                 tagged_connection_id(uuid.as_u128(), tag)
             }
             None => ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer())),
         };
         let shared = Arc::clone(shared);
-        Ok(Self { shared, params, connection_id, selection, peer, slot, acceptance: None })
+        Ok(Self {
+            shared,
+            params,
+            connection_id,
+            selection,
+            peer,
+            slot,
+            acceptance: None,
+        })
     }
 
     /// Returns true if the hub has a `connect` handler that must accept the client.
     pub(super) fn has_connect_handler(&self) -> bool {
-        self.shared.edge.engine.event_handlers().has_connect_handler(&self.params.hub)
+        self.shared
+            .edge
+            .engine
+            .event_handlers()
+            .has_connect_handler(&self.params.hub)
     }
 
     /// Returns true if one of the subprotocols that the client offered has been selected.
@@ -109,7 +129,10 @@ impl PendingSession {
 
     /// Calls the `connect` handler, and applies the user, roles, groups, subprotocol and state that it
     /// returns. Fails if the handler refuses the client, fails or is busy, or if the gateway stops.
-    pub(super) async fn call_connect_handler(self, request: &request::Parts) -> Result<Self, Refusal> {
+    pub(super) async fn call_connect_handler(
+        self,
+        request: &request::Parts,
+    ) -> Result<Self, Refusal> {
         let shared = Arc::clone(&self.shared);
         let event = build_connect_event(request, &self.params, self.connection_id.clone());
         let call = shared.edge.engine.event_handlers().connect(event);
@@ -137,9 +160,21 @@ impl PendingSession {
 
     /// Applies a `connect` handler's acceptance, and arms the `DisconnectGuard`. Fails if the handler chose a
     /// subprotocol that is not in `offer`, the client's list. The guard then sends `disconnected`.
-    fn apply_handler_response(mut self, response: ConnectResponse, offer: &str) -> Result<Self, Refusal> {
-        let ConnectResponse { user_id, mut roles, groups, subprotocol, state } = response;
-        let chosen = subprotocol.filter(|name| !name.is_empty()).map(|name| select_subprotocol(&name, offer));
+    fn apply_handler_response(
+        mut self,
+        response: ConnectResponse,
+        offer: &str,
+    ) -> Result<Self, Refusal> {
+        let ConnectResponse {
+            user_id,
+            mut roles,
+            groups,
+            subprotocol,
+            state,
+        } = response;
+        let chosen = subprotocol
+            .filter(|name| !name.is_empty())
+            .map(|name| select_subprotocol(&name, offer));
         let is_unoffered = matches!(chosen, Some(None));
         self.selection = chosen.flatten().unwrap_or(self.selection);
         // A *producer role* names the producer and the producer epoch that the session publishes as. Keep the
@@ -147,17 +182,37 @@ impl PendingSession {
         // still publish after a newer instance of the producer has started.
         let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
         if !roles.iter().any(is_producer_role) {
-            roles.extend(self.params.roles.iter().filter(|role| is_producer_role(role)).cloned());
+            roles.extend(
+                self.params
+                    .roles
+                    .iter()
+                    .filter(|role| is_producer_role(role))
+                    .cloned(),
+            );
         }
         let has_handler_groups = groups != self.params.groups;
-        self.params = NewSessionParams { user_id, roles, groups, ..self.params };
-        let subject = EventSubject { identity: self.identity(), state: state.clone() };
+        self.params = NewSessionParams {
+            user_id,
+            roles,
+            groups,
+            ..self.params
+        };
+        let subject = EventSubject {
+            identity: self.identity(),
+            state: state.clone(),
+        };
         let disconnect_guard = DisconnectGuard::new(&self.shared, &self.params.hub, subject);
         if is_unoffered {
-            self.shared.refusals.report_unoffered_subprotocol(&self.params.hub);
+            self.shared
+                .refusals
+                .report_unoffered_subprotocol(&self.params.hub);
             return Err(Refusal::HandlerFailed);
         }
-        self.acceptance = Some(Acceptance { state, has_handler_groups, disconnect_guard });
+        self.acceptance = Some(Acceptance {
+            state,
+            has_handler_groups,
+            disconnect_guard,
+        });
         Ok(self)
     }
 
@@ -178,11 +233,32 @@ impl PendingSession {
     /// the principal.
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
         let identity = self.identity();
-        let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;
-        let NewSessionParams { hub, user_id, roles, groups, rewind, raw_target, token_expiry } = params;
-        let has_handler_groups = acceptance.as_ref().is_some_and(|acceptance| acceptance.has_handler_groups);
-        let too_many_groups =
-            if has_handler_groups { Refusal::HandlerFailed } else { Refusal::TooManyGroups };
+        let Self {
+            shared,
+            params,
+            connection_id,
+            selection,
+            peer,
+            mut slot,
+            acceptance,
+        } = self;
+        let NewSessionParams {
+            hub,
+            user_id,
+            roles,
+            groups,
+            rewind,
+            raw_target,
+            token_expiry,
+        } = params;
+        let has_handler_groups = acceptance
+            .as_ref()
+            .is_some_and(|acceptance| acceptance.has_handler_groups);
+        let too_many_groups = if has_handler_groups {
+            Refusal::HandlerFailed
+        } else {
+            Refusal::TooManyGroups
+        };
         if !shared.edge.engine.is_within_group_limit(&groups) {
             return Err(too_many_groups);
         }
@@ -199,9 +275,14 @@ impl PendingSession {
             }
             Ok(())
         };
-        let handle = shared.edge.engine.open_hub_for(&hub, principal, reserve_descriptors).await?;
+        let handle = shared
+            .edge
+            .engine
+            .open_hub_for(&hub, principal, reserve_descriptors)
+            .await?;
         let now = engine::wall_clock();
-        let token_lifetime_ms = token_expiry.map(|expiry| expiry.saturating_mul(1000).saturating_sub(now.0));
+        let token_lifetime_ms =
+            token_expiry.map(|expiry| expiry.saturating_mul(1000).saturating_sub(now.0));
         if token_lifetime_ms == Some(0) {
             // The token has expired while the handler was called or the hub was opened.
             return Err(TokenError::Expired.into());
@@ -219,13 +300,24 @@ impl PendingSession {
                 last_second,
             ))
         });
-        let state = acceptance.as_ref().and_then(|acceptance| acceptance.state.clone());
+        let state = acceptance
+            .as_ref()
+            .and_then(|acceptance| acceptance.state.clone());
         let producer = ProducerEpoch::from_roles(&roles, handle.epoch());
-        let new_session =
-            NewSession { identity, roles, groups, reconnection_token, state, producer, token_lifetime_ms };
+        let new_session = NewSession {
+            identity,
+            roles,
+            groups,
+            reconnection_token,
+            state,
+            producer,
+            token_lifetime_ms,
+        };
         let result = match acceptance {
             None => handle.open_with_rewind(new_session, rewind).await,
-            Some(Acceptance { disconnect_guard, .. }) => {
+            Some(Acceptance {
+                disconnect_guard, ..
+            }) => {
                 // Use a separate task, so that the guard is disarmed when the session opens, even if the
                 // caller has been cancelled. An opened session sends its own `disconnected` event, so the
                 // handler would otherwise get two.
@@ -241,10 +333,19 @@ impl PendingSession {
             OpenError::TooManyGroups => too_many_groups,
             OpenError::Rewind(error) => error.into(),
             OpenError::AtCapacity | OpenError::UserAtCapacity => Refusal::AtCapacity,
-            OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => Refusal::Unavailable,
+            OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => {
+                Refusal::Unavailable
+            }
         })?;
         let raw_target = raw_target.filter(|_| selection.subprotocol == Subprotocol::Raw);
-        Ok(AttachedClient { hub, connection_id, selection, raw_target, socket, slot })
+        Ok(AttachedClient {
+            hub,
+            connection_id,
+            selection,
+            raw_target,
+            socket,
+            slot,
+        })
     }
 }
 
@@ -265,7 +366,9 @@ impl DisconnectGuard {
 
 impl Drop for DisconnectGuard {
     fn drop(&mut self) {
-        let Some((shared, hub, subject)) = self.0.take() else { return };
+        let Some((shared, hub, subject)) = self.0.take() else {
+            return;
+        };
         let Ok(permit) = Arc::clone(&shared.disconnect_event_permits).try_acquire_owned() else {
             return shared.refusals.report_dropped_disconnect_event(&hub);
         };
@@ -273,8 +376,12 @@ impl Drop for DisconnectGuard {
             return;
         }
         let reason = "The session could not be opened.".to_owned();
-        let disconnected =
-            Disconnected { subject, number: DISCONNECT_EVENT_NUMBER, time: engine::wall_clock(), reason };
+        let disconnected = Disconnected {
+            subject,
+            number: DISCONNECT_EVENT_NUMBER,
+            time: engine::wall_clock(),
+            reason,
+        };
         let handlers = Arc::clone(shared.edge.engine.event_handlers());
         let send_event = async move {
             while !handlers.disconnected(&hub, disconnected.clone()).await {
@@ -284,7 +391,9 @@ impl Drop for DisconnectGuard {
         let shutdown_token = shared.shutdown_token.clone();
         shared.tasks.spawn(async move {
             // Best effort: after the timeout or at shutdown, the event is dropped.
-            let _ = shutdown_token.run_until_cancelled(timeout(DISCONNECT_EVENT_TIMEOUT, send_event)).await;
+            let _ = shutdown_token
+                .run_until_cancelled(timeout(DISCONNECT_EVENT_TIMEOUT, send_event))
+                .await;
             drop(permit);
         });
     }

@@ -15,9 +15,12 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use crate::auth::{TokenError, TokenRefusalReporter};
 use crate::edge::query::Query;
 use crate::edge::unsupported::UnsupportedProtocol;
-use crate::engine::{ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS};
+use crate::engine::{
+    ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS,
+};
 use crate::telemetry::{
-    Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal, UpgradeRefusal,
+    Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal,
+    UpgradeRefusal,
 };
 
 /// The `Retry-After` value, in seconds, for a client that is refused because the gateway is at capacity.
@@ -86,12 +89,16 @@ impl Refusal {
             Self::NotAnUpgrade | Self::BadQuery | Self::BadParameter(_) | Self::BadMode => {
                 StatusCode::BAD_REQUEST
             }
-            Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => StatusCode::BAD_REQUEST,
+            Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => {
+                StatusCode::BAD_REQUEST
+            }
             // Not 501, which a proxy may treat as a failure of the gateway.
             Self::Unsupported(_) => StatusCode::NOT_FOUND,
             Self::Rewind(RewindError::Compacted(_)) => StatusCode::GONE,
             Self::Rewind(_) => StatusCode::BAD_REQUEST,
-            Self::ForeignOrigin | Self::BadToken(TokenError::HubNotAllowed) => StatusCode::FORBIDDEN,
+            Self::ForeignOrigin | Self::BadToken(TokenError::HubNotAllowed) => {
+                StatusCode::FORBIDDEN
+            }
             Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
             // A handler's 1xx or 2xx status is not passed on: the client would wait, or assume success.
@@ -101,7 +108,9 @@ impl Refusal {
             Self::RefusedByHandler(_) | Self::HandlerFailed | Self::HandlerFailedWith(_) => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            Self::SocketLimit | Self::AtCapacity | Self::TooManyHubs => StatusCode::SERVICE_UNAVAILABLE,
+            Self::SocketLimit | Self::AtCapacity | Self::TooManyHubs => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::OtherSet(_) => StatusCode::MISDIRECTED_REQUEST,
             Self::HandlerBusy | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         }
@@ -114,14 +123,16 @@ impl IntoResponse for Refusal {
         let header = match self {
             Self::NotAnUpgrade => Some((SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))),
             Self::TooManyHubs => Some((RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())),
-            Self::SocketLimit | Self::AtCapacity => Some((RETRY_AFTER, AT_CAPACITY_RETRY_SECONDS.into())),
+            Self::SocketLimit | Self::AtCapacity => {
+                Some((RETRY_AFTER, AT_CAPACITY_RETRY_SECONDS.into()))
+            }
             Self::Rewind(RewindError::Compacted(first)) => {
                 let first = HeaderValue::try_from(first.to_string()).ok();
                 first.map(|first| (HeaderName::from_static("x-oncewire-position"), first))
             }
-            Self::OtherSet(ref set) => {
-                HeaderValue::try_from(set).ok().map(|set| (HeaderName::from_static(GATEWAY_SET_HEADER), set))
-            }
+            Self::OtherSet(ref set) => HeaderValue::try_from(set)
+                .ok()
+                .map(|set| (HeaderName::from_static(GATEWAY_SET_HEADER), set)),
             _ if status == StatusCode::UNAUTHORIZED => {
                 Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))
             }
@@ -135,7 +146,9 @@ impl From<HubUnavailable> for Refusal {
     fn from(error: HubUnavailable) -> Self {
         match error {
             HubUnavailable::TooMany(_) => Self::TooManyHubs,
-            _ => error.other_set().map_or(Self::Unavailable, |set| Self::OtherSet(set.to_owned())),
+            _ => error
+                .other_set()
+                .map_or(Self::Unavailable, |set| Self::OtherSet(set.to_owned())),
         }
     }
 }
@@ -163,13 +176,23 @@ impl RequestInfo {
     /// Extracts the fields from `request`. `path_hub` is the hub name from the URL's path. If it is `None`,
     /// the name is taken from the query.
     pub(super) fn from_request(request: &Request, path_hub: Option<&str>) -> Self {
-        let hub_from_query =
-            || Query::parse(request.uri().query().unwrap_or_default()).ok()?.hub.map(Cow::into_owned);
-        let mut hub = path_hub.map(str::to_owned).or_else(hub_from_query).unwrap_or_default();
+        let hub_from_query = || {
+            Query::parse(request.uri().query().unwrap_or_default())
+                .ok()?
+                .hub
+                .map(Cow::into_owned)
+        };
+        let mut hub = path_hub
+            .map(str::to_owned)
+            .or_else(hub_from_query)
+            .unwrap_or_default();
         if let Some((end, _)) = hub.char_indices().nth(HUB_CHARS_MAX) {
             hub.truncate(end);
         }
-        Self { hub, peer: request.extensions().get().map(|ConnectInfo(peer)| *peer) }
+        Self {
+            hub,
+            peer: request.extensions().get().map(|ConnectInfo(peer)| *peer),
+        }
     }
 }
 
@@ -206,10 +229,16 @@ impl RefusalReporter {
             connections_max_throttle: throttle("refusing clients at the socket limit"),
             hubs_max_throttle: throttle("refusing clients at the hub limit"),
             at_capacity_throttle: throttle("refusing clients at the session or memory limit"),
-            unsupported_throttle: KeyedLogThrottle::new("refusing clients of an unsupported protocol"),
+            unsupported_throttle: KeyedLogThrottle::new(
+                "refusing clients of an unsupported protocol",
+            ),
             reconnect_loop_throttle: KeyedLogThrottle::new("delaying clients in a reconnect loop"),
-            dropped_disconnect_throttle: throttle("dropping disconnected events of unopened sessions"),
-            subprotocol_throttle: KeyedLogThrottle::new("a connect handler chose a subprotocol not on offer"),
+            dropped_disconnect_throttle: throttle(
+                "dropping disconnected events of unopened sessions",
+            ),
+            subprotocol_throttle: KeyedLogThrottle::new(
+                "a connect handler chose a subprotocol not on offer",
+            ),
         }
     }
 
@@ -222,7 +251,9 @@ impl RefusalReporter {
         match refusal {
             Refusal::NoToken => self.tokens.report(None, &hub.escape_debug()),
             Refusal::BadToken(error) => self.tokens.report(Some(error), &hub.escape_debug()),
-            Refusal::Unsupported(protocol) if self.unsupported_throttle.should_log(protocol, now) => {
+            Refusal::Unsupported(protocol)
+                if self.unsupported_throttle.should_log(protocol, now) =>
+            {
                 tracing::warn!(%protocol, peer = peer.map(tracing::field::display), "{refusal}");
             }
             Refusal::SocketLimit if self.connections_max_throttle.should_log(now) => {
@@ -268,7 +299,9 @@ impl RefusalReporter {
         wait_ms: u64,
         first_message_bytes: usize,
     ) {
-        self.counters.recoveries_delayed.inc(RecoveryDelay::ReconnectLoop);
+        self.counters
+            .recoveries_delayed
+            .inc(RecoveryDelay::ReconnectLoop);
         tracing::debug!(%hub, connection_id = %id, wait_ms, first_message_bytes, "resume delayed");
         if self.reconnect_loop_throttle.should_log(hub, Instant::now()) {
             tracing::warn!(

@@ -5,8 +5,8 @@
 //! errors gets the status that clients expect.
 
 use axum::http::header::{
-    CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+    SEC_WEBSOCKET_VERSION, TRANSFER_ENCODING, UPGRADE,
 };
 use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
@@ -52,7 +52,9 @@ pub(super) struct SubprotocolSelection {
 impl SubprotocolSelection {
     /// Returns the name of the subprotocol if it is one that the gateway does not implement.
     pub(super) fn custom_name(&self) -> Option<String> {
-        self.offered_name.clone().filter(|_| self.subprotocol == Subprotocol::Raw)
+        self.offered_name
+            .clone()
+            .filter(|_| self.subprotocol == Subprotocol::Raw)
     }
 }
 
@@ -112,8 +114,12 @@ pub(super) async fn validate(
     if !may_upgrade(&request.headers, config, true) {
         return Err(Refusal::ForeignOrigin);
     }
-    let query = Query::parse(request.uri.query().unwrap_or_default()).map_err(|NotUtf8| Refusal::BadQuery)?;
-    let hub = path_hub.or(query.hub.as_deref()).filter(|hub| !hub.trim().is_empty()).ok_or(Refusal::NoHub)?;
+    let query = Query::parse(request.uri.query().unwrap_or_default())
+        .map_err(|NotUtf8| Refusal::BadQuery)?;
+    let hub = path_hub
+        .or(query.hub.as_deref())
+        .filter(|hub| !hub.trim().is_empty())
+        .ok_or(Refusal::NoHub)?;
     let offer = offered_subprotocols(&request.headers);
     let is_resume = query.connection_id.is_some();
     let (subprotocol, offered_name) = negotiate(&offer, is_resume).unzip();
@@ -127,12 +133,23 @@ pub(super) async fn validate(
         let params = authenticate(request, hub, &query, identity, config, now_unix_seconds).await?;
         UpgradeKind::NewSession(params)
     };
-    Ok(UpgradeRequest { websocket_key, selection, kind, is_order_strict: query.is_order_strict()? })
+    Ok(UpgradeRequest {
+        websocket_key,
+        selection,
+        kind,
+        is_order_strict: query.is_order_strict()?,
+    })
 }
 
 /// Returns the client's access token from the query, or else from the `Authorization` header.
-pub(super) fn access_token<'a>(request: &'a request::Parts, query: &'a Query<'_>) -> Option<&'a str> {
-    query.access_token.as_deref().or_else(|| bearer_token(&request.headers))
+pub(super) fn access_token<'a>(
+    request: &'a request::Parts,
+    query: &'a Query<'_>,
+) -> Option<&'a str> {
+    query
+        .access_token
+        .as_deref()
+        .or_else(|| bearer_token(&request.headers))
 }
 
 /// Returns the subprotocols that the client offers, separated by commas.
@@ -144,25 +161,37 @@ pub(super) fn offered_subprotocols(headers: &HeaderMap) -> String {
 fn websocket_key(request: &request::Parts) -> Option<String> {
     let headers = &request.headers;
     let has_token = |name: &HeaderName, token: &str| {
-        joined_header(headers, name).split(',').any(|item| item.trim().eq_ignore_ascii_case(token))
+        joined_header(headers, name)
+            .split(',')
+            .any(|item| item.trim().eq_ignore_ascii_case(token))
     };
     let is_upgrade = request.method == Method::GET
         && request.version == Version::HTTP_11
         && has_token(&CONNECTION, "upgrade")
         && has_token(&UPGRADE, "websocket")
-        && headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version.as_bytes() == b"13");
+        && headers
+            .get(SEC_WEBSOCKET_VERSION)
+            .is_some_and(|version| version.as_bytes() == b"13");
     // A request body would be misread as WebSocket frames.
     let has_body = headers.contains_key(TRANSFER_ENCODING)
-        || headers.get(CONTENT_LENGTH).is_some_and(|length| length.as_bytes() != b"0");
+        || headers
+            .get(CONTENT_LENGTH)
+            .is_some_and(|length| length.as_bytes() != b"0");
     let mut keys = headers.get_all(SEC_WEBSOCKET_KEY).iter();
     let key = keys.next()?.to_str().ok()?;
-    let is_valid_key = STANDARD.decode(key).is_ok_and(|nonce| nonce.len() == WEBSOCKET_KEY_BYTES);
+    let is_valid_key = STANDARD
+        .decode(key)
+        .is_ok_and(|nonce| nonce.len() == WEBSOCKET_KEY_BYTES);
     (is_upgrade && !has_body && is_valid_key && keys.next().is_none()).then(|| key.to_owned())
 }
 
 /// Joins all lines of a list-valued header with commas. Skips lines that are not text.
 fn joined_header(headers: &HeaderMap, name: &HeaderName) -> String {
-    let lines: Vec<_> = headers.get_all(name).iter().filter_map(|line| line.to_str().ok()).collect();
+    let lines: Vec<_> = headers
+        .get_all(name)
+        .iter()
+        .filter_map(|line| line.to_str().ok())
+        .collect();
     lines.join(",")
 }
 
@@ -171,10 +200,17 @@ fn joined_header(headers: &HeaderMap, name: &HeaderName) -> String {
 ///
 /// Ignores the access token: official clients resend the one from their first connection, which may have
 /// expired long ago.
-fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Result<UpgradeKind, Refusal> {
-    let (Ok(hub), Some(connection_id), Some(token), true) =
-        (HubName::new(hub), &query.connection_id, &query.reconnection_token, subprotocol.is_reliable())
-    else {
+fn parse_resume(
+    hub: &str,
+    query: &Query<'_>,
+    subprotocol: Subprotocol,
+) -> Result<UpgradeKind, Refusal> {
+    let (Ok(hub), Some(connection_id), Some(token), true) = (
+        HubName::new(hub),
+        &query.connection_id,
+        &query.reconnection_token,
+        subprotocol.is_reliable(),
+    ) else {
         return Ok(UpgradeKind::MalformedResume);
     };
     Ok(UpgradeKind::Resume(ResumeParams {
@@ -200,23 +236,40 @@ async fn authenticate(
     let hub = HubName::new(hub_as_given).map_err(|_| Refusal::BadHub)?;
     let claims = match access_token(request, query) {
         Some(token) => {
-            let host = request.headers.get(HOST).and_then(|host| host.to_str().ok());
-            let audience = ClientAudience { public_urls: &config.public_urls, host, hub: hub_as_given };
-            identity.authenticate_client(token, &audience, now_unix_seconds).await?
+            let host = request
+                .headers
+                .get(HOST)
+                .and_then(|host| host.to_str().ok());
+            let audience = ClientAudience {
+                public_urls: &config.public_urls,
+                host,
+                hub: hub_as_given,
+            };
+            identity
+                .authenticate_client(token, &audience, now_unix_seconds)
+                .await?
         }
         None if !config.hub(hub.as_str()).anonymous => return Err(Refusal::NoToken),
-        None if !may_upgrade(&request.headers, config, false) => return Err(Refusal::ForeignOrigin),
+        None if !may_upgrade(&request.headers, config, false) => {
+            return Err(Refusal::ForeignOrigin);
+        }
         None => Default::default(),
     };
     let ends_with_token = |_: &&str| config.hub(hub.as_str()).end_session_on_token_expiry;
-    let token_expiry = access_token(request, query).filter(ends_with_token).and_then(expiry_of);
+    let token_expiry = access_token(request, query)
+        .filter(ends_with_token)
+        .and_then(expiry_of);
     // Authentication tolerates clock skew, so it accepts a token that has just expired. Refuse such a token
     // if the session is to end with it: the session would end at once, and its client would reconnect in a
     // loop.
     if token_expiry.is_some_and(|expiry| expiry <= now_unix_seconds) {
         return Err(TokenError::Expired.into());
     }
-    let groups: Result<Vec<_>, _> = claims.groups.iter().map(|group| GroupName::new(group)).collect();
+    let groups: Result<Vec<_>, _> = claims
+        .groups
+        .iter()
+        .map(|group| GroupName::new(group))
+        .collect();
     let groups = groups.map_err(|_| Refusal::BadGroup)?;
     let raw_target = query.raw_target().map_err(|InvalidMode| Refusal::BadMode)?;
     let user_id = claims.user_id.as_deref().map(UserId::new);

@@ -24,12 +24,16 @@ pub(super) async fn resume(
     params: &ResumeParams,
     selection: &SubprotocolSelection,
 ) -> Result<Outcome, Refusal> {
-    let mut attempt = handshake.with_deadline(try_resume(handshake, params, selection, false)).await;
+    let mut attempt = handshake
+        .with_deadline(try_resume(handshake, params, selection, false))
+        .await;
     if let Ok(Attempt::TooEarly(delay)) = attempt {
         let shutdown_token = handshake.shared.shutdown_token.clone();
         let delay = shutdown_token.run_until_cancelled(tokio::time::sleep(delay));
         if handshake.without_limits(delay).await.is_some() {
-            attempt = handshake.with_deadline(try_resume(handshake, params, selection, true)).await;
+            attempt = handshake
+                .with_deadline(try_resume(handshake, params, selection, true))
+                .await;
         }
     }
     let (label, result) = match attempt {
@@ -38,7 +42,13 @@ pub(super) async fn resume(
         Ok(Attempt::TooEarly(_)) => (RecoveryResult::Unavailable, Err(Refusal::Unavailable)),
         Err(refusal) => (RecoveryResult::Unavailable, Err(refusal)),
     };
-    handshake.shared.edge.engine.counters().recoveries.inc(label);
+    handshake
+        .shared
+        .edge
+        .engine
+        .counters()
+        .recoveries
+        .inc(label);
     result
 }
 
@@ -51,9 +61,22 @@ pub(super) fn acknowledges_slowly(headers: &HeaderMap) -> bool {
 }
 
 /// Logs and counts a resume whose request is malformed, and returns `Outcome::ResumeRefused`.
-pub(super) fn refuse_malformed(Handshake { shared, request_info, .. }: &Handshake) -> Outcome {
-    shared.edge.engine.counters().recoveries.inc(RecoveryResult::Refused);
-    shared.refusals.report_refused_resume(RecoveryRefusal::Malformed, None, request_info);
+pub(super) fn refuse_malformed(
+    Handshake {
+        shared,
+        request_info,
+        ..
+    }: &Handshake,
+) -> Outcome {
+    shared
+        .edge
+        .engine
+        .counters()
+        .recoveries
+        .inc(RecoveryResult::Refused);
+    shared
+        .refusals
+        .report_refused_resume(RecoveryRefusal::Malformed, None, request_info);
     Outcome::ResumeRefused
 }
 
@@ -70,20 +93,36 @@ enum Attempt {
 /// limit and attaches to the session. `has_waited` is true if the client has already waited out a `TooEarly`
 /// delay. Fails if the outcome can't be decided now, or the socket limit is reached.
 async fn try_resume(
-    Handshake { shared, request_info, .. }: &Handshake,
-    ResumeParams { hub, connection_id: id, reconnection_token: token, options }: &ResumeParams,
+    Handshake {
+        shared,
+        request_info,
+        ..
+    }: &Handshake,
+    ResumeParams {
+        hub,
+        connection_id: id,
+        reconnection_token: token,
+        options,
+    }: &ResumeParams,
     selection: &SubprotocolSelection,
     has_waited: bool,
 ) -> Result<Attempt, Refusal> {
     let edge = &shared.edge;
     let refuse = |refusal| {
-        shared.refusals.report_refused_resume(refusal, Some(id.as_str()), request_info);
+        shared
+            .refusals
+            .report_refused_resume(refusal, Some(id.as_str()), request_info);
         Ok(Attempt::Refused)
     };
     let handle = edge.engine.hub_for_resume(hub).await?;
-    let Some(handle) = handle else { return refuse(RecoveryRefusal::UnknownSession) };
+    let Some(handle) = handle else {
+        return refuse(RecoveryRefusal::UnknownSession);
+    };
     let now = engine::wall_clock().unix_seconds();
-    match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {
+    match edge
+        .reconnection_tokens
+        .verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now)
+    {
         Ok(()) => {}
         // Another gateway of the cluster signs tokens with a different secret, so the token may be valid
         // there. Let the client retry.
@@ -95,9 +134,21 @@ async fn try_resume(
     if edge.engine.is_isolated() && !handle.is_holder_of(id.clone()).await {
         return Err(Refusal::Unavailable);
     }
-    let mut slot = shared.sockets.reserve_for_resume().ok_or(Refusal::SocketLimit)?;
+    let mut slot = shared
+        .sockets
+        .reserve_for_resume()
+        .ok_or(Refusal::SocketLimit)?;
     let token = ReconnectionToken(token.clone());
-    match handle.resume_with(id.clone(), selection.subprotocol, token, has_waited, *options).await {
+    match handle
+        .resume_with(
+            id.clone(),
+            selection.subprotocol,
+            token,
+            has_waited,
+            *options,
+        )
+        .await
+    {
         Ok(socket) => {
             let principal = Principal::new(socket.user_id(), request_info.peer);
             if !slot.confirm_resume(principal) {
@@ -105,11 +156,24 @@ async fn try_resume(
             }
             edge.engine.charge_hub(hub, principal);
             let (hub, connection_id, selection) = (hub.clone(), id.clone(), selection.clone());
-            let client = AttachedClient { hub, connection_id, selection, raw_target: None, socket, slot };
+            let client = AttachedClient {
+                hub,
+                connection_id,
+                selection,
+                raw_target: None,
+                socket,
+                slot,
+            };
             Ok(Attempt::Attached(Box::new(client)))
         }
-        Err(OpenError::TooEarly { delay_ms, first_message_bytes, .. }) => {
-            shared.refusals.report_delayed_resume(hub, id, delay_ms, first_message_bytes);
+        Err(OpenError::TooEarly {
+            delay_ms,
+            first_message_bytes,
+            ..
+        }) => {
+            shared
+                .refusals
+                .report_delayed_resume(hub, id, delay_ms, first_message_bytes);
             Ok(Attempt::TooEarly(Duration::from_millis(delay_ms)))
         }
         // The two capacity errors don't occur here, because a hub's limits never apply to a resume.

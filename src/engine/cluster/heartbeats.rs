@@ -37,10 +37,20 @@ impl Engine {
     /// In a cluster no hub can start unless this is running. `health` returns the health check's status, and
     /// `secret_fingerprint` identifies the *reconnection secret*, the key that signs reconnection tokens.
     /// Both are sent in heartbeats.
-    pub async fn run_cluster_task(self, secret_fingerprint: u64, health: impl Fn() -> &'static str) {
+    pub async fn run_cluster_task(
+        self,
+        secret_fingerprint: u64,
+        health: impl Fn() -> &'static str,
+    ) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
-        let Err(fatal) = ClusterTask { engine: &self, node, secret_fingerprint }.run(health).await;
+        let Err(fatal) = ClusterTask {
+            engine: &self,
+            node,
+            secret_fingerprint,
+        }
+        .run(health)
+        .await;
         self.0.fatal_errors.raise(fatal);
     }
 }
@@ -77,11 +87,23 @@ impl ClusterTask<'_> {
     }
 
     async fn write_heartbeats(self, health: impl Fn() -> &'static str) -> Infallible {
-        let (Node { name, cluster, liveness, .. }, clock) = (self.node, &self.engine.0.clock);
+        let (
+            Node {
+                name,
+                cluster,
+                liveness,
+                ..
+            },
+            clock,
+        ) = (self.node, &self.engine.0.clock);
         loop {
             let next_number = liveness.lock().poll_heartbeat(clock.now());
             if let Some(number) = next_number {
-                let status = node_status(&self.engine.hub_counts(), health(), self.node.clock_skew_ms());
+                let status = node_status(
+                    &self.engine.hub_counts(),
+                    health(),
+                    self.node.clock_skew_ms(),
+                );
                 let config = self.engine.0.current_config.get();
                 let status = NodeStatus {
                     secret_fingerprint: Some(self.secret_fingerprint),
@@ -89,11 +111,21 @@ impl ClusterTask<'_> {
                     rules_differences: rules_differences(self.engine),
                     ..status
                 };
-                let heartbeat =
-                    Heartbeat { node: name.clone(), record_version: config.feature_level(), number, status };
+                let heartbeat = Heartbeat {
+                    node: name.clone(),
+                    record_version: config.feature_level(),
+                    number,
+                    status,
+                };
                 let body = Body::Heartbeat(Box::new(heartbeat));
                 let key = Proposer::first_key(self.engine.0.boot);
-                let record = Record { key, time: wall_clock(), sequence_ack: None, body, producer: None };
+                let record = Record {
+                    key,
+                    time: wall_clock(),
+                    sequence_ack: None,
+                    body,
+                    producer: None,
+                };
                 if let Err(error) = cluster.log().append(vec![Arc::new(record)]).await {
                     tracing::debug!(%error, "a heartbeat was not stored");
                     liveness.lock().on_heartbeat_failed(clock.now());
@@ -108,8 +140,12 @@ impl ClusterTask<'_> {
             for (_, record) in batch? {
                 if let Body::Heartbeat(heartbeat) = &record.body {
                     let now = self.engine.0.clock.now();
-                    self.node.roster.lock().record_heartbeat(now, record.time, heartbeat);
-                    self.handle_heartbeat(record.key.append.boot, heartbeat).await?;
+                    self.node
+                        .roster
+                        .lock()
+                        .record_heartbeat(now, record.time, heartbeat);
+                    self.handle_heartbeat(record.key.append.boot, heartbeat)
+                        .await?;
                 }
             }
         }
@@ -120,7 +156,9 @@ impl ClusterTask<'_> {
     /// Fails if the heartbeat shows that this gateway must exit because another gateway has the same name.
     async fn handle_heartbeat(self, boot: BootId, heartbeat: &Heartbeat) -> Result<(), FatalError> {
         let Self { engine, node, .. } = self;
-        node.liveness.lock().apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
+        node.liveness
+            .lock()
+            .apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
         let hub_count = engine.known_hub_count();
         if heartbeat.status.hubs > hub_count as u64 {
             node.discovery_needed.notify_one();
@@ -139,13 +177,20 @@ impl ClusterTask<'_> {
     /// Periodically probes the gateways that `Liveness` selects, and tells it which of them NATS reports as
     /// not connected.
     async fn probe_peers(self) -> Infallible {
-        let Node { cluster, liveness, probe_rounds, .. } = self.node;
+        let Node {
+            cluster,
+            liveness,
+            probe_rounds,
+            ..
+        } = self.node;
         loop {
             let pause = sleep(Duration::from_millis(PROBE_INTERVAL_MS));
             let boots = liveness.lock().probe_targets();
             let probes = boots.into_iter().map(|boot| async move {
                 let is_absent = cluster.probe(boot).await == ProbeResult::NoResponders;
-                liveness.lock().on_probe_result(self.engine.0.clock.now(), boot, is_absent);
+                liveness
+                    .lock()
+                    .on_probe_result(self.engine.0.clock.now(), boot, is_absent);
             });
             join_all(probes).await;
             probe_rounds.send_replace(());
@@ -169,7 +214,13 @@ impl ClusterTask<'_> {
         // which read the wall clock once, at process start, and misses any later correction. So check the
         // skew of the boot clock. If it were far ahead, the other gateways would advance their hubs' time to
         // match this gateway's timestamps.
-        let boot_clock_lead_ms = engine.0.clock.now().0.wrapping_sub(wall_clock().0).cast_signed();
+        let boot_clock_lead_ms = engine
+            .0
+            .clock
+            .now()
+            .0
+            .wrapping_sub(wall_clock().0)
+            .cast_signed();
         let skew_ms = node.clock_skew_ms().saturating_add(boot_clock_lead_ms);
         if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             return Err(FatalError::ClockSkew(skew_ms));
@@ -183,7 +234,9 @@ impl ClusterTask<'_> {
                 None if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX => MembershipState::ClockSkewed,
                 None => MembershipState::Member,
             });
-            if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_WARNING && skew_throttle.should_log(Instant::now()) {
+            if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_WARNING
+                && skew_throttle.should_log(Instant::now())
+            {
                 tracing::warn!("{}", FatalError::ClockSkew(skew_ms));
             }
             if engine.has_secret_mismatch() && secret_throttle.should_log(Instant::now()) {
@@ -216,10 +269,12 @@ impl ClusterTask<'_> {
             return;
         }
         match (self.node.membership.send_replace(membership), membership) {
-            (_, MembershipState::Isolated) if self.node.cluster.is_out_of_space() => tracing::warn!(
-                "not ready: the storage of NATS is so full that heartbeats fail. See \
+            (_, MembershipState::Isolated) if self.node.cluster.is_out_of_space() => {
+                tracing::warn!(
+                    "not ready: the storage of NATS is so full that heartbeats fail. See \
                  `oncewire cluster status`"
-            ),
+                )
+            }
             (_, MembershipState::Isolated) => tracing::warn!(
                 "isolated, and not ready: NATS can't be reached, or has no quorum. See `oncewire cluster status`"
             ),
@@ -287,24 +342,34 @@ impl ClusterTask<'_> {
 /// `RULES_DIFFERENCES_MAX` lines.
 fn rules_differences(engine: &Engine) -> Vec<String> {
     let hubs = engine.hub_rules().into_iter();
-    let differences = hubs.filter_map(|(hub, rules)| Some(format!("hub {hub}: {}", rules.difference?)));
+    let differences =
+        hubs.filter_map(|(hub, rules)| Some(format!("hub {hub}: {}", rules.difference?)));
     differences.take(RULES_DIFFERENCES_MAX).collect()
 }
 
 /// Sums the statistics of all hubs into the status for a heartbeat.
 fn node_status(hubs: &[HubCounts], health: &str, clock_skew_ms: i64) -> NodeStatus {
     let (version, health) = (env!("CARGO_PKG_VERSION").to_owned(), health.to_owned());
-    let mut status =
-        NodeStatus { version, health, clock_skew_ms, hubs: hubs.len() as u64, ..NodeStatus::default() };
+    let mut status = NodeStatus {
+        version,
+        health,
+        clock_skew_ms,
+        hubs: hubs.len() as u64,
+        ..NodeStatus::default()
+    };
     for hub in hubs {
         status.sockets += hub.sockets as u64;
         status.messages_in += hub.messages_in;
         status.messages_out += hub.messages_out;
-        let Some(cluster_counts) = &hub.cluster else { continue };
+        let Some(cluster_counts) = &hub.cluster else {
+            continue;
+        };
         status.held_sessions += cluster_counts.ownership.local as u64;
         status.awaiting_release += cluster_counts.ownership.awaiting_release as u64;
         status.lag_records += cluster_counts.lag_records;
-        status.silent_peers.extend(cluster_counts.silent_nodes.iter().map(ToString::to_string));
+        status
+            .silent_peers
+            .extend(cluster_counts.silent_nodes.iter().map(ToString::to_string));
         if cluster_counts.is_leader {
             status.hubs_led += 1;
             status.orphans += cluster_counts.ownership.orphans as u64;

@@ -109,7 +109,10 @@ impl Node {
     /// recorded. A boot of the same name counts as running if it is not gone and responds to a probe. One
     /// that does not respond is replaced when the current boot joins the hub.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
-        match nodes.iter().find(|node| node.is_live && node.name == self.name) {
+        match nodes
+            .iter()
+            .find(|node| node.is_live && node.name == self.name)
+        {
             Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,
             None => Ok(()),
         }
@@ -128,7 +131,10 @@ impl Node {
     /// heartbeats for long enough to know all running gateways.
     pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
         let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
-        self.roster.lock().common_level_and_rules().filter(|_| knows_all_peers)
+        self.roster
+            .lock()
+            .common_level_and_rules()
+            .filter(|_| knows_all_peers)
     }
 
     /// Makes the store check whether the cluster log has been rolled back, that is, has lost its newest
@@ -168,13 +174,21 @@ impl Engine {
 
     /// Returns true if the gateway is isolated because the store has no space for its heartbeats.
     pub fn is_isolated_by_full_storage(&self) -> bool {
-        self.is_isolated() && self.0.node.as_ref().is_some_and(|node| node.cluster.is_out_of_space())
+        self.is_isolated()
+            && self
+                .0
+                .node
+                .as_ref()
+                .is_some_and(|node| node.cluster.is_out_of_space())
     }
 
     /// Returns true if a running gateway has a different secret for signing reconnection tokens. A token that
     /// is refused here may then be valid there.
     pub fn has_secret_mismatch(&self) -> bool {
-        self.0.node.as_ref().is_some_and(|node| node.roster.lock().has_secret_mismatch())
+        self.0
+            .node
+            .as_ref()
+            .is_some_and(|node| node.roster.lock().has_secret_mismatch())
     }
 
     /// Waits until the gateway has joined its cluster and passed the clock skew check. Returns immediately on
@@ -182,26 +196,42 @@ impl Engine {
     pub async fn wait_until_joined(&self) {
         if let Some(node) = &self.0.node {
             // This can't fail, because the sender lives as long as the engine.
-            let _ = node.membership.subscribe().wait_for(|state| *state != MembershipState::Joining).await;
+            let _ = node
+                .membership
+                .subscribe()
+                .wait_for(|state| *state != MembershipState::Joining)
+                .await;
         }
     }
 
     /// Returns a receiver that changes whenever this gateway must disconnect clients because it is isolated,
     /// or `None` on a standalone gateway.
     pub fn evacuation_orders(&self) -> Option<watch::Receiver<EvacuationScope>> {
-        self.0.node.as_ref().map(|node| node.evacuation_orders.subscribe())
+        self.0
+            .node
+            .as_ref()
+            .map(|node| node.evacuation_orders.subscribe())
     }
 
     /// Returns the gateways with a recent heartbeat, including this one, sorted by name. Empty on a
     /// standalone gateway.
     pub fn nodes(&self) -> Vec<NodeReport> {
-        self.0.node.as_ref().map(|node| node.roster.lock().reports(self.0.clock.now())).unwrap_or_default()
+        self.0
+            .node
+            .as_ref()
+            .map(|node| node.roster.lock().reports(self.0.clock.now()))
+            .unwrap_or_default()
     }
 
     /// Returns this gateway's status in its cluster, or `None` on a standalone gateway.
     pub fn local_status(&self) -> Option<LocalNodeStatus> {
         let (node, membership) = (self.0.node.as_ref()?, self.membership()?);
         let (heartbeats, clock_skew_ms) = (node.liveness.lock().heartbeats(), node.clock_skew_ms());
-        Some(LocalNodeStatus { name: node.name.clone(), membership, heartbeats, clock_skew_ms })
+        Some(LocalNodeStatus {
+            name: node.name.clone(),
+            membership,
+            heartbeats,
+            clock_skew_ms,
+        })
     }
 }

@@ -41,29 +41,50 @@ impl Engine {
     /// After each round of liveness probes, declares a hub's failed peers gone and updates the hub's cluster
     /// statistics. Runs until the hub's shards end.
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
-        let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else { return };
+        let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else {
+            return;
+        };
         let _guard = self.0.fatal_errors.panic_guard();
-        let (mut detector, mut probe_rounds) = (HubFailureDetector::default(), node.probe_rounds.subscribe());
+        let (mut detector, mut probe_rounds) =
+            (HubFailureDetector::default(), node.probe_rounds.subscribe());
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {
             // A gateway that takes too long to release a session that has moved here (R7) is declared gone.
             // Judge that only after reading the log to its end, because its `Released` record may be among
             // the unread records.
             let is_caught_up = !detector.has_pending_release() || hub.catch_up().await.is_ok();
-            let Ok(Peers { live_nodes, awaited_releases, ownership }) = hub.peers().await else { return };
+            let Ok(Peers {
+                live_nodes,
+                awaited_releases,
+                ownership,
+            }) = hub.peers().await
+            else {
+                return;
+            };
             let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
-            let awaited_releases = if is_caught_up { &awaited_releases[..] } else { &[] };
+            let awaited_releases = if is_caught_up {
+                &awaited_releases[..]
+            } else {
+                &[]
+            };
             let suspects = detector.check(&mut node.liveness.lock(), &boots, awaited_releases);
             for (boot, suspicion) in suspects {
-                let peer = live_nodes.iter().find(|peer| peer.boot == boot).map(|peer| peer.name.as_str());
+                let peer = live_nodes
+                    .iter()
+                    .find(|peer| peer.boot == boot)
+                    .map(|peer| peer.name.as_str());
                 let reason = suspicion_label(suspicion);
                 self.0.counters.nodes_declared_gone.inc(reason);
                 tracing::warn!(hub = %name, node = peer, reason = reason.as_str(), "another gateway is declared gone");
                 hub.declare_gone(boot).await;
             }
-            let silent_peers =
-                live_nodes.into_iter().filter(|peer| node.liveness.lock().is_missing_heartbeats(peer.boot));
-            let LogHealth { is_connected, lag_records } = *log.health().borrow();
+            let silent_peers = live_nodes
+                .into_iter()
+                .filter(|peer| node.liveness.lock().is_missing_heartbeats(peer.boot));
+            let LogHealth {
+                is_connected,
+                lag_records,
+            } = *log.health().borrow();
             hub.0.counts.set_cluster_counts(HubClusterCounts {
                 nodes: boots.len(),
                 is_leader: boots.first() == Some(&self.0.boot),
@@ -85,12 +106,19 @@ impl Engine {
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
         let wait = async {
-            while let Ok(Peers { live_nodes, ownership, .. }) = hub.peers().await
+            while let Ok(Peers {
+                live_nodes,
+                ownership,
+                ..
+            }) = hub.peers().await
                 && ownership.remote > 0
             {
                 let other_peers = live_nodes.iter().filter(|peer| peer.boot != self.0.boot);
                 let probes = join_all(other_peers.map(|peer| node.cluster.probe(peer.boot))).await;
-                if !probes.iter().any(|probe| matches!(probe, ProbeResult::NoResponders)) {
+                if !probes
+                    .iter()
+                    .any(|probe| matches!(probe, ProbeResult::NoResponders))
+                {
                     break;
                 }
                 tokio::time::sleep(ABSENT_PEERS_PROBE_INTERVAL).await;
@@ -108,7 +136,9 @@ impl Engine {
             let is_isolated = *membership.borrow_and_update() == MembershipState::Isolated;
             for shard in &hub.0.shards {
                 // The send fails only if the shard has ended, and then no session needs to know.
-                let _ = shard.send(ShardMessage::Input(Input::SetIsolated(is_isolated))).await;
+                let _ = shard
+                    .send(ShardMessage::Input(Input::SetIsolated(is_isolated)))
+                    .await;
             }
             tokio::select! {
                 Ok(()) = membership.changed() => {}
@@ -130,14 +160,19 @@ impl HubHandle {
     /// Asks the first shard to append the record that declares `boot` gone.
     async fn declare_gone(&self, boot: BootId) {
         // The send fails only if the shard has ended, and then it can't append anything.
-        let _ = self.0.shards[0].send(ShardMessage::Input(Input::DeclareGone(boot))).await;
+        let _ = self.0.shards[0]
+            .send(ShardMessage::Input(Input::DeclareGone(boot)))
+            .await;
     }
 
     async fn peers(&self) -> Result<Peers, CommandError> {
         let mut live_nodes = self.query_shard(&self.0.shards[0], Shard::nodes).await?;
         live_nodes.retain(|node| node.is_live);
         live_nodes.sort_unstable_by_key(|node| node.joined_offset);
-        let mut peers = Peers { live_nodes, ..Peers::default() };
+        let mut peers = Peers {
+            live_nodes,
+            ..Peers::default()
+        };
         let query = |shard: &Shard| (shard.holder_counts(), shard.oldest_awaited_release());
         for (ownership, awaited_releases) in self.query_all_shards(query).await? {
             peers.awaited_releases.extend(awaited_releases);

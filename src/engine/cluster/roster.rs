@@ -69,30 +69,43 @@ impl Roster {
     /// Records a heartbeat, and removes the gateways that have been silent for too long. `now` is from this
     /// gateway's clock, and `sent_at` from the sender's.
     pub(super) fn record_heartbeat(&mut self, now: Time, sent_at: Time, heartbeat: &Heartbeat) {
-        self.listened_ms += now.0.saturating_sub(self.last_heartbeat_at.0).min(HEARTBEAT_INTERVAL_MS);
+        self.listened_ms += now
+            .0
+            .saturating_sub(self.last_heartbeat_at.0)
+            .min(HEARTBEAT_INTERVAL_MS);
         self.last_heartbeat_at = now;
-        self.nodes.retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
+        self.nodes
+            .retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
         let entry = self.nodes.entry(heartbeat.node.clone()).or_default();
         (entry.received_at, entry.listened_ms) = (now, self.listened_ms);
         (entry.level, entry.status) = (heartbeat.record_version, heartbeat.status.clone());
-        entry.throughput = entry.meter.update(sent_at, entry.status.messages_in, entry.status.messages_out);
+        entry.throughput =
+            entry
+                .meter
+                .update(sent_at, entry.status.messages_in, entry.status.messages_out);
     }
 
     /// Returns true if the gateways sign reconnection tokens with different secrets. Each heartbeat carries a
     /// fingerprint of its sender's secret.
     pub(super) fn has_secret_mismatch(&self) -> bool {
-        let recent =
-            self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);
+        let recent = self
+            .nodes
+            .values()
+            .filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);
         let mut fingerprints = recent.filter_map(|entry| entry.status.secret_fingerprint);
-        fingerprints.next().is_some_and(|first| fingerprints.any(|other| other != first))
+        fingerprints
+            .next()
+            .is_some_and(|first| fingerprints.any(|other| other != first))
     }
 
     /// Returns the highest feature level that all running gateways allow, and the hash of the hub rules in
     /// their configurations if all report the same hash. Returns `None` if no gateway has sent a heartbeat
     /// within `REPORT_VALID_MS`.
     pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
-        let running =
-            self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS);
+        let running = self
+            .nodes
+            .values()
+            .filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS);
         running
             .map(|entry| (entry.level, entry.status.rules_hash))
             .reduce(|a, b| (a.0.min(b.0), a.1.filter(|_| a.1 == b.1)))
@@ -101,7 +114,9 @@ impl Roster {
     /// Returns true if a gateway that is not silent serves more hubs than the named one.
     pub(super) fn has_peer_with_more_hubs(&self, now: Time, name: &NodeName) -> bool {
         let own_hubs = self.nodes.get(name).map_or(0, |entry| entry.status.hubs);
-        self.nodes.values().any(|entry| entry.status.hubs > own_hubs && !entry.is_silent(now))
+        self.nodes
+            .values()
+            .any(|entry| entry.status.hubs > own_hubs && !entry.is_silent(now))
     }
 
     pub(super) fn reports(&self, now: Time) -> Vec<NodeReport> {
@@ -119,13 +134,28 @@ impl Roster {
 mod tests {
     use super::*;
 
-    fn record_heartbeat(roster: &mut Roster, name: &str, secret_fingerprint: Option<u64>, now: u64) {
-        let (node, status) =
-            (NodeName::new(name).unwrap(), NodeStatus { secret_fingerprint, ..NodeStatus::default() });
+    fn record_heartbeat(
+        roster: &mut Roster,
+        name: &str,
+        secret_fingerprint: Option<u64>,
+        now: u64,
+    ) {
+        let (node, status) = (
+            NodeName::new(name).unwrap(),
+            NodeStatus {
+                secret_fingerprint,
+                ..NodeStatus::default()
+            },
+        );
         roster.record_heartbeat(
             Time(now),
             Time(now),
-            &Heartbeat { node, record_version: 1, number: 1, status },
+            &Heartbeat {
+                node,
+                record_version: 1,
+                number: 1,
+                status,
+            },
         );
     }
 
@@ -135,10 +165,15 @@ mod tests {
         record_heartbeat(&mut roster, "a", Some(1), 0);
         for now in (0..=REMOVE_AFTER_MS).step_by(HEARTBEAT_INTERVAL_MS as usize) {
             record_heartbeat(&mut roster, "b", Some(2), now);
-            let silent = Vec::from_iter(roster.reports(Time(now)).iter().map(|node| node.is_silent));
+            let silent =
+                Vec::from_iter(roster.reports(Time(now)).iter().map(|node| node.is_silent));
             assert_eq!(
                 silent,
-                if now < REMOVE_AFTER_MS { vec![now >= SILENT_AFTER_MS, false] } else { vec![false] }
+                if now < REMOVE_AFTER_MS {
+                    vec![now >= SILENT_AFTER_MS, false]
+                } else {
+                    vec![false]
+                }
             );
             assert_eq!(roster.has_secret_mismatch(), now < FINGERPRINT_TTL_MS);
         }
@@ -148,12 +183,22 @@ mod tests {
     fn a_gateway_holds_back_level_and_rules_through_an_outage_until_others_have_outlasted_it() {
         let mut roster = Roster::default();
         let mut hear = |name, record_version, rules_hash, now| {
-            let (node, status) =
-                (NodeName::new(name).unwrap(), NodeStatus { rules_hash, ..NodeStatus::default() });
+            let (node, status) = (
+                NodeName::new(name).unwrap(),
+                NodeStatus {
+                    rules_hash,
+                    ..NodeStatus::default()
+                },
+            );
             roster.record_heartbeat(
                 Time(now),
                 Time(now),
-                &Heartbeat { node, record_version, number: 1, status },
+                &Heartbeat {
+                    node,
+                    record_version,
+                    number: 1,
+                    status,
+                },
             );
             roster.common_level_and_rules().unwrap()
         };
@@ -162,7 +207,10 @@ mod tests {
         assert_eq!(hear("b", 2, None, 0), (2, None));
         for beat in 1..=10 {
             let expected = if beat < 10 { (2, None) } else { (3, Some(1)) };
-            assert_eq!(hear("a", 3, Some(1), 60_000 + beat * HEARTBEAT_INTERVAL_MS), expected);
+            assert_eq!(
+                hear("a", 3, Some(1), 60_000 + beat * HEARTBEAT_INTERVAL_MS),
+                expected
+            );
         }
     }
 

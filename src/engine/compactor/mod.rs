@@ -78,7 +78,10 @@ impl Compactor {
         let strategy = if log.is_persistent() {
             Strategy::Checkpointed(Box::new(checkpointer))
         } else {
-            Strategy::InMemory(Mutex::new(vec![None; usize::from(engine.config.hub_shards)]))
+            Strategy::InMemory(Mutex::new(vec![
+                None;
+                usize::from(engine.config.hub_shards)
+            ]))
         };
         let compactor = Arc::new(Self {
             log,
@@ -91,7 +94,10 @@ impl Compactor {
                 "checkpoints could not be written",
                 format!("hub {hub}"),
             ),
-            trim_failure_throttle: LogThrottle::new("the log could not be trimmed", format!("hub {hub}")),
+            trim_failure_throttle: LogThrottle::new(
+                "the log could not be trimmed",
+                format!("hub {hub}"),
+            ),
             counters: Arc::clone(&engine.counters),
             storage: Arc::clone(&engine.storage),
         });
@@ -162,12 +168,25 @@ impl Compactor {
         term: Offset,
         changes: Vec<CheckpointChange>,
     ) {
-        let saves_hub = |change| matches!(change, &CheckpointChange::Save { key: CheckpointKey::Hub, .. });
+        let saves_hub = |change| {
+            matches!(
+                change,
+                &CheckpointChange::Save {
+                    key: CheckpointKey::Hub,
+                    ..
+                }
+            )
+        };
         let ends_round = changes.iter().any(saves_hub);
-        let changes = changes.into_iter().map(CheckpointChange::with_string_key).collect();
+        let changes = changes
+            .into_iter()
+            .map(CheckpointChange::with_string_key)
+            .collect();
         let (metrics, started_at) = (&self.counters.metrics, Instant::now());
         let outcome = self.log.checkpoint(term, changes).await;
-        metrics.checkpoint_seconds.observe(started_at.elapsed().as_secs_f64());
+        metrics
+            .checkpoint_seconds
+            .observe(started_at.elapsed().as_secs_f64());
         if let Err(error) = &outcome {
             metrics.checkpoint_failures.inc();
             self.on_write_error(error);
@@ -178,7 +197,9 @@ impl Compactor {
         } else if ends_round {
             metrics.checkpoints.inc();
         }
-        let Strategy::Checkpointed(checkpointer) = &self.strategy else { return };
+        let Strategy::Checkpointed(checkpointer) = &self.strategy else {
+            return;
+        };
         let trim_offset = checkpointer.on_write_done(self.clock.now(), shard, outcome.is_ok());
         if outcome.is_err() {
             // A failed write ends the round. Wake the other shards, so that they drop the changes that they
@@ -227,9 +248,14 @@ impl Compactor {
     /// far. The trim starts now, or after the one that is in flight. `shard` must have applied all records
     /// before `before`.
     fn request_trim(self: &Arc<Self>, before: Offset, shard: &Shard) {
-        let before = shard.log_start().map_or(before, |log_start| log_start.min(before));
+        let before = shard
+            .log_start()
+            .map_or(before, |log_start| log_start.min(before));
         let mut trim_state = self.trim_state.lock();
-        if trim_state.highest_requested.is_some_and(|highest_requested| before <= highest_requested) {
+        if trim_state
+            .highest_requested
+            .is_some_and(|highest_requested| before <= highest_requested)
+        {
             return;
         }
         trim_state.highest_requested = Some(before);

@@ -57,7 +57,10 @@ impl StorageMonitor {
         if is_ongoing(state.trim_early_until) {
             compactor.set_pressure(StoragePressure::Full);
         }
-        state.hubs.push(RegisteredHub { compactor: Arc::downgrade(compactor), trim_early_until: None });
+        state.hubs.push(RegisteredHub {
+            compactor: Arc::downgrade(compactor),
+            trim_early_until: None,
+        });
     }
 
     /// Handles a failed write of the hub that `compactor` belongs to. Does nothing unless the cause is a lack
@@ -73,7 +76,11 @@ impl StorageMonitor {
         self.report_full(&mut state, error);
         if matches!(error.cause, StoreErrorCause::LogFull { .. }) {
             // Trimming other hubs would not help this one.
-            if let Some(hub) = state.hubs.iter_mut().find(|hub| ptr::eq(hub.compactor.as_ptr(), compactor)) {
+            if let Some(hub) = state
+                .hubs
+                .iter_mut()
+                .find(|hub| ptr::eq(hub.compactor.as_ptr(), compactor))
+            {
                 hub.trim_early_until = Some(until);
             }
             compactor.set_pressure(StoragePressure::Full);
@@ -89,10 +96,16 @@ impl StorageMonitor {
         if measured == StoragePressure::Full {
             state.trim_early_until = Some(Instant::now() + EARLY_TRIM_PERIOD);
             self.report_full(&mut state, &"only reserved space is left");
-        } else if !is_ongoing(state.report_full_until) && self.is_full.swap(false, Ordering::Relaxed) {
+        } else if !is_ongoing(state.report_full_until)
+            && self.is_full.swap(false, Ordering::Relaxed)
+        {
             tracing::info!("storage is no longer full");
         }
-        let pressure = if is_ongoing(state.trim_early_until) { StoragePressure::Full } else { measured };
+        let pressure = if is_ongoing(state.trim_early_until) {
+            StoragePressure::Full
+        } else {
+            measured
+        };
         state.notify_hubs(pressure);
         pressure
     }
@@ -114,9 +127,15 @@ impl State {
     /// Sets the pressure of all open hubs, and unregisters closed ones.
     fn notify_hubs(&mut self, pressure: StoragePressure) {
         self.hubs.retain(|hub| {
-            let Some(compactor) = hub.compactor.upgrade() else { return false };
+            let Some(compactor) = hub.compactor.upgrade() else {
+                return false;
+            };
             let is_log_full = is_ongoing(hub.trim_early_until);
-            compactor.set_pressure(if is_log_full { StoragePressure::Full } else { pressure });
+            compactor.set_pressure(if is_log_full {
+                StoragePressure::Full
+            } else {
+                pressure
+            });
             true
         });
     }
@@ -139,7 +158,11 @@ impl Engine {
     pub async fn monitor_storage(self) {
         loop {
             let measured = self.0.store.check_space().await;
-            let measured = if self.has_hub_waiting_for_space() { StoragePressure::Full } else { measured };
+            let measured = if self.has_hub_waiting_for_space() {
+                StoragePressure::Full
+            } else {
+                measured
+            };
             if self.0.storage.update(measured) == StoragePressure::Full {
                 self.reopen_hubs_to_trim();
             }

@@ -31,12 +31,22 @@ pub struct AttachedSocket {
 
 impl AttachedSocket {
     pub(super) fn new(
-        AttachReply { attachment, user_id }: AttachReply,
+        AttachReply {
+            attachment,
+            user_id,
+        }: AttachReply,
         shard: Inbox,
         hub: &HubState,
     ) -> Self {
         let _count_guard = SocketCountGuard::new(&hub.counts);
-        Self { attachment, shard, clock: hub.clock.clone(), user_id, is_closed: false, _count_guard }
+        Self {
+            attachment,
+            shard,
+            clock: hub.clock.clone(),
+            user_id,
+            is_closed: false,
+            _count_guard,
+        }
     }
 
     /// Returns the session's user id.
@@ -70,8 +80,10 @@ impl AttachedSocket {
     /// Tells the shard that the client has answered `ping`. That proves that the client has received the
     /// acks, and the reports of ended streams, that were sent before the ping.
     pub async fn submit_pong(&self, ping: Ping) {
-        if let Some(pending_send) = self.send(ShardMessage::Input(Input::Pong(self.attachment.session, ping)))
-        {
+        if let Some(pending_send) = self.send(ShardMessage::Input(Input::Pong(
+            self.attachment.session,
+            ping,
+        ))) {
             pending_send.await;
         }
     }
@@ -80,7 +92,12 @@ impl AttachedSocket {
     /// continue. Never completes once the socket has been detached or replaced.
     pub async fn ready_to_read(&self) {
         poll_fn(|context| {
-            if self.attachment.outbox.lock().may_read(self.attachment.session.attach_id, context.waker()) {
+            if self
+                .attachment
+                .outbox
+                .lock()
+                .may_read(self.attachment.session.attach_id, context.waker())
+            {
                 Poll::Ready(())
             } else {
                 Poll::Pending
@@ -98,7 +115,10 @@ impl AttachedSocket {
     /// Like [`close`](Self::close), but keeps the handle, so that the caller can correct `end` later. For
     /// example, `Closed` may be followed by `ClosedWithoutCode` once the close handshake is complete.
     pub async fn report_end(&self, end: SocketEnd) {
-        let _ = self.shard.send(ShardMessage::Input(self.closed_input(end))).await;
+        let _ = self
+            .shard
+            .send(ShardMessage::Input(self.closed_input(end)))
+            .await;
     }
 
     /// Sends a message to the shard. If the inbox is full, returns a future that finishes the send. The
@@ -112,7 +132,10 @@ impl AttachedSocket {
     }
 
     fn closed_input(&self, end: SocketEnd) -> Input {
-        Input::SocketClosed { session: self.attachment.session, end }
+        Input::SocketClosed {
+            session: self.attachment.session,
+            end,
+        }
     }
 }
 

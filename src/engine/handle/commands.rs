@@ -8,9 +8,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member, Shard};
+use oncewire_protocol::hub::{
+    self, Action, CommandError, CommandId, CommandOutcome, Member, Shard,
+};
 use oncewire_protocol::log::{
-    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection, SubscriptionError,
+    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection,
+    SubscriptionError,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
@@ -37,7 +40,11 @@ impl CommandTarget {
     /// `None` if that subscription no longer exists, or the hub is unavailable.
     pub async fn subscription_name(&self, created: Offset) -> Option<SubscriptionName> {
         let Self::Hub(hub) = self else { return None };
-        hub.query_shard(&hub.0.shards[0], move |shard| shard.subscription_name(created)).await.ok()?
+        hub.query_shard(&hub.0.shards[0], move |shard| {
+            shard.subscription_name(created)
+        })
+        .await
+        .ok()?
     }
 
     /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the producer that the
@@ -54,8 +61,10 @@ impl CommandTarget {
     ) -> Result<CommandOutcome, CommandError> {
         match self {
             Self::Hub(hub) => {
-                let parse = |text| ProducerEpoch::parse(text, hub.epoch()).unwrap_or(ProducerEpoch::FENCED);
-                hub.execute_as(producer.map(parse), action, idempotency_key).await
+                let parse =
+                    |text| ProducerEpoch::parse(text, hub.epoch()).unwrap_or(ProducerEpoch::FENCED);
+                hub.execute_as(producer.map(parse), action, idempotency_key)
+                    .await
             }
             // A hub that does not exist has no producers, and a request from an unknown producer is refused
             // like one with an outdated producer epoch.
@@ -79,9 +88,10 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
         Action::Transact { settlements, .. } if !settlements.is_empty() => {
             Err(CommandError::Subscription(SubscriptionError::Stale))
         }
-        Action::Send(_) | Action::Transact { .. } | Action::Remove { .. } | Action::Close { .. } => {
-            Ok(CommandOutcome::Executed)
-        }
+        Action::Send(_)
+        | Action::Transact { .. }
+        | Action::Remove { .. }
+        | Action::Close { .. } => Ok(CommandOutcome::Executed),
         Action::DeleteHistory(_) | Action::DeleteSubscription(_) => Ok(CommandOutcome::Executed),
         Action::ChangeProducer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
         Action::ChangeProducer(_)
@@ -115,14 +125,23 @@ impl HubHandle {
         action: Action,
         idempotency_key: Option<IdempotencyKey>,
     ) -> Result<CommandOutcome, CommandError> {
-        let command = hub::Command { id: CommandId(self.next_id()), idempotency_key, producer, action };
+        let command = hub::Command {
+            id: CommandId(self.next_id()),
+            idempotency_key,
+            producer,
+            action,
+        };
         let outcome = if is_costly(&command.action) {
             self.execute_exclusive(command).await
         } else {
             self.execute_on_shard(command).await
         };
         if outcome.is_ok_and(|outcome| outcome == outcome.as_duplicate()) {
-            self.0.counts.totals.duplicate_requests.fetch_add(1, Ordering::Relaxed);
+            self.0
+                .counts
+                .totals
+                .duplicate_requests
+                .fetch_add(1, Ordering::Relaxed);
         }
         outcome
     }
@@ -132,13 +151,19 @@ impl HubHandle {
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn remembers_request(&self, key: IdempotencyKey) -> Result<bool, CommandError> {
-        self.query_shard(&self.0.shards[0], move |shard| shard.is_duplicate_request(&key, shard.time())).await
+        self.query_shard(&self.0.shards[0], move |shard| {
+            shard.is_duplicate_request(&key, shard.time())
+        })
+        .await
     }
 
     /// Executes a costly command, under a lock that lets this gateway run only one at a time per hub. Records
     /// are applied in log order, so a publish is delayed by every costly record that precedes it. With the
     /// lock, it waits for at most one such record per gateway, however many callers there are (R15).
-    async fn execute_exclusive(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
+    async fn execute_exclusive(
+        &self,
+        command: hub::Command,
+    ) -> Result<CommandOutcome, CommandError> {
         let guard = Arc::clone(&self.0.costly_command_lock).lock_owned().await;
         let hub = self.clone();
         // Use a task, so that a caller that is cancelled does not release the lock early.
@@ -151,8 +176,15 @@ impl HubHandle {
 
     /// Runs the checks that need all shards, passes the command to the shard that appends its record, and
     /// waits for the outcome. Later queries then wait until that record is applied.
-    async fn execute_on_shard(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
-        let hub::Command { idempotency_key, action, .. } = command;
+    async fn execute_on_shard(
+        &self,
+        command: hub::Command,
+    ) -> Result<CommandOutcome, CommandError> {
+        let hub::Command {
+            idempotency_key,
+            action,
+            ..
+        } = command;
         let shard = self.shard_for(&action, idempotency_key.as_ref());
         if self.0.shared_log.is_some()
             && matches!(action, Action::Add { .. } | Action::ChangePermission { .. })
@@ -161,7 +193,9 @@ impl HubHandle {
             self.query_shard(shard, |_| ()).await?;
         }
         let action = match &action {
-            Action::Add { selection, groups, .. } => match self.check_add(selection, groups).await {
+            Action::Add {
+                selection, groups, ..
+            } => match self.check_add(selection, groups).await {
                 Ok(None) => action,
                 // Pass the refusal to the shard instead of returning it: the command may be a duplicate,
                 // which must get the original response, and only the shard can detect duplicates.
@@ -179,8 +213,10 @@ impl HubHandle {
             _ => action,
         };
         let command = Box::new(hub::Command { action, ..command });
-        let (outcome, applied) =
-            request(shard, |reply| ShardMessage::Command(command, SpanIds::current(), reply)).await?;
+        let (outcome, applied) = request(shard, |reply| {
+            ShardMessage::Command(command, SpanIds::current(), reply)
+        })
+        .await?;
         if let Some(Offset(applied)) = applied {
             self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
         }
@@ -199,9 +235,14 @@ impl HubHandle {
     async fn any_session_matches(&self, audience: Audience) -> Result<bool, CommandError> {
         if let Audience::Connection(id) = &audience {
             let shard = self.shard_of(id);
-            return self.query_shard(shard, move |shard| shard.has_session_in(&audience)).await;
+            return self
+                .query_shard(shard, move |shard| shard.has_session_in(&audience))
+                .await;
         }
-        Ok(self.query_all_shards(move |shard| shard.has_session_in(&audience)).await?.contains(&true))
+        Ok(self
+            .query_all_shards(move |shard| shard.has_session_in(&audience))
+            .await?
+            .contains(&true))
     }
 
     /// Returns true if the session has `permission` for `group`.
@@ -216,7 +257,10 @@ impl HubHandle {
     ) -> Result<bool, CommandError> {
         self.catch_up().await?;
         let shard = self.shard_of(&connection_id);
-        self.query_shard(shard, move |shard| shard.has_permission(&connection_id, permission, &group)).await
+        self.query_shard(shard, move |shard| {
+            shard.has_permission(&connection_id, permission, &group)
+        })
+        .await
     }
 
     /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
@@ -241,15 +285,26 @@ impl HubHandle {
     /// command that any gateway has acknowledged. Does nothing outside a cluster, where queries already wait
     /// for every acknowledged command.
     pub(in crate::engine) async fn catch_up(&self) -> Result<(), CommandError> {
-        if self.0.shared_log.is_some() { self.catch_up_with_publishes().await } else { Ok(()) }
+        if self.0.shared_log.is_some() {
+            self.catch_up_with_publishes().await
+        } else {
+            Ok(())
+        }
     }
 
     /// Like [`HubHandle::catch_up`], for queries that must also see every acknowledged publish of a client.
     /// It makes later queries wait even outside a cluster, because one shard may acknowledge a message that
     /// another has not applied yet.
     pub(in crate::engine) async fn catch_up_with_publishes(&self) -> Result<(), CommandError> {
-        let Offset(end) = self.0.log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
-        self.0.query_min_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
+        let Offset(end) = self
+            .0
+            .log
+            .fetch_end()
+            .await
+            .map_err(|_| CommandError::Unavailable)?;
+        self.0
+            .query_min_offset
+            .fetch_max(end.saturating_sub(1), Ordering::AcqRel);
         Ok(())
     }
 
@@ -281,7 +336,8 @@ impl HubHandle {
             shard.check_memberships(&selection, &groups)?;
             Ok(shard.check_group_limits(&selection, &groups).err())
         };
-        let results: Result<Vec<_>, CommandError> = self.query_all_shards(check).await?.into_iter().collect();
+        let results: Result<Vec<_>, CommandError> =
+            self.query_all_shards(check).await?.into_iter().collect();
         Ok(results?.into_iter().flatten().next())
     }
 
@@ -300,7 +356,9 @@ impl HubHandle {
             | Action::Close { selection, .. } => connection_of(selection),
             // Shard 0 assigns the messages of subscriptions. If it also gets the settlements, it can append a
             // settlement and the next assignment together, which saves a disk sync.
-            Action::Transact { settlements, .. } if !settlements.is_empty() => return &self.0.shards[0],
+            Action::Transact { settlements, .. } if !settlements.is_empty() => {
+                return &self.0.shards[0];
+            }
             Action::Refuse(_) | Action::Transact { .. } | Action::ChangeProducer(_) => None,
             Action::PutSubscription { .. } | Action::DeleteSubscription(_) => None,
             Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => None,
@@ -312,7 +370,11 @@ impl HubHandle {
             // A key has hashes of the caller's request id and of the whole request (the fingerprint). If
             // `is_strict` is set, reusing the id for a different request is an error. Route by the id then,
             // so that one shard sees both requests and can refuse the second.
-            let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
+            let hash = if key.is_strict {
+                key.digest.id
+            } else {
+                key.digest.fingerprint
+            };
             (hash % self.0.shards.len() as u128) as usize
         };
         &self.0.shards[idempotency_key.map_or(0, shard_index)]
@@ -324,9 +386,10 @@ fn is_costly(action: &Action) -> bool {
     let (selection, group_count) = match action {
         Action::Send(message) => (&message.selection, 0),
         Action::Close { selection, .. } => (selection, 0),
-        Action::Add { selection, groups, .. } | Action::Remove { selection, groups } => {
-            (selection, groups.len())
+        Action::Add {
+            selection, groups, ..
         }
+        | Action::Remove { selection, groups } => (selection, groups.len()),
         Action::ChangePermission { .. }
         | Action::Refuse(_)
         | Action::Transact { .. }
@@ -335,7 +398,9 @@ fn is_costly(action: &Action) -> bool {
         | Action::ChangeProducer(_) => {
             return false;
         }
-        Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => return false,
+        Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => {
+            return false;
+        }
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{CommandError, LIST_PAGE_MAX, Page, SessionSummary, Shard, SubscriptionDetails};
+use oncewire_protocol::hub::{
+    CommandError, LIST_PAGE_MAX, Page, SessionSummary, Shard, SubscriptionDetails,
+};
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
 use super::HubHandle;
@@ -50,7 +52,8 @@ impl HubHandle {
             let mut cursor = None;
             loop {
                 let group = group.cloned();
-                let query = move |shard: &Shard| shard.list_sessions(cursor.as_ref(), group.as_ref());
+                let query =
+                    move |shard: &Shard| shard.list_sessions(cursor.as_ref(), group.as_ref());
                 let page = self.query_shard(shard, query).await?;
                 throttle.pause_after(&page).await;
                 page.rows.into_iter().for_each(&mut visit);
@@ -74,10 +77,13 @@ impl HubHandle {
     ) -> Result<(), CommandError> {
         let mut cursor: Option<GroupName> = None;
         loop {
-            let (mut member_counts, mut next_cursors) = (BTreeMap::<GroupName, usize>::new(), Vec::new());
+            let (mut member_counts, mut next_cursors) =
+                (BTreeMap::<GroupName, usize>::new(), Vec::new());
             for shard in &self.0.shards {
                 let cursor = cursor.clone();
-                let page = self.query_shard(shard, move |shard| shard.list_groups(cursor.as_ref())).await?;
+                let page = self
+                    .query_shard(shard, move |shard| shard.list_groups(cursor.as_ref()))
+                    .await?;
                 throttle.pause_after(&page).await;
                 next_cursors.extend(page.next_cursor);
                 for (group, count) in page.rows {
@@ -89,7 +95,9 @@ impl HubHandle {
             // dropped here, and read again in the next iteration.
             cursor = next_cursors.into_iter().min();
             member_counts.retain(|group, _| cursor.as_ref().is_none_or(|end| group <= end));
-            member_counts.into_iter().for_each(|(group, count)| visit(group, count));
+            member_counts
+                .into_iter()
+                .for_each(|(group, count)| visit(group, count));
             if cursor.is_none() {
                 return Ok(());
             }
@@ -106,7 +114,8 @@ impl HubHandle {
         connection_id: ConnectionId,
     ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
         let shard = self.shard_of(&connection_id);
-        self.query_shard(shard, move |shard| shard.describe_session(&connection_id)).await
+        self.query_shard(shard, move |shard| shard.describe_session(&connection_id))
+            .await
     }
 
     /// Returns a subscription with its open messages, or `None` if there is no such subscription. In a
@@ -119,6 +128,9 @@ impl HubHandle {
         &self,
         name: SubscriptionName,
     ) -> Result<Option<SubscriptionDetails>, CommandError> {
-        self.query_shard(&self.0.shards[0], move |shard| shard.subscription_details(&name)).await
+        self.query_shard(&self.0.shards[0], move |shard| {
+            shard.subscription_details(&name)
+        })
+        .await
     }
 }

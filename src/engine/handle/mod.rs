@@ -109,15 +109,28 @@ impl HubHandle {
     /// Asks for the user's oldest session without a socket to be ended. Returns false if there is none.
     async fn evict_oldest(&self, user_id: &UserId) -> Result<bool, OpenError> {
         let user_id = user_id.clone();
-        let candidates = self.query_all_shards(move |shard| shard.oldest_evictable(&user_id)).await;
-        let oldest = candidates.map_err(|_| OpenError::Unavailable)?.into_iter().flatten().min();
-        let Some((_, connection_id)) = oldest else { return Ok(false) };
+        let candidates = self
+            .query_all_shards(move |shard| shard.oldest_evictable(&user_id))
+            .await;
+        let oldest = candidates
+            .map_err(|_| OpenError::Unavailable)?
+            .into_iter()
+            .flatten()
+            .min();
+        let Some((_, connection_id)) = oldest else {
+            return Ok(false);
+        };
         let shard = self.shard_of(&connection_id);
         let evict = ShardMessage::Input(Input::Evict(connection_id));
-        shard.send(evict).await.map_err(|_| OpenError::Unavailable)?;
+        shard
+            .send(evict)
+            .await
+            .map_err(|_| OpenError::Unavailable)?;
         // Wait until the eviction is handled, because the new session may belong to another shard, which
         // could otherwise still find the user at the limit.
-        self.query_shard(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
+        self.query_shard(shard, |_| true)
+            .await
+            .map_err(|_| OpenError::Unavailable)
     }
 
     async fn try_open(
@@ -127,7 +140,17 @@ impl HubHandle {
     ) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&session.identity.connection_id);
         let open_id = OpenId(self.next_id());
-        attach(shard, &self.0, open_id, Input::from(OpenRequest { open_id, session, rewind })).await
+        attach(
+            shard,
+            &self.0,
+            open_id,
+            Input::from(OpenRequest {
+                open_id,
+                session,
+                rewind,
+            }),
+        )
+        .await
     }
 
     /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have
@@ -142,7 +165,14 @@ impl HubHandle {
         subprotocol: Subprotocol,
     ) -> Result<AttachedSocket, OpenError> {
         let token = ReconnectionToken(String::new());
-        self.resume_with(connection_id, subprotocol, token, false, ResumeOptions::default()).await
+        self.resume_with(
+            connection_id,
+            subprotocol,
+            token,
+            false,
+            ResumeOptions::default(),
+        )
+        .await
     }
 
     /// Like [`HubHandle::resume`], with more details of the client's request:
@@ -163,14 +193,23 @@ impl HubHandle {
     ) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&connection_id);
         let open_id = OpenId(self.next_id());
-        let request = ResumeRequest { open_id, connection_id, subprotocol, token, has_waited, options };
+        let request = ResumeRequest {
+            open_id,
+            connection_id,
+            subprotocol,
+            token,
+            has_waited,
+            options,
+        };
         attach(shard, &self.0, open_id, Input::Resume(request)).await
     }
 
     /// Returns true if this gateway is the session's holder, according to the records it has applied so far.
     pub async fn is_holder_of(&self, connection_id: ConnectionId) -> bool {
         let shard = self.shard_of(&connection_id);
-        self.query_shard(shard, move |shard| shard.is_holder_of(&connection_id)).await.unwrap_or(false)
+        self.query_shard(shard, move |shard| shard.is_holder_of(&connection_id))
+            .await
+            .unwrap_or(false)
     }
 
     /// Returns true if this is the only handle to the hub.
@@ -181,7 +220,10 @@ impl HubHandle {
     /// Returns true if the hub has no sessions, nothing in flight, and no checkpoint or trim left to do. The
     /// check starts a trim that is due. The result may be stale unless this is the only handle.
     pub(super) async fn is_idle(&self) -> bool {
-        self.request_all(ShardMessage::IsIdle).await.into_iter().all(|is_idle| is_idle == Ok(true))
+        self.request_all(ShardMessage::IsIdle)
+            .await
+            .into_iter()
+            .all(|is_idle| is_idle == Ok(true))
     }
 
     /// Waits until no shard has a session or a record in flight. Returns false if a shard ends first. Unlike
@@ -202,7 +244,10 @@ impl HubHandle {
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
         let shard_principals = |shard: &Shard| -> Option<Vec<_>> {
             let page = shard.list_sessions(None, None);
-            let users = page.rows.iter().map(|row| Some(Principal::new(Some(row.user_id.as_ref()?), None)));
+            let users = page
+                .rows
+                .iter()
+                .map(|row| Some(Principal::new(Some(row.user_id.as_ref()?), None)));
             page.next_cursor.is_none().then(|| users.collect())?
         };
         let by_shard = self.query_all_shards(shard_principals).await.ok()?;
@@ -230,7 +275,11 @@ impl HubHandle {
         &self,
         query: impl Fn(&Shard) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, CommandError> {
-        let queries = self.0.shards.iter().map(|shard| self.query_shard(shard, query.clone()));
+        let queries = self
+            .0
+            .shards
+            .iter()
+            .map(|shard| self.query_shard(shard, query.clone()));
         join_all(queries).await.into_iter().collect()
     }
 
@@ -272,7 +321,10 @@ async fn request<T>(
     message: impl FnOnce(oneshot::Sender<T>) -> ShardMessage,
 ) -> Result<T, CommandError> {
     let (reply, reply_rx) = oneshot::channel();
-    shard.send(message(reply)).await.map_err(|_| CommandError::Unavailable)?;
+    shard
+        .send(message(reply))
+        .await
+        .map_err(|_| CommandError::Unavailable)?;
     reply_rx.await.map_err(|_| CommandError::Unavailable)
 }
 
@@ -284,9 +336,18 @@ async fn attach(
     input: Input,
 ) -> Result<AttachedSocket, OpenError> {
     let (reply, reply_rx) = oneshot::channel();
-    shard.send(ShardMessage::Open(open_id, input, reply)).await.map_err(|_| OpenError::Unavailable)?;
-    let mut pending = PendingAttach { reply_rx, shard, hub };
-    let attached = (&mut pending.reply_rx).await.unwrap_or(Err(OpenError::Unavailable))?;
+    shard
+        .send(ShardMessage::Open(open_id, input, reply))
+        .await
+        .map_err(|_| OpenError::Unavailable)?;
+    let mut pending = PendingAttach {
+        reply_rx,
+        shard,
+        hub,
+    };
+    let attached = (&mut pending.reply_rx)
+        .await
+        .unwrap_or(Err(OpenError::Unavailable))?;
     Ok(AttachedSocket::new(attached, shard.clone(), hub))
 }
 

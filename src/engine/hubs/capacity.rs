@@ -62,9 +62,10 @@ impl Engine {
         principal: Principal,
     ) -> Result<Option<OwnedSemaphorePermit>, HubUnavailable> {
         let semaphore = match &mut *self.0.hubs.lock() {
-            hubs if hubs.needs_opening(name) => {
-                hubs.start_permits.semaphore_for(principal).ok_or(HubUnavailable::Starting)?
-            }
+            hubs if hubs.needs_opening(name) => hubs
+                .start_permits
+                .semaphore_for(principal)
+                .ok_or(HubUnavailable::Starting)?,
             _ => return Ok(None),
         };
         Ok(semaphore.acquire_owned().await.ok())
@@ -108,7 +109,9 @@ impl Engine {
                 if hubs.open.has_capacity(Some(principal)) {
                     return Ok(hubs.open.descriptors_per_hub());
                 }
-                let eviction = attempts.next().and_then(|_| self.start_eviction(&mut hubs, Some(principal)));
+                let eviction = attempts
+                    .next()
+                    .and_then(|_| self.start_eviction(&mut hubs, Some(principal)));
                 eviction.ok_or(HubUnavailable::TooMany(hubs.open.max()))?
             };
             eviction.await?;
@@ -125,12 +128,25 @@ impl Engine {
     ///
     /// Evicting a hub would not help with this limit, because an evicted hub with a persistent log still
     /// exists.
-    fn check_fair_share(&self, hubs: &HubRegistry, principal: Principal) -> Result<(), HubUnavailable> {
+    fn check_fair_share(
+        &self,
+        hubs: &HubRegistry,
+        principal: Principal,
+    ) -> Result<(), HubUnavailable> {
         let config = &self.0.config;
-        let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
+        let max = if self.0.node.is_some() {
+            Some(config.cluster_hubs_max())
+        } else {
+            config.hubs_max
+        };
         let Some(max) = max else { return Ok(()) };
         let free = max.saturating_sub(hubs.entries.len());
-        let created_count = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
+        let created_count = || {
+            hubs.entries
+                .values()
+                .filter(|entry| entry.creator == Some(principal))
+                .count()
+        };
         // With nothing free, skip the fairness check and leave the decision to `check_limit` and the store.
         // In a cluster, another gateway may have created this hub already, so that it needs no new capacity.
         //
@@ -139,7 +155,11 @@ impl Engine {
         let is_allowed = free == 0
             || is_within_fair_share(hubs.entries.len(), free)
             || is_within_fair_share(created_count(), free);
-        if is_allowed { hubs.check_limit() } else { Err(HubUnavailable::TooMany(max)) }
+        if is_allowed {
+            hubs.check_limit()
+        } else {
+            Err(HubUnavailable::TooMany(max))
+        }
     }
 
     /// Counts a stored hub as open. If the limit on open hubs is reached, first tries to make room by closing
@@ -167,7 +187,9 @@ impl Engine {
                 let mut hubs = self.0.hubs.lock();
                 let must_wait =
                     !hubs.open.has_capacity(None) && !hubs.is_shutting_down && !attempts.is_empty();
-                let eviction = must_wait.then(|| self.start_eviction(&mut hubs, None)).flatten();
+                let eviction = must_wait
+                    .then(|| self.start_eviction(&mut hubs, None))
+                    .flatten();
                 let eviction = eviction.inspect(|_| attempts.start += 1);
                 match eviction.or_else(|| must_wait.then(|| hubs.any_transition()).flatten()) {
                     Some(transition) => transition,
@@ -186,20 +208,25 @@ impl Engine {
     /// Starts to close a hub so that `principal` can open one, and returns a future for the outcome. Without
     /// a `principal`, only a hub without sessions is chosen. Returns `None` if no hub may be closed, which is
     /// always so in a cluster and during shutdown.
-    fn start_eviction(&self, hubs: &mut HubRegistry, principal: Option<Principal>) -> Option<Transition> {
+    fn start_eviction(
+        &self,
+        hubs: &mut HubRegistry,
+        principal: Option<Principal>,
+    ) -> Option<Transition> {
         if hubs.is_shutting_down || self.0.node.is_some() {
             return None;
         }
-        let (name, EvictionCandidate { is_empty, .. }) = hubs.open.select_victim(principal, |name| {
-            let entry = hubs.entries.get(name)?;
-            let handle = entry
-                .live_handle()
-                .filter(|handle| handle.is_only_handle() && !handle.has_subscriptions())?;
-            (handle.0.is_persistent || !entry.has_lasting_state).then(|| EvictionCandidate {
-                is_empty: !handle.0.counts.has_sessions(),
-                last_used_at: entry.last_used_at,
-            })
-        })?;
+        let (name, EvictionCandidate { is_empty, .. }) =
+            hubs.open.select_victim(principal, |name| {
+                let entry = hubs.entries.get(name)?;
+                let handle = entry
+                    .live_handle()
+                    .filter(|handle| handle.is_only_handle() && !handle.has_subscriptions())?;
+                (handle.0.is_persistent || !entry.has_lasting_state).then(|| EvictionCandidate {
+                    is_empty: !handle.0.counts.has_sessions(),
+                    last_used_at: entry.last_used_at,
+                })
+            })?;
         let entry = hubs.entries.get_mut(&name)?;
         let handle = entry.live_handle()?.clone();
         if !is_empty {
@@ -210,7 +237,9 @@ impl Engine {
                                 );
             }
         }
-        Some(self.spawn_transition(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
+        Some(self.spawn_transition(&name, entry, |engine, name| {
+            engine.evict_hub(name, handle, !is_empty)
+        }))
     }
 
     /// Ends a hub's sessions if `has_sessions` is true, and then closes the hub, or removes it if its log is
@@ -229,11 +258,24 @@ impl Engine {
                 return false;
             }
             let selection = Selection::unfiltered(Audience::All);
-            let close = Action::Close { selection, reason: EVICTION_REASON.to_owned() };
-            (!has_sessions || hub.execute(close, None).await.is_ok()) && hub.wait_until_empty().await
+            let close = Action::Close {
+                selection,
+                reason: EVICTION_REASON.to_owned(),
+            };
+            (!has_sessions || hub.execute(close, None).await.is_ok())
+                && hub.wait_until_empty().await
         };
-        let is_empty = tokio::time::timeout(EVICTION_TIMEOUT, close_sessions).await.unwrap_or(false);
-        if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name).filter(|_| has_sessions || !is_empty) {
+        let is_empty = tokio::time::timeout(EVICTION_TIMEOUT, close_sessions)
+            .await
+            .unwrap_or(false);
+        if let Some(entry) = self
+            .0
+            .hubs
+            .lock()
+            .entries
+            .get_mut(&name)
+            .filter(|_| has_sessions || !is_empty)
+        {
             // If the hub stays open, this makes the next eviction try another one.
             entry.last_used_at = Instant::now();
         }

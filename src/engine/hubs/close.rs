@@ -36,7 +36,10 @@ pub struct HubRetention {
 
 impl Default for HubRetention {
     fn default() -> Self {
-        Self { close_after: Duration::from_secs(60), remove_after: Duration::from_secs(24 * 60 * 60) }
+        Self {
+            close_after: Duration::from_secs(60),
+            remove_after: Duration::from_secs(24 * 60 * 60),
+        }
     }
 }
 
@@ -86,18 +89,26 @@ impl Engine {
                     // removal.
                     Phase::Live(handle)
                         if !handle.0.is_persistent && idle_time < self.removal_delay(name) => {}
-                    Phase::Live(handle) if idle_time >= retention.close_after && handle.is_only_handle() => {
-                        closes.push(self.close_if_idle(name.clone(), handle.clone(), entry.last_used_at));
+                    Phase::Live(handle)
+                        if idle_time >= retention.close_after && handle.is_only_handle() =>
+                    {
+                        closes.push(self.close_if_idle(
+                            name.clone(),
+                            handle.clone(),
+                            entry.last_used_at,
+                        ));
                     }
                     Phase::Closed if idle_time < self.removal_delay(name) => {}
                     // Reopen the hub, because only its shards can tell if it still has lasting state. A later
                     // sweep closes or removes it.
                     Phase::Closed if entry.has_lasting_state => {
-                        removals.push(
-                            self.spawn_transition(name, entry, |engine, name| engine.reopen_hub(name, false)),
-                        );
+                        removals.push(self.spawn_transition(name, entry, |engine, name| {
+                            engine.reopen_hub(name, false)
+                        }));
                     }
-                    Phase::Closed => removals.push(self.spawn_transition(name, entry, Self::remove_hub)),
+                    Phase::Closed => {
+                        removals.push(self.spawn_transition(name, entry, Self::remove_hub))
+                    }
                     _ => {}
                 }
             }
@@ -109,12 +120,20 @@ impl Engine {
     /// Returns the idle time after which a hub is removed. It is at least the hub's idempotency window.
     pub(super) fn removal_delay(&self, name: &HubName) -> Duration {
         let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
-        self.0.hub_retention.remove_after.max(Duration::from_secs(window))
+        self.0
+            .hub_retention
+            .remove_after
+            .max(Duration::from_secs(window))
     }
 
     /// Returns the time since the hub was last used.
     fn idle_time(&self, name: &HubName) -> Duration {
-        self.0.hubs.lock().entries.get(name).map_or(Duration::ZERO, |entry| entry.last_used_at.elapsed())
+        self.0
+            .hubs
+            .lock()
+            .entries
+            .get(name)
+            .map_or(Duration::ZERO, |entry| entry.last_used_at.elapsed())
     }
 
     /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
@@ -136,14 +155,20 @@ impl Engine {
         let transition = {
             let mut hubs = self.0.hubs.lock();
             let is_shutting_down = hubs.is_shutting_down;
-            let Some(entry) = hubs.entries.get_mut(&name) else { return };
+            let Some(entry) = hubs.entries.get_mut(&name) else {
+                return;
+            };
             if has_sessions {
                 entry.last_used_at = Instant::now();
                 return;
             }
             let may_close = is_idle && entry.last_used_at == last_used_at && !is_shutting_down;
-            let handle = entry.live_handle().filter(|handle| may_close && handle.is_only_handle());
-            let Some(handle) = handle.cloned() else { return };
+            let handle = entry
+                .live_handle()
+                .filter(|handle| may_close && handle.is_only_handle());
+            let Some(handle) = handle.cloned() else {
+                return;
+            };
             self.spawn_transition(&name, entry, |engine, name| engine.close_hub(name, handle))
         };
         // The transition logs its own errors.
@@ -166,9 +191,12 @@ impl Engine {
     /// its shards have ended and can't be asked, it counts as having lasting state.
     pub(super) async fn check_what_to_keep(&self, name: &HubName, handle: &HubHandle) -> Keep {
         let now = handle.0.clock.now();
-        let query = move |shard: &Shard| (shard.has_lasting_state(now), shard.subscription_count() > 0);
-        let (has_lasting_state, has_subscriptions) =
-            handle.query_shard(&handle.0.shards[0], query).await.unwrap_or((true, false));
+        let query =
+            move |shard: &Shard| (shard.has_lasting_state(now), shard.subscription_count() > 0);
+        let (has_lasting_state, has_subscriptions) = handle
+            .query_shard(&handle.0.shards[0], query)
+            .await
+            .unwrap_or((true, false));
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
             entry.has_lasting_state = has_lasting_state;
         }

@@ -17,14 +17,22 @@ impl Engine {
         // A single gateway counts every failure except a full store as damage, but a cluster counts only
         // permanent failures. Damaged hubs affect the health check, so a brief NATS outage could otherwise
         // take all gateways out of the load balancer at once.
-        self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
+        self.failed_hubs(|error| {
+            (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent()
+        })
     }
 
     /// Returns true if the gateway is in a cluster and has damaged hubs, and no gateway can resume the
     /// sessions of any of them.
     pub fn is_damage_cluster_wide(&self) -> bool {
-        let errors: Vec<_> =
-            self.0.hubs.lock().entries.values().filter_map(Entry::permanent_failure).collect();
+        let errors: Vec<_> = self
+            .0
+            .hubs
+            .lock()
+            .entries
+            .values()
+            .filter_map(Entry::permanent_failure)
+            .collect();
         self.0.node.is_some()
             && !errors.is_empty()
             && errors.iter().all(|error| self.are_sessions_lost(error))
@@ -39,9 +47,14 @@ impl Engine {
     ///   the hub. That is assumed if one reports more hubs than this gateway, or if this gateway has not
     ///   heard from all of them yet.
     pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
-        let is_served_elsewhere =
-            || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));
-        error.is_history_lost() || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
+        let is_served_elsewhere = || {
+            self.0
+                .node
+                .as_ref()
+                .is_some_and(|node| node.may_lack_hubs(self.0.clock.now()))
+        };
+        error.is_history_lost()
+            || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
     }
 
     /// Takes a running hub out of service because its log has lost history. `loss` is the error that showed
@@ -55,11 +68,19 @@ impl Engine {
         counts: &Arc<LiveCounts>,
         loss: StoreError,
     ) {
-        let transition = self.0.hubs.lock().entries.get(name).and_then(Entry::transition);
+        let transition = self
+            .0
+            .hubs
+            .lock()
+            .entries
+            .get(name)
+            .and_then(Entry::transition);
         OptionFuture::from(transition).await;
         let hubs = &mut *self.0.hubs.lock();
         if let Some(entry) = hubs.entries.get_mut(name)
-            && entry.live_handle().is_some_and(|handle| Arc::ptr_eq(&handle.0.counts, counts))
+            && entry
+                .live_handle()
+                .is_some_and(|handle| Arc::ptr_eq(&handle.0.counts, counts))
         {
             tracing::error!(hub = %name, error = %loss, "a hub is out of service, and its sessions are closed");
             (entry.phase, entry.failure) = (Phase::Failed, Some(loss.into()));
@@ -80,7 +101,10 @@ impl Engine {
     /// Returns the sorted names of the hubs that are out of service with an error that matches `predicate`.
     fn failed_hubs(&self, predicate: impl Fn(&HubUnavailable) -> bool) -> Vec<HubName> {
         let hubs = self.0.hubs.lock();
-        let failed = hubs.entries.iter().filter(|(_, entry)| entry.failure.as_ref().is_some_and(&predicate));
+        let failed = hubs
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.failure.as_ref().is_some_and(&predicate));
         let mut names: Vec<_> = failed.map(|(name, _)| name.clone()).collect();
         names.sort_unstable();
         names

@@ -16,7 +16,9 @@ use crate::engine::compactor::Compactor;
 use crate::engine::handle::HubState;
 use crate::engine::shard::{HubContext, Inbox, ReplayedShard, ShardMessage, ShardTask};
 use crate::engine::stats::LiveCounts;
-use crate::engine::{Engine, EngineState, HubClock, HubHandle, HubUnavailable, restore, shard_config};
+use crate::engine::{
+    Engine, EngineState, HubClock, HubHandle, HubUnavailable, restore, shard_config,
+};
 use crate::store::{Log, StoreError, StoreErrorCause};
 
 /// The maximum number of attempts to restore and fold a shared log. The hub's leader may replace the
@@ -55,19 +57,42 @@ impl Engine {
         boot: BootId,
     ) -> Result<(HubHandle, Option<Time>), HubUnavailable> {
         let started_at = Instant::now();
-        let log = self.0.store.open(name).await.map_err(|error| match error.cause {
-            StoreErrorCause::TooManyHubs(limit) => HubUnavailable::TooMany(limit),
-            _ => error.into(),
-        })?;
+        let log = self
+            .0
+            .store
+            .open(name)
+            .await
+            .map_err(|error| match error.cause {
+                StoreErrorCause::TooManyHubs(limit) => HubUnavailable::TooMany(limit),
+                _ => error.into(),
+            })?;
         let (clock, empty_since) = (self.0.clock.hub_clock(name), log.empty_since());
-        let (StartingHub { inboxes, counts, awaits_rules, live_replies, seen_offset }, summaries) =
-            self.restore_and_fold_with_retries(name, boot, &log, &clock).await?;
+        let (
+            StartingHub {
+                inboxes,
+                counts,
+                awaits_rules,
+                live_replies,
+                seen_offset,
+            },
+            summaries,
+        ) = self
+            .restore_and_fold_with_retries(name, boot, &log, &clock)
+            .await?;
         let (summaries, nodes): (Vec<_>, Vec<_>) = summaries.into_iter().unzip();
-        let pending_notifications: usize = summaries.iter().map(|shard| shard.pending_notifications).sum();
+        let pending_notifications: usize = summaries
+            .iter()
+            .map(|shard| shard.pending_notifications)
+            .sum();
         let has_capacity = pending_notifications < PENDING_NOTIFICATIONS_MAX
             && self.memory_budget().has_capacity_for_notification();
-        let notify_disconnected = has_capacity && self.0.event_handlers.has_disconnected_handler(name);
-        let last_log_time = summaries.iter().map(|summary| summary.time).max().unwrap_or_default();
+        let notify_disconnected =
+            has_capacity && self.0.event_handlers.has_disconnected_handler(name);
+        let last_log_time = summaries
+            .iter()
+            .map(|summary| summary.time)
+            .max()
+            .unwrap_or_default();
         let now = clock.start(last_log_time);
         let (epoch, session_counts) = match &self.0.node {
             Some(node) => {
@@ -87,11 +112,16 @@ impl Engine {
                     )
                 };
                 let epoch = log.epoch().await?;
-                (epoch, self.join_shared_log(&*log, start_record, seen_offset, live_replies).await?)
+                (
+                    epoch,
+                    self.join_shared_log(&*log, start_record, seen_offset, live_replies)
+                        .await?,
+                )
             }
             None => {
                 let downtime_ms = clock.downtime_ms(last_log_time);
-                append_boot_record(name, &*log, boot, now, downtime_ms, notify_disconnected).await?;
+                append_boot_record(name, &*log, boot, now, downtime_ms, notify_disconnected)
+                    .await?;
                 (log.epoch().await?, collect_replies(live_replies).await?)
             }
         };
@@ -123,7 +153,10 @@ impl Engine {
             self.wait_for_absent_peers(&handle).await;
         }
         let feature_level = self.wait_for_rules(name, &handle).await;
-        let (shards, elapsed_ms) = (handle.0.shards.len(), started_at.elapsed().as_millis() as u64);
+        let (shards, elapsed_ms) = (
+            handle.0.shards.len(),
+            started_at.elapsed().as_millis() as u64,
+        );
         tracing::info!(hub = %name, shards, sessions, feature_level, elapsed_ms, "hub started");
         Ok((handle, empty_since))
     }
@@ -161,26 +194,41 @@ impl Engine {
         log: &Arc<dyn Log>,
         clock: &HubClock,
     ) -> Result<(StartingHub, Vec<ReplayedShard>), HubUnavailable> {
-        let EngineState { config, budget, checkpoint_config, .. } = &*self.0;
+        let EngineState {
+            config,
+            budget,
+            checkpoint_config,
+            ..
+        } = &*self.0;
         let mut limits = *checkpoint_config;
         if log.is_shared() {
             limits.log_bytes_max = config.hub_log_bytes_max.min(log.bytes_max());
         }
         let shard_count = config.hub_shards;
         let budget = &budget.for_hub(HubId::of(name));
-        let shard_config =
-            ShardConfig { is_log_in_memory: !log.is_persistent(), ..shard_config(config, name) };
-        let RestoredHub { shards, checkpointer, applied } =
-            restore(&**log, &shard_config, shard_count, boot, budget, limits).await?;
+        let shard_config = ShardConfig {
+            is_log_in_memory: !log.is_persistent(),
+            ..shard_config(config, name)
+        };
+        let RestoredHub {
+            shards,
+            checkpointer,
+            applied,
+        } = restore(&**log, &shard_config, shard_count, boot, budget, limits).await?;
         // Without a checkpoint, read a persistent log from offset 0, not from its oldest remaining record. If
         // the log was trimmed and its checkpoints are lost, the read then fails instead of building an
         // incomplete state.
-        let first = if log.is_persistent() { Offset(0) } else { log.bounds().await?.first };
+        let first = if log.is_persistent() {
+            Offset(0)
+        } else {
+            log.bounds().await?.first
+        };
         let end = log.fetch_end().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
         let compactor = Compactor::new(Arc::clone(log), checkpointer, clock.clone(), name, &self.0);
         let hub = Arc::new(HubContext::new(name, compactor, end, &self.0));
-        let (mut inboxes, mut folded_replies, mut live_replies) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut inboxes, mut folded_replies, mut live_replies) =
+            (Vec::new(), Vec::new(), Vec::new());
         let seen_offset = hub.seen_offset.subscribe();
         for shard in shards {
             let shard = ShardTask::spawn(self, &hub, shard, from..end);
@@ -189,7 +237,13 @@ impl Engine {
             live_replies.push(shard.live_rx);
         }
         let (counts, awaits_rules) = (Arc::clone(&hub.counts), Arc::clone(&hub.awaits_rules));
-        let starting = StartingHub { inboxes, counts, awaits_rules, live_replies, seen_offset };
+        let starting = StartingHub {
+            inboxes,
+            counts,
+            awaits_rules,
+            live_replies,
+            seen_offset,
+        };
         Ok((starting, collect_replies(folded_replies).await?))
     }
 
@@ -209,7 +263,9 @@ impl Engine {
         live_replies: ShardReplies<usize>,
     ) -> Result<Vec<usize>, HubUnavailable> {
         let append_start = |seen_offset: &mut watch::Receiver<Offset>| {
-            log.append(vec![Arc::new(start_record(*seen_offset.borrow_and_update()))])
+            log.append(vec![Arc::new(start_record(
+                *seen_offset.borrow_and_update(),
+            ))])
         };
         append_start(&mut seen_offset).await?;
         let mut live_replies = pin!(collect_replies(live_replies));
@@ -239,7 +295,10 @@ impl Engine {
 fn may_be_stale_read(error: &HubUnavailable) -> bool {
     match error {
         HubUnavailable::Log(error) => {
-            matches!(error.cause, StoreErrorCause::Trimmed { .. } | StoreErrorCause::Damaged { .. })
+            matches!(
+                error.cause,
+                StoreErrorCause::Trimmed { .. } | StoreErrorCause::Damaged { .. }
+            )
         }
         other => matches!(other, HubUnavailable::Checkpoint(_)),
     }
@@ -256,8 +315,13 @@ async fn append_boot_record(
     downtime_ms: u64,
     notify_disconnected: bool,
 ) -> Result<(), StoreError> {
-    let backup_epoch = if log.is_backup() { Some(log.epoch().await?) } else { None };
-    let record = Shard::booted_record_after(boot, now, notify_disconnected, downtime_ms, backup_epoch);
+    let backup_epoch = if log.is_backup() {
+        Some(log.epoch().await?)
+    } else {
+        None
+    };
+    let record =
+        Shard::booted_record_after(boot, now, notify_disconnected, downtime_ms, backup_epoch);
     log.append(vec![Arc::new(record)]).await?;
     if log.is_backup() {
         // The log comes from a backup. Change the epoch only after its sessions are ended, so that a crash in

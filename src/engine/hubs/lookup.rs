@@ -33,7 +33,9 @@ impl Engine {
     /// # Errors
     /// Fails if the hub is unavailable, or if it is new and the limit on hubs has been reached.
     pub async fn get_or_create_hub(&self, name: &HubName) -> Result<HubHandle, HubUnavailable> {
-        self.find_hub(name, LookupMode::CreateOrStart).await?.ok_or(HubUnavailable::Starting)
+        self.find_hub(name, LookupMode::CreateOrStart)
+            .await?
+            .ok_or(HubUnavailable::Starting)
     }
 
     /// Like [`Engine::get_or_create_hub`], and *charges* the hub to `principal`: it counts towards that
@@ -63,7 +65,10 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or if the gateway can't find out whether it exists.
-    pub async fn hub_with_sessions(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+    pub async fn hub_with_sessions(
+        &self,
+        name: &HubName,
+    ) -> Result<Option<HubHandle>, HubUnavailable> {
         self.find_hub(name, LookupMode::SkipClosed).await
     }
 
@@ -75,7 +80,10 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or the store can't determine whether it exists.
-    pub async fn hub_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+    pub async fn hub_for_resume(
+        &self,
+        name: &HubName,
+    ) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.find_for_resume(name).await {
             Err(error) if self.are_sessions_lost(&error) => Ok(None),
             result => result,
@@ -88,10 +96,14 @@ impl Engine {
     /// * In a cluster it waits for such a hub. An unknown hub is looked up in the store, and the call fails
     ///   if too many such lookups are in progress.
     async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
-        let Some(node) = &self.0.node else { return self.try_get_hub(name) };
+        let Some(node) = &self.0.node else {
+            return self.try_get_hub(name);
+        };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
         let permit = is_unknown.then(|| node.unknown_hub_lookups.try_acquire());
-        let _permit = permit.transpose().map_err(|_| HubUnavailable::TooManyLookups)?;
+        let _permit = permit
+            .transpose()
+            .map_err(|_| HubUnavailable::TooManyLookups)?;
         self.hub_with_sessions(name).await
     }
 
@@ -132,13 +144,21 @@ impl Engine {
             return Ok(());
         }
         let hubs = self.0.hubs.lock();
-        if hubs.entries.contains_key(name) { Ok(()) } else { hubs.check_limit() }
+        if hubs.entries.contains_key(name) {
+            Ok(())
+        } else {
+            hubs.check_limit()
+        }
     }
 
     /// Looks up a hub, and waits while it is being started, closed or removed. Returns `None` if it is closed
     /// or unknown, and `mode` does not start or create it. A hub that another gateway of the cluster has
     /// created is started in every mode.
-    async fn find_hub(&self, name: &HubName, mode: LookupMode) -> Result<Option<HubHandle>, HubUnavailable> {
+    async fn find_hub(
+        &self,
+        name: &HubName,
+        mode: LookupMode,
+    ) -> Result<Option<HubHandle>, HubUnavailable> {
         loop {
             match self.lookup(name, mode)? {
                 LookupResult::Live(handle) => return Ok(Some(handle)),
@@ -172,7 +192,10 @@ impl Engine {
             }
             hubs.check_limit()?;
         }
-        let entry = hubs.entries.entry(name.clone()).or_insert_with(|| Entry::new(self.0.boot, true));
+        let entry = hubs
+            .entries
+            .entry(name.clone())
+            .or_insert_with(|| Entry::new(self.0.boot, true));
         match &entry.phase {
             Phase::Live(handle) => {
                 if mode != LookupMode::SkipClosed {
@@ -192,9 +215,15 @@ impl Engine {
                 }
                 if mode == LookupMode::StartClosed && matches!(entry.phase, Phase::Closed) {
                     let reopen = |engine: Self, name| engine.reopen_hub(name, true);
-                    return Ok(LookupResult::Busy(self.spawn_transition(name, entry, reopen)));
+                    return Ok(LookupResult::Busy(
+                        self.spawn_transition(name, entry, reopen),
+                    ));
                 }
-                Ok(LookupResult::Busy(self.spawn_start(name, entry, mode != LookupMode::SkipClosed)))
+                Ok(LookupResult::Busy(self.spawn_start(
+                    name,
+                    entry,
+                    mode != LookupMode::SkipClosed,
+                )))
             }
         }
     }

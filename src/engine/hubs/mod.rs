@@ -98,12 +98,19 @@ impl HubRegistry {
         if self.is_shutting_down {
             return Err(HubUnavailable::Starting);
         }
-        if self.entries.len() < self.hubs_max { Ok(()) } else { Err(HubUnavailable::TooMany(self.hubs_max)) }
+        if self.entries.len() < self.hubs_max {
+            Ok(())
+        } else {
+            Err(HubUnavailable::TooMany(self.hubs_max))
+        }
     }
 
     /// Returns those statistics of a hub that survive when it is closed and reopened.
     pub(super) fn totals(&self, name: &HubName) -> Arc<HubTotals> {
-        self.entries.get(name).map(|entry| Arc::clone(&entry.totals)).unwrap_or_default()
+        self.entries
+            .get(name)
+            .map(|entry| Arc::clone(&entry.totals))
+            .unwrap_or_default()
     }
 
     fn remove(&mut self, name: &HubName) {
@@ -123,16 +130,20 @@ impl HubRegistry {
     /// Returns true if using the hub would start it: it is unknown, closed, or has failed with a temporary
     /// error.
     fn needs_opening(&self, name: &HubName) -> bool {
-        self.entries.get(name).is_none_or(|entry| match entry.phase {
-            Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
-            Phase::Busy(_) | Phase::Live(_) => false,
-        })
+        self.entries
+            .get(name)
+            .is_none_or(|entry| match entry.phase {
+                Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
+                Phase::Busy(_) | Phase::Live(_) => false,
+            })
     }
 
     /// Picks any open hub that is being started, closed or removed, and returns the future that completes
     /// when that is done. There may then be room for another hub, or a hub that can be closed.
     fn any_transition(&self) -> Option<Transition> {
-        self.open.names().find_map(|name| self.entries.get(name)?.transition())
+        self.open
+            .names()
+            .find_map(|name| self.entries.get(name)?.transition())
     }
 }
 
@@ -195,7 +206,10 @@ impl Engine {
             let _guard = fatal_errors.panic_guard();
             transition.await
         });
-        let transition = task.map(|result| result.unwrap_or(Err(HubUnavailable::Starting))).boxed().shared();
+        let transition = task
+            .map(|result| result.unwrap_or(Err(HubUnavailable::Starting)))
+            .boxed()
+            .shared();
         entry.phase = Phase::Busy(transition.clone());
         transition
     }
@@ -213,7 +227,9 @@ impl Engine {
                 hubs.open.remove(name);
                 entry.boot = BootId(rand::random());
             }
-            if matches!(phase, Phase::Closed) && entry.last_used_at.elapsed() >= self.removal_delay(name) {
+            if matches!(phase, Phase::Closed)
+                && entry.last_used_at.elapsed() >= self.removal_delay(name)
+            {
                 entry.last_used_at = Instant::now();
             }
             entry.phase = phase;
@@ -251,7 +267,10 @@ impl Engine {
     /// Returns a hub if it is live, without starting it or counting it as used. Fails if it is busy.
     pub(super) fn peek_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.0.hubs.lock().entries.get(name) {
-            Some(Entry { phase: Phase::Busy(_), .. }) => Err(HubUnavailable::Starting),
+            Some(Entry {
+                phase: Phase::Busy(_),
+                ..
+            }) => Err(HubUnavailable::Starting),
             entry => Ok(entry.and_then(Entry::live_handle).cloned()),
         }
     }
@@ -263,7 +282,10 @@ impl Engine {
     /// Returns the feature level and rules of all hubs that have been started, sorted by name.
     pub fn hub_rules(&self) -> Vec<(HubName, ObservedRules)> {
         let with_rules = |name| self.last_rules(&name).map(|rules| (name, rules));
-        self.hub_names().into_iter().filter_map(with_rules).collect()
+        self.hub_names()
+            .into_iter()
+            .filter_map(with_rules)
+            .collect()
     }
 
     /// Returns a hub's feature level and rules as last stored by `set_last_rules`, even if it is closed now.
@@ -272,8 +294,18 @@ impl Engine {
     }
 
     /// Stores a hub's feature level and rules, and returns the previous ones.
-    pub(super) fn set_last_rules(&self, name: &HubName, rules: ObservedRules) -> Option<ObservedRules> {
-        self.0.hubs.lock().entries.get_mut(name)?.rules.replace(rules)
+    pub(super) fn set_last_rules(
+        &self,
+        name: &HubName,
+        rules: ObservedRules,
+    ) -> Option<ObservedRules> {
+        self.0
+            .hubs
+            .lock()
+            .entries
+            .get_mut(name)?
+            .rules
+            .replace(rules)
     }
 
     /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
@@ -309,11 +341,19 @@ impl Entry {
     }
 
     fn live_handle(&self) -> Option<&HubHandle> {
-        if let Phase::Live(handle) = &self.phase { Some(handle) } else { None }
+        if let Phase::Live(handle) = &self.phase {
+            Some(handle)
+        } else {
+            None
+        }
     }
 
     fn transition(&self) -> Option<Transition> {
-        if let Phase::Busy(transition) = &self.phase { Some(transition.clone()) } else { None }
+        if let Phase::Busy(transition) = &self.phase {
+            Some(transition.clone())
+        } else {
+            None
+        }
     }
 
     /// Returns the hub's error if it is permanent, so that retrying the start is pointless.

@@ -36,7 +36,10 @@ const HUBS_PER_FREE_SLOT: usize = 8;
 
 /// Returns the process's limit on open files, or `None` if it is unlimited.
 pub fn descriptor_limit() -> Option<u64> {
-    rlimit::Resource::NOFILE.get_soft().ok().filter(|max| *max != rlimit::INFINITY)
+    rlimit::Resource::NOFILE
+        .get_soft()
+        .ok()
+        .filter(|max| *max != rlimit::INFINITY)
 }
 
 /// Returns true if a principal that holds `held_hubs` hubs may take one of the `free_slots`.
@@ -65,17 +68,34 @@ impl OpenHubs {
     /// Derives the limit on open hubs from file descriptors and memory. Hubs may take two thirds of the
     /// available descriptors, which leaves the rest for sockets.
     pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
-        let descriptors_per_hub = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
+        let descriptors_per_hub = if config.store == Store::Disk {
+            DISK_HUB_DESCRIPTORS
+        } else {
+            0
+        };
         let saturating_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let by_descriptors = descriptors_max.and_then(|max| {
-            saturating_usize(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2).checked_div(descriptors_per_hub)
+            saturating_usize(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2)
+                .checked_div(descriptors_per_hub)
         });
-        let by_memory = saturating_usize(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
+        let by_memory =
+            saturating_usize(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
         // The limit derived from memory does not apply in a cluster, which never closes a hub, or if the
         // operator has chosen a limit with `hubs_max`.
-        let by_memory = (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
-        let max = by_descriptors.into_iter().chain(by_memory).min().unwrap_or(usize::MAX).max(1);
-        Self { max, descriptors_per_hub, principals: HashMap::new(), hubs_per_principal: HashMap::new() }
+        let by_memory =
+            (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
+        let max = by_descriptors
+            .into_iter()
+            .chain(by_memory)
+            .min()
+            .unwrap_or(usize::MAX)
+            .max(1);
+        Self {
+            max,
+            descriptors_per_hub,
+            principals: HashMap::new(),
+            hubs_per_principal: HashMap::new(),
+        }
     }
 
     pub(super) fn max(&self) -> usize {
@@ -102,7 +122,9 @@ impl OpenHubs {
     }
 
     pub(super) fn insert(&mut self, hub: &HubName) {
-        self.principals.entry(hub.clone()).or_insert(Some(Vec::new()));
+        self.principals
+            .entry(hub.clone())
+            .or_insert(Some(Vec::new()));
     }
 
     pub(super) fn remove(&mut self, hub: &HubName) {
@@ -127,7 +149,12 @@ impl OpenHubs {
     /// Removes all charges of an open hub, because it has many principals or unknown ones. It is charged to
     /// nobody from then on, until it is closed.
     pub(super) fn mark_uncharged(&mut self, hub: &HubName) {
-        for principal in self.principals.get_mut(hub).and_then(Option::take).unwrap_or_default() {
+        for principal in self
+            .principals
+            .get_mut(hub)
+            .and_then(Option::take)
+            .unwrap_or_default()
+        {
             match self.hubs_per_principal.get_mut(&principal) {
                 Some(count @ 2..) => *count -= 1,
                 _ => drop(self.hubs_per_principal.remove(&principal)),
@@ -138,7 +165,10 @@ impl OpenHubs {
     /// Returns true if a hub can be opened without closing another. `principal` is `None` if the hub is not
     /// opened for a client, such as at startup.
     pub(super) fn has_capacity(&self, principal: Option<Principal>) -> bool {
-        is_within_fair_share(self.hub_count_of(principal), self.max.saturating_sub(self.principals.len()))
+        is_within_fair_share(
+            self.hub_count_of(principal),
+            self.max.saturating_sub(self.principals.len()),
+        )
     }
 
     /// Returns the hub to close so that `principal` can open one, and that hub's state. `candidate` returns
@@ -163,20 +193,37 @@ impl OpenHubs {
             return None;
         }
         let victims = self.principals.iter().filter_map(|(hub, principals)| {
-            let shares = principals.iter().flatten().map(|principal| self.hub_count_of(Some(*principal)));
+            let shares = principals
+                .iter()
+                .flatten()
+                .map(|principal| self.hub_count_of(Some(*principal)));
             let smallest_share = shares.min().unwrap_or(0);
             let holders_have_more_hubs = principal.is_some() && smallest_share > own_hubs + 1;
             // A principal with many hubs must not get new hubs by closing its own, or it could fill the disk
             // with them.
-            let candidate = candidate(hub)
-                .filter(|hub| holders_have_more_hubs || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT)?;
-            Some(((candidate.is_empty, smallest_share, Reverse(candidate.last_used_at)), hub, candidate))
+            let candidate = candidate(hub).filter(|hub| {
+                holders_have_more_hubs || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT
+            })?;
+            Some((
+                (
+                    candidate.is_empty,
+                    smallest_share,
+                    Reverse(candidate.last_used_at),
+                ),
+                hub,
+                candidate,
+            ))
         });
-        victims.max_by_key(|(rank, ..)| *rank).map(|(_, hub, candidate)| (hub.clone(), candidate))
+        victims
+            .max_by_key(|(rank, ..)| *rank)
+            .map(|(_, hub, candidate)| (hub.clone(), candidate))
     }
 
     fn hub_count_of(&self, principal: Option<Principal>) -> usize {
-        principal.and_then(|principal| self.hubs_per_principal.get(&principal)).copied().unwrap_or(0)
+        principal
+            .and_then(|principal| self.hubs_per_principal.get(&principal))
+            .copied()
+            .unwrap_or(0)
     }
 }
 
@@ -207,13 +254,43 @@ mod tests {
 
     #[test]
     fn the_limit_is_derived_from_descriptors_and_memory() {
-        let disk = Config { message_memory_bytes_max: 512 << 20, ..Config::default() };
+        let disk = Config {
+            message_memory_bytes_max: 512 << 20,
+            ..Config::default()
+        };
         let max = |config: Config, descriptors| OpenHubs::new(&config, Some(descriptors)).max();
         assert_eq!(max(disk.clone(), 1024), 106);
         assert_eq!(max(disk.clone(), 1 << 20), 2048);
-        assert_eq!(max(Config { hubs_max: Some(5000), ..disk.clone() }, 90_064), 10_000);
-        assert_eq!(max(Config { store: Store::Memory, ..disk.clone() }, 1024), 2048);
-        assert_eq!(max(Config { store: Store::Nats, ..disk }, 1024), usize::MAX);
+        assert_eq!(
+            max(
+                Config {
+                    hubs_max: Some(5000),
+                    ..disk.clone()
+                },
+                90_064
+            ),
+            10_000
+        );
+        assert_eq!(
+            max(
+                Config {
+                    store: Store::Memory,
+                    ..disk.clone()
+                },
+                1024
+            ),
+            2048
+        );
+        assert_eq!(
+            max(
+                Config {
+                    store: Store::Nats,
+                    ..disk
+                },
+                1024
+            ),
+            usize::MAX
+        );
     }
 
     #[test]
@@ -223,7 +300,10 @@ mod tests {
         let last_used_at = Instant::now();
         let select_victim = |hubs: &OpenHubs, principal, empty: Option<HubName>| {
             let candidate = |hub: &HubName| {
-                Some(EvictionCandidate { is_empty: Some(hub) == empty.as_ref(), last_used_at })
+                Some(EvictionCandidate {
+                    is_empty: Some(hub) == empty.as_ref(),
+                    last_used_at,
+                })
             };
             hubs.select_victim(principal, candidate).map(|(hub, _)| hub)
         };
@@ -233,9 +313,18 @@ mod tests {
         for number in 0..PRINCIPALS_PER_HUB_MAX {
             hubs.charge(&hub("a", 14), user(&format!("crowd{number}")));
         }
-        assert_eq!(select_victim(&hubs, Some(user("c")), None), Some(hub("a", 15)));
-        assert_eq!(select_victim(&hubs, Some(user("c")), Some(hub("a", 14))), Some(hub("a", 14)));
-        assert_eq!(select_victim(&hubs, Some(user("a")), Some(hub("a", 15))), None);
+        assert_eq!(
+            select_victim(&hubs, Some(user("c")), None),
+            Some(hub("a", 15))
+        );
+        assert_eq!(
+            select_victim(&hubs, Some(user("c")), Some(hub("a", 14))),
+            Some(hub("a", 14))
+        );
+        assert_eq!(
+            select_victim(&hubs, Some(user("a")), Some(hub("a", 15))),
+            None
+        );
         assert_eq!(select_victim(&hubs, None, None), None);
         hubs.remove(&hub("a", 15));
         assert_eq!(select_victim(&hubs, Some(user("b")), None), None);

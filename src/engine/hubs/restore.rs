@@ -33,14 +33,21 @@ pub async fn restore(
     }
     let (config, budget, end) = (config.clone(), Arc::clone(budget), log.fetch_end().await?);
     let mut resolver =
-        run_blocking(move || loader.into_resolver(&config, shard_count, boot, &budget, end)).await?;
+        run_blocking(move || loader.into_resolver(&config, shard_count, boot, &budget, end))
+            .await?;
     if let Some(first) = resolver.first_missing_offset() {
         let mut tail = log.tail(first);
         while let Some(missing_offset) = resolver.first_missing_offset() {
-            let Some(batch) = tail.next().await else { break };
+            let Some(batch) = tail.next().await else {
+                break;
+            };
             let batch = batch?;
-            batch.iter().for_each(|(offset, record)| resolver.read(*offset, record));
-            let is_past_missing = batch.last().is_some_and(|(last, _)| *last >= missing_offset);
+            batch
+                .iter()
+                .for_each(|(offset, record)| resolver.read(*offset, record));
+            let is_past_missing = batch
+                .last()
+                .is_some_and(|(last, _)| *last >= missing_offset);
             if is_past_missing && resolver.first_missing_offset() == Some(missing_offset) {
                 // The read is already past the offset of a record that a checkpoint needs, so reading further
                 // can't find that record.

@@ -39,12 +39,19 @@ impl Engine {
     /// Fails if the store can't list its hubs.
     pub async fn start_stored_hubs(&self) -> Result<StartingHubs, StoreError> {
         let hubs = self.0.store.hubs().await?;
-        Ok(StartingHubs(hubs.into_iter().filter_map(|hub| self.start_stored_hub(hub)).collect()))
+        Ok(StartingHubs(
+            hubs.into_iter()
+                .filter_map(|hub| self.start_stored_hub(hub))
+                .collect(),
+        ))
     }
 
     /// Starts a stored hub in the background, retrying after transient errors. Returns a receiver that
     /// completes after the first attempt, or `None` if the hub is already known.
-    pub(in crate::engine) fn start_stored_hub(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
+    pub(in crate::engine) fn start_stored_hub(
+        &self,
+        hub: HubName,
+    ) -> Option<oneshot::Receiver<()>> {
         if !self.register_stored_hub(&hub) {
             return None;
         }
@@ -71,7 +78,10 @@ impl Engine {
             return false;
         }
         let is_shutting_down = hubs.is_shutting_down;
-        let entry = hubs.entries.entry(name.clone()).or_insert_with(|| Entry::new(self.0.boot, false));
+        let entry = hubs
+            .entries
+            .entry(name.clone())
+            .or_insert_with(|| Entry::new(self.0.boot, false));
         if is_shutting_down {
             entry.phase = Phase::Failed;
         } else {
@@ -82,7 +92,12 @@ impl Engine {
 
     /// Returns true if a hub could not be started for lack of storage space.
     pub(in crate::engine) fn has_hub_waiting_for_space(&self) -> bool {
-        self.0.hubs.lock().entries.values().any(Entry::is_waiting_for_space)
+        self.0
+            .hubs
+            .lock()
+            .entries
+            .values()
+            .any(Entry::is_waiting_for_space)
     }
 
     /// Starts up to `REOPENED_HUBS_MAX` hubs so that they free storage space: only an open hub can trim its
@@ -95,11 +110,14 @@ impl Engine {
         if hubs.is_shutting_down {
             return;
         }
-        let candidates = hubs.entries.iter_mut().filter(|(_, entry)| match entry.phase {
-            Phase::Closed => entry.reopened_at.is_none_or(|at| at < entry.last_used_at),
-            Phase::Failed => entry.is_waiting_for_space(),
-            Phase::Busy(_) | Phase::Live(_) => false,
-        });
+        let candidates = hubs
+            .entries
+            .iter_mut()
+            .filter(|(_, entry)| match entry.phase {
+                Phase::Closed => entry.reopened_at.is_none_or(|at| at < entry.last_used_at),
+                Phase::Failed => entry.is_waiting_for_space(),
+                Phase::Busy(_) | Phase::Live(_) => false,
+            });
         for (name, entry) in candidates.take(REOPENED_HUBS_MAX) {
             entry.reopened_at = Some(Instant::now());
             drop(self.spawn_start(name, entry, false));
@@ -107,14 +125,25 @@ impl Engine {
     }
 
     /// Starts a hub in the background. If `is_used` is true, the start resets its idle time.
-    pub(super) fn spawn_start(&self, name: &HubName, entry: &mut Entry, is_used: bool) -> Transition {
+    pub(super) fn spawn_start(
+        &self,
+        name: &HubName,
+        entry: &mut Entry,
+        is_used: bool,
+    ) -> Transition {
         self.spawn_transition(name, entry, |engine, name| engine.start_hub(name, is_used))
     }
 
     /// Starts a closed hub. Fails, and leaves it closed, if no room can be made under the limit on open hubs.
     /// If `is_used` is true, the start resets its idle time.
-    pub(super) async fn reopen_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
-        self.wait_for_capacity(&name, false).await.inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
+    pub(super) async fn reopen_hub(
+        self,
+        name: HubName,
+        is_used: bool,
+    ) -> Result<(), HubUnavailable> {
+        self.wait_for_capacity(&name, false)
+            .await
+            .inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
         self.start_hub(name, is_used).await
     }
 
@@ -130,7 +159,14 @@ impl Engine {
     /// than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
-        let boot = self.0.hubs.lock().entries.get(&name).ok_or(HubUnavailable::Starting)?.boot;
+        let boot = self
+            .0
+            .hubs
+            .lock()
+            .entries
+            .get(&name)
+            .ok_or(HubUnavailable::Starting)?
+            .boot;
         let result = self.launch_hub(&name, boot).await;
         let principals = match &result {
             Ok((handle, _)) => handle.principals().await,
@@ -141,11 +177,15 @@ impl Engine {
         };
         let mut hubs = self.0.hubs.lock();
         match principals {
-            Some(principals) => principals.into_iter().for_each(|principal| hubs.charge(&name, principal)),
+            Some(principals) => principals
+                .into_iter()
+                .for_each(|principal| hubs.charge(&name, principal)),
             None if result.is_ok() => hubs.open.mark_uncharged(&name),
             None => hubs.open.remove(&name),
         }
-        let Some(entry) = hubs.entries.get_mut(&name) else { return Err(HubUnavailable::Starting) };
+        let Some(entry) = hubs.entries.get_mut(&name) else {
+            return Err(HubUnavailable::Starting);
+        };
         match result {
             Ok((handle, empty_since)) => {
                 entry.is_new = false;
@@ -155,9 +195,14 @@ impl Engine {
                 // be executed again. So cap the idle time: the hub is kept for at least one more idempotency
                 // window, the time for which it recognizes duplicate requests.
                 let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
-                let idle_max = self.removal_delay(&name).saturating_sub(Duration::from_secs(window));
-                entry.last_used_at =
-                    to_instant(handle.0.clock.now(), empty_since.filter(|_| !is_used), idle_max);
+                let idle_max = self
+                    .removal_delay(&name)
+                    .saturating_sub(Duration::from_secs(window));
+                entry.last_used_at = to_instant(
+                    handle.0.clock.now(),
+                    empty_since.filter(|_| !is_used),
+                    idle_max,
+                );
                 entry.phase = Phase::Live(handle);
                 Ok(())
             }
@@ -183,7 +228,9 @@ impl Engine {
     /// Reports a failed start as fatal if its cause affects more than this hub.
     fn raise_if_fatal(&self, name: &HubName, error: &HubUnavailable) {
         if self.0.node.is_some() && error.is_newer_version() {
-            self.0.fatal_errors.raise(FatalError::VersionTooOld(name.clone(), error.to_string()));
+            self.0
+                .fatal_errors
+                .raise(FatalError::VersionTooOld(name.clone(), error.to_string()));
         } else if let HubUnavailable::Log(error) = error {
             self.0.fatal_errors.report_if_fatal(error);
         }
@@ -192,7 +239,9 @@ impl Engine {
 
 impl Entry {
     fn is_waiting_for_space(&self) -> bool {
-        self.failure.as_ref().is_some_and(HubUnavailable::is_storage_full)
+        self.failure
+            .as_ref()
+            .is_some_and(HubUnavailable::is_storage_full)
     }
 
     /// Records a failed start. Only the first of consecutive failures is logged as an error.
@@ -213,8 +262,8 @@ impl Entry {
 /// Converts `since`, a time on the hub's clock, to an `Instant`, given that the clock now reads `now`. The
 /// result is at most `elapsed_max` ago. It is the current instant if `since` is `None`.
 fn to_instant(now: Time, since: Option<Time>, elapsed_max: Duration) -> Instant {
-    let elapsed =
-        Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0))).min(elapsed_max);
+    let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)))
+        .min(elapsed_max);
     let instant_now = Instant::now();
     // The subtraction can fail if the machine's uptime is shorter than `elapsed`.
     instant_now.checked_sub(elapsed).unwrap_or(instant_now)

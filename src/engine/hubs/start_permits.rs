@@ -46,7 +46,10 @@ mod tests {
         let [first, second] = ["a", "b"].map(|name| Principal::new(Some(&UserId::new(name)), None));
         let mut permits = StartPermits::default();
         let clients: Vec<_> = std::iter::from_fn(|| permits.semaphore_for(first)).collect();
-        let starts: Vec<_> = clients.iter().filter_map(|client| client.try_acquire().ok()).collect();
+        let starts: Vec<_> = clients
+            .iter()
+            .filter_map(|client| client.try_acquire().ok())
+            .collect();
         assert_eq!((clients.len(), starts.len()), (CLIENTS_MAX, STARTS_MAX));
         assert!(permits.semaphore_for(second).unwrap().try_acquire().is_ok());
         drop(starts);

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent};
+use oncewire_protocol::hub::{
+    CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent,
+};
 use oncewire_protocol::log::{Disconnected, PresenceNotification};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
@@ -80,7 +82,12 @@ impl HandlerCalls {
     /// Waits until a task has finished, or a backoff has passed so that a queued notification can start.
     /// Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
-        let retry_at = self.disconnected.retry_at().into_iter().chain(self.presence_events.retry_at()).min();
+        let retry_at = self
+            .disconnected
+            .retry_at()
+            .into_iter()
+            .chain(self.presence_events.retry_at())
+            .min();
         let received = self.results_rx.recv_many(results, count_max);
         if let Some(retry_at) = retry_at {
             let _ = tokio::time::timeout_at(retry_at, received).await;
@@ -98,7 +105,9 @@ impl HandlerCalls {
         }
         self.config_changes.mark_unchanged();
         (self.disconnected.backoff, self.presence_events.backoff) = (None, None);
-        Some(Input::SetNotifyDisconnected(self.handlers.has_disconnected_handler(&self.hub)))
+        Some(Input::SetNotifyDisconnected(
+            self.handlers.has_disconnected_handler(&self.hub),
+        ))
     }
 
     /// Converts the results of finished tasks into inputs for the shard. `results` holds those that `wait`
@@ -106,7 +115,11 @@ impl HandlerCalls {
     ///
     /// A notification that must be retried produces no input, and is queued again. Also starts the queued
     /// notifications that may be sent now.
-    pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
+    pub(super) fn take_inputs(
+        &mut self,
+        results: &mut Vec<CallResult>,
+        count_max: usize,
+    ) -> Vec<Input> {
         // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
         // never see them.
         while results.len() < count_max
@@ -127,8 +140,11 @@ impl HandlerCalls {
                     notified_ids.extend(done.map(|event| event.subject.identity.connection_id));
                 }
                 CallResult::PresenceEvent(event, is_done) => {
-                    presence_keys
-                        .extend(self.presence_events.finish(*event, is_done).map(|event| event.key()));
+                    presence_keys.extend(
+                        self.presence_events
+                            .finish(*event, is_done)
+                            .map(|event| event.key()),
+                    );
                 }
             }
         }
@@ -155,7 +171,10 @@ impl HandlerCalls {
 
     /// Drops a call's HTTP request, if it is still in flight.
     pub(super) fn abort(&mut self, call: CallId) {
-        self.user_calls.remove(&call).iter().for_each(AbortHandle::abort);
+        self.user_calls
+            .remove(&call)
+            .iter()
+            .for_each(AbortHandle::abort);
     }
 
     pub(super) fn notify_connected(&self, connected: ConnectedEvent) {
@@ -176,11 +195,15 @@ impl HandlerCalls {
     fn start_notifications(&mut self) {
         while let Some(event) = self.disconnected.start_next() {
             let attempt = self.handlers.disconnected(&self.hub, event.clone());
-            self.spawn_attempt(attempt, |is_done| CallResult::Disconnected(Box::new(event), is_done));
+            self.spawn_attempt(attempt, |is_done| {
+                CallResult::Disconnected(Box::new(event), is_done)
+            });
         }
         while let Some(event) = self.presence_events.start_next() {
             let attempt = self.handlers.presence_event(&self.hub, event.clone());
-            self.spawn_attempt(attempt, |is_done| CallResult::PresenceEvent(Box::new(event), is_done));
+            self.spawn_attempt(attempt, |is_done| {
+                CallResult::PresenceEvent(Box::new(event), is_done)
+            });
         }
     }
 
@@ -193,7 +216,10 @@ impl HandlerCalls {
     ) {
         let results_tx = self.results_tx.clone();
         tokio::spawn(async move {
-            let is_done = AssertUnwindSafe(attempt).catch_unwind().await.unwrap_or(false);
+            let is_done = AssertUnwindSafe(attempt)
+                .catch_unwind()
+                .await
+                .unwrap_or(false);
             let _ = results_tx.send(to_result(is_done));
         });
     }
@@ -210,13 +236,19 @@ struct NotificationQueue<T> {
 
 impl<T> NotificationQueue<T> {
     fn new() -> Self {
-        Self { waiting: VecDeque::new(), in_flight: 0, backoff: None }
+        Self {
+            waiting: VecDeque::new(),
+            in_flight: 0,
+            backoff: None,
+        }
     }
 
     /// Returns the end of the latest backoff, if any. Returns `None` if no notification could start then
     /// anyway, because none is waiting or too many are in flight.
     fn retry_at(&self) -> Option<Instant> {
-        self.backoff.map(|(_, until)| until).filter(|_| self.can_start())
+        self.backoff
+            .map(|(_, until)| until)
+            .filter(|_| self.can_start())
     }
 
     /// Returns true if a notification is waiting and the number in flight is below its limit. Ignores the
@@ -228,7 +260,11 @@ impl<T> NotificationQueue<T> {
     /// Removes and returns the next notification to send, and counts it as in flight. Returns `None` if none
     /// is waiting, too many are in flight, or a backoff is running.
     fn start_next(&mut self) -> Option<T> {
-        if !self.can_start() || self.backoff.is_some_and(|(_, until)| Instant::now() < until) {
+        if !self.can_start()
+            || self
+                .backoff
+                .is_some_and(|(_, until)| Instant::now() < until)
+        {
             return None;
         }
         self.in_flight += 1;

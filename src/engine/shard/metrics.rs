@@ -11,7 +11,9 @@ use oncewire_protocol::wire::ErrorName;
 
 use super::HubContext;
 use crate::store::RecordPage;
-use crate::telemetry::{AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent, StreamResult};
+use crate::telemetry::{
+    AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent, StreamResult,
+};
 use crate::traces::SpanIds;
 
 /// Records the metrics and traces of one shard.
@@ -36,7 +38,13 @@ pub(super) struct TimedAppend {
 
 impl ShardMetrics {
     pub(super) fn new(counters: Arc<Counters>, hub: Arc<HubContext>) -> Self {
-        Self { counters, hub, queued_records: 0, pending_presence_events: 0, open_streams: 0 }
+        Self {
+            counters,
+            hub,
+            queued_records: 0,
+            pending_presence_events: 0,
+            open_streams: 0,
+        }
     }
 
     /// Links the record that the shard has just proposed for `command` to `span`, the trace span of the
@@ -51,13 +59,28 @@ impl ShardMetrics {
 
     pub(super) fn on_append_start(&mut self, records: &[Arc<Record>]) -> TimedAppend {
         self.queued_records += records.len();
-        self.counters.metrics.append_queue.observe(self.queued_records as f64);
-        let sampled_keys =
-            self.hub.traces.as_ref().map(|traces| traces.on_append_start(records)).unwrap_or_default();
-        TimedAppend { started_at: Instant::now(), records: records.len(), sampled_keys }
+        self.counters
+            .metrics
+            .append_queue
+            .observe(self.queued_records as f64);
+        let sampled_keys = self
+            .hub
+            .traces
+            .as_ref()
+            .map(|traces| traces.on_append_start(records))
+            .unwrap_or_default();
+        TimedAppend {
+            started_at: Instant::now(),
+            records: records.len(),
+            sampled_keys,
+        }
     }
 
-    pub(super) fn on_append_end(&mut self, append: TimedAppend, outcome: Result<(), FailureCertainty>) {
+    pub(super) fn on_append_end(
+        &mut self,
+        append: TimedAppend,
+        outcome: Result<(), FailureCertainty>,
+    ) {
         if let Err(certainty) = outcome {
             self.counters.appends_failed.inc(match certainty {
                 FailureCertainty::Definite => AppendFailure::Definite,
@@ -68,28 +91,40 @@ impl ShardMetrics {
             }
         }
         self.queued_records -= append.records;
-        self.counters.metrics.append_seconds.observe(append.started_at.elapsed().as_secs_f64());
+        self.counters
+            .metrics
+            .append_seconds
+            .observe(append.started_at.elapsed().as_secs_f64());
     }
 
     /// Observes the shard's lag: the age of the first record in a page that was just read from the log.
     pub(super) fn on_records(&self, now: Time, batch: &RecordPage) {
         if let Some((_, first)) = batch.first() {
             let lag_ms = now.0.saturating_sub(first.time.0);
-            self.counters.metrics.apply_lag_seconds.observe(lag_ms as f64 / 1000.0);
+            self.counters
+                .metrics
+                .apply_lag_seconds
+                .observe(lag_ms as f64 / 1000.0);
         }
     }
 
     pub(super) fn set_pending_presence_events(&mut self, count: usize) {
         let old_count = std::mem::replace(&mut self.pending_presence_events, count);
         if count != old_count {
-            self.counters.metrics.presence_events_pending.inc_by(count as i64 - old_count as i64);
+            self.counters
+                .metrics
+                .presence_events_pending
+                .inc_by(count as i64 - old_count as i64);
         }
     }
 
     pub(super) fn set_open_streams(&mut self, count: usize) {
         let old_count = std::mem::replace(&mut self.open_streams, count);
         if count != old_count {
-            self.counters.metrics.streams_open.inc_by(count as i64 - old_count as i64);
+            self.counters
+                .metrics
+                .streams_open
+                .inc_by(count as i64 - old_count as i64);
         }
     }
 
@@ -127,8 +162,16 @@ impl ShardMetrics {
             history_evicted,
             streams,
         } = stats;
-        let Counters { metrics, acks, message_ids, invocations, .. } = &*self.counters;
-        self.hub.counts.add_messages(incoming.messages, outgoing.messages);
+        let Counters {
+            metrics,
+            acks,
+            message_ids,
+            invocations,
+            ..
+        } = &*self.counters;
+        self.hub
+            .counts
+            .add_messages(incoming.messages, outgoing.messages);
         metrics.messages_in.inc_by(incoming.messages);
         metrics.bytes_in.inc_by(incoming.bytes);
         metrics.messages_out.inc_by(outgoing.messages);
@@ -147,7 +190,9 @@ impl ShardMetrics {
         if presence_messages + presence_events_dropped > 0 {
             metrics.presence_messages.inc_by(presence_messages);
             metrics.presence_suspensions.inc_by(presence_suspensions);
-            metrics.presence_events_dropped.inc_by(presence_events_dropped);
+            metrics
+                .presence_events_dropped
+                .inc_by(presence_events_dropped);
         }
         if rewinds + rewinds_compacted + history_evicted > 0 {
             metrics.rewinds.inc_by(rewinds);
@@ -159,14 +204,19 @@ impl ShardMetrics {
         if streams != StreamStats::default() {
             self.add_stream_stats(streams);
         }
-        let message_id_events = message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
+        let message_id_events =
+            message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
         let answered = invocations_executed + invocations_replayed + invocations_failed;
         // All shards share the counters, so writes to them contend. Skip the rarely used ones if there is
         // nothing to add.
         if retries_guarded + message_id_events + publishes_fenced + transactions + answered == 0 {
             return;
         }
-        self.hub.counts.totals.retries_guarded.fetch_add(retries_guarded, Ordering::Relaxed);
+        self.hub
+            .counts
+            .totals
+            .retries_guarded
+            .fetch_add(retries_guarded, Ordering::Relaxed);
         message_ids.add(MessageIdEvent::Duplicate, message_id_duplicates);
         message_ids.add(MessageIdEvent::PayloadMismatch, message_id_conflicts);
         message_ids.add(MessageIdEvent::EvictedEarly, message_ids_evicted_early);
@@ -178,7 +228,11 @@ impl ShardMetrics {
     }
 
     fn add_stream_stats(&self, stats: StreamStats) {
-        let Counters { metrics, streams_ended, .. } = &*self.counters;
+        let Counters {
+            metrics,
+            streams_ended,
+            ..
+        } = &*self.counters;
         metrics.streams_started.inc_by(stats.started);
         metrics.stream_parts.inc_by(stats.parts);
         streams_ended.add(StreamResult::Completed, stats.completed);

@@ -28,7 +28,9 @@ use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Input, LogScan, OpenError, OpenId,
     PullRequest, PullResult, Shard, SocketEnd,
 };
-use oncewire_protocol::log::{Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time};
+use oncewire_protocol::log::{
+    Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
+};
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -69,9 +71,17 @@ pub(super) enum ShardMessage {
     /// An input that is passed to the shard without a reply.
     Input(Input),
     /// An input that attaches a socket to a new or resumed session, with the channel for the outcome.
-    Open(OpenId, Input, oneshot::Sender<Result<AttachReply, OpenError>>),
+    Open(
+        OpenId,
+        Input,
+        oneshot::Sender<Result<AttachReply, OpenError>>,
+    ),
     /// An application command, with the trace span of its request if that is sampled.
-    Command(Box<hub::Command>, Option<SpanIds>, oneshot::Sender<CommandReply>),
+    Command(
+        Box<hub::Command>,
+        Option<SpanIds>,
+        oneshot::Sender<CommandReply>,
+    ),
     /// A request for messages of a subscription.
     Pull(Box<PullRequest>, oneshot::Sender<PullResult>),
     Query(Query),
@@ -146,7 +156,12 @@ pub(super) struct HubContext {
 
 impl HubContext {
     /// Creates the context of a hub whose log currently ends at `end`.
-    pub(super) fn new(name: &HubName, compactor: Arc<Compactor>, end: Offset, engine: &EngineState) -> Self {
+    pub(super) fn new(
+        name: &HubName,
+        compactor: Arc<Compactor>,
+        end: Offset,
+        engine: &EngineState,
+    ) -> Self {
         Self {
             name: name.clone(),
             log: Arc::clone(&compactor.log),
@@ -156,8 +171,14 @@ impl HubContext {
             awaits_rules: Arc::default(),
             seen_offset: watch::Sender::new(end),
             session_ends: SessionEndReporter::new(name, engine),
-            append_failure_throttle: LogThrottle::new("appends to the log failed", format!("hub {name}")),
-            evicted_ids_throttle: LogThrottle::new("message ids were forgotten early", format!("hub {name}")),
+            append_failure_throttle: LogThrottle::new(
+                "appends to the log failed",
+                format!("hub {name}"),
+            ),
+            evicted_ids_throttle: LogThrottle::new(
+                "message ids were forgotten early",
+                format!("hub {name}"),
+            ),
             dropped_presence_throttle: LogThrottle::new(
                 "presence events were dropped",
                 format!("hub {name}"),
@@ -261,13 +282,21 @@ impl ShardTask {
             is_gone: false,
             stopped_tx: None,
         };
-        let (engine, name, counts) = (Arc::downgrade(&engine.0), hub.name.clone(), Arc::clone(&hub.counts));
+        let (engine, name, counts) = (
+            Arc::downgrade(&engine.0),
+            hub.name.clone(),
+            Arc::clone(&hub.counts),
+        );
         tokio::spawn(async move {
             if let Some((loss, engine)) = task.run().await.zip(engine.upgrade()) {
                 Engine(engine).mark_hub_lost(&name, &counts, loss).await;
             }
         });
-        StartingShard { inbox, folded_rx, live_rx }
+        StartingShard {
+            inbox,
+            folded_rx,
+            live_rx,
+        }
     }
 
     /// Runs until the hub is closed, all inbox senders are dropped, this boot is declared gone, or the log
@@ -303,9 +332,14 @@ impl ShardTask {
         let mut messages = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut call_results = Vec::new();
         loop {
-            let HubContext { compactor, clock, .. } = &*self.hub;
-            let deadline = self.driver.poll_timeout(compactor.poll_timeout(self.driver.shard()));
-            let timeout = deadline.map(|at| Duration::from_millis(at.0.saturating_sub(clock.now().0)));
+            let HubContext {
+                compactor, clock, ..
+            } = &*self.hub;
+            let deadline = self
+                .driver
+                .poll_timeout(compactor.poll_timeout(self.driver.shard()));
+            let timeout =
+                deadline.map(|at| Duration::from_millis(at.0.saturating_sub(clock.now().0)));
             let needs_turn = self.driver.needs_turn();
             tokio::select! {
                 biased;
@@ -335,7 +369,9 @@ impl ShardTask {
             }
             self.apply_rate_limits();
             let now = self.hub.clock.now();
-            messages.drain(..).for_each(|message| self.handle_message(now, message));
+            messages
+                .drain(..)
+                .for_each(|message| self.handle_message(now, message));
             self.apply_handler_config(now);
             for input in self.calls.take_inputs(&mut call_results, TURN_INPUTS_MAX) {
                 self.driver.handle(now, input);
@@ -349,14 +385,18 @@ impl ShardTask {
                 self.hub.session_ends.warn_of_rollback();
             }
             if stats.presence_events_dropped > 0
-                && self.hub.dropped_presence_throttle.should_log(Instant::now())
+                && self
+                    .hub
+                    .dropped_presence_throttle
+                    .should_log(Instant::now())
             {
                 tracing::warn!(
                     hub = %self.hub.name,
                     "too many `joined` and `left` events are waiting for the event handler: the oldest are dropped"
                 );
             }
-            if stats.message_ids_evicted_early > 0 && self.hub.evicted_ids_throttle.should_log(Instant::now())
+            if stats.message_ids_evicted_early > 0
+                && self.hub.evicted_ids_throttle.should_log(Instant::now())
             {
                 tracing::warn!(
                     hub = %self.hub.name,
@@ -365,12 +405,20 @@ impl ShardTask {
                 );
             }
             self.metrics.on_turn_end(stats);
-            self.metrics.set_pending_presence_events(self.driver.shard().pending_presence_events());
+            self.metrics
+                .set_pending_presence_events(self.driver.shard().pending_presence_events());
             if self.driver.shard().id().index == 0 {
-                self.metrics.set_open_streams(self.driver.shard().open_stream_count());
-                self.hub.counts.retained_bytes.store(self.driver.shard().retained_bytes(), Ordering::Relaxed);
+                self.metrics
+                    .set_open_streams(self.driver.shard().open_stream_count());
+                self.hub
+                    .counts
+                    .retained_bytes
+                    .store(self.driver.shard().retained_bytes(), Ordering::Relaxed);
                 let has_subscriptions = self.driver.shard().subscription_count() > 0;
-                self.hub.counts.has_subscriptions.store(has_subscriptions, Ordering::Relaxed);
+                self.hub
+                    .counts
+                    .has_subscriptions
+                    .store(has_subscriptions, Ordering::Relaxed);
             }
             self.step_checkpoint();
             if self.driver.is_drained() {
@@ -413,7 +461,10 @@ impl ShardTask {
     /// throttled request becomes due, and both start a turn.
     fn apply_rate_limits(&mut self) {
         if self.config.has_changed().unwrap_or(false) {
-            let limits = self.config.borrow_and_update().rate_limits(self.hub.name.as_str());
+            let limits = self
+                .config
+                .borrow_and_update()
+                .rate_limits(self.hub.name.as_str());
             self.handle(Input::SetRateLimits(Box::new(limits)));
         }
     }
@@ -422,10 +473,17 @@ impl ShardTask {
     fn step_checkpoint(&mut self) {
         // Poll the checkpoint write here as well as in `drive`, or a log that always has new records would
         // starve it.
-        if self.checkpoint_write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
+        if self
+            .checkpoint_write
+            .as_mut()
+            .is_some_and(|write| write.now_or_never().is_some())
+        {
             self.on_checkpoint_written();
         }
-        if let Some(changes) = self.driver.checkpoint_step(|shard| self.hub.compactor.step(shard)) {
+        if let Some(changes) = self
+            .driver
+            .checkpoint_step(|shard| self.hub.compactor.step(shard))
+        {
             let (shard, term) = (self.driver.shard().id().index, self.driver.shard().term());
             let write = Arc::clone(&self.hub.compactor).write_checkpoint(shard, term, changes);
             self.checkpoint_write = Some(write.boxed());
@@ -469,7 +527,8 @@ impl ShardTask {
             ShardMessage::Query(query) => self.queries.push(query),
             ShardMessage::IsIdle(reply) => {
                 // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
-                let is_idle = self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.shard());
+                let is_idle =
+                    self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.shard());
                 let _ = reply.send(is_idle);
             }
             ShardMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
@@ -485,7 +544,9 @@ impl ShardTask {
         loop {
             // Update the session count first: an output may reply to a caller, which may then read the count.
             self.update_session_count();
-            let Some(output) = self.driver.poll_output() else { return Ok(()) };
+            let Some(output) = self.driver.poll_output() else {
+                return Ok(());
+            };
             match output {
                 ShardOutput::Replayed(summary) => {
                     if let Some(sender) = self.folded_tx.take() {
@@ -497,7 +558,9 @@ impl ShardTask {
                         let _ = sender.send(Ok(self.driver.shard().session_count()));
                     }
                 }
-                ShardOutput::Append(append_handle, records) => self.append(append_handle, records)?,
+                ShardOutput::Append(append_handle, records) => {
+                    self.append(append_handle, records)?
+                }
                 ShardOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
                 ShardOutput::Call(call, event) => self.calls.send_user_event(call, *event),
                 ShardOutput::AbortCall(call) => self.calls.abort(call),
@@ -520,7 +583,8 @@ impl ShardTask {
                 ShardOutput::DeclaredGone => self.on_declared_gone(),
                 ShardOutput::TooOld(level) => {
                     let data = format!("feature level {level}");
-                    self.fatal_errors.raise(FatalError::VersionTooOld(self.hub.name.clone(), data));
+                    self.fatal_errors
+                        .raise(FatalError::VersionTooOld(self.hub.name.clone(), data));
                 }
             }
         }
@@ -536,7 +600,11 @@ impl ShardTask {
             // A panic is fatal, because the subscription would wait for this scan forever.
             let _guard = fatal_errors.panic_guard();
             let permit = scanner.acquire().await;
-            let outcome = permit.scan(&*log, scan.start(), |offset, record| scan.read(offset, record)).await;
+            let outcome = permit
+                .scan(&*log, scan.start(), |offset, record| {
+                    scan.read(offset, record)
+                })
+                .await;
             drop((permit, log));
             if let Some(inbox) = inbox.upgrade() {
                 outcome.unwrap_or_else(|error| scanner.report(&error));
@@ -561,7 +629,8 @@ impl ShardTask {
     /// longer listens for fatal errors.
     fn on_declared_gone(&mut self) {
         self.is_gone = true;
-        self.fatal_errors.raise(FatalError::DeclaredGone(self.hub.name.clone()));
+        self.fatal_errors
+            .raise(FatalError::DeclaredGone(self.hub.name.clone()));
     }
 
     /// Starts an append, then folds any records that the log has ready. The outcome of the append goes to the
@@ -570,12 +639,22 @@ impl ShardTask {
     /// While the hub runs without its rules (`awaits_rules`), the append fails at once, unless all its
     /// records are *essential*: they free space or keep the hub running, like those that a full log still
     /// accepts.
-    fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
-        if self.hub.awaits_rules.load(Ordering::Acquire) && !records.iter().all(|r| r.body.is_essential()) {
+    fn append(
+        &mut self,
+        append_handle: AppendHandle,
+        records: Vec<Arc<Record>>,
+    ) -> Result<(), StoreError> {
+        if self.hub.awaits_rules.load(Ordering::Acquire)
+            && !records.iter().all(|r| r.body.is_essential())
+        {
             // The hub was started without its rules, usually because storage was too full to append them.
             // Fail the append even if there is space again: without the rules, a publish would not be checked
             // for a duplicate message id.
-            self.driver.append_done(self.hub.clock.now(), append_handle, Err(FailureCertainty::Definite));
+            self.driver.append_done(
+                self.hub.clock.now(),
+                append_handle,
+                Err(FailureCertainty::Definite),
+            );
             return Ok(());
         }
         let timing = self.metrics.on_append_start(&records);
@@ -584,7 +663,11 @@ impl ShardTask {
         let now = self.hub.clock.now();
         match outcome {
             Some(outcome) => self.on_append_done(now, (append_handle, timing, outcome)),
-            None => self.appends.push(append.map(move |outcome| (append_handle, timing, outcome)).boxed()),
+            None => self.appends.push(
+                append
+                    .map(move |outcome| (append_handle, timing, outcome))
+                    .boxed(),
+            ),
         }
         while self.driver.accepts_records()
             && let Some(Some(page)) = self.tail.next().now_or_never()
@@ -598,7 +681,9 @@ impl ShardTask {
     fn update_session_count(&mut self) {
         let sessions = self.driver.shard().session_count();
         if sessions != self.reported_sessions {
-            self.hub.counts.update_sessions(self.reported_sessions, sessions);
+            self.hub
+                .counts
+                .update_sessions(self.reported_sessions, sessions);
             self.reported_sessions = sessions;
         }
     }
@@ -607,7 +692,9 @@ impl ShardTask {
     /// reached.
     fn on_disconnected(&mut self, disconnected: Disconnected) {
         let shard = self.driver.shard();
-        if !shard.has_notification_capacity() && self.notifications_full_throttle.should_log(Instant::now()) {
+        if !shard.has_notification_capacity()
+            && self.notifications_full_throttle.should_log(Instant::now())
+        {
             tracing::warn!(
                 pending_notifications = shard.pending_notifications(),
                 "too many `disconnected` events are pending: none is sent for sessions that end from now on"
@@ -618,14 +705,22 @@ impl ShardTask {
 
     /// Replies to a `ShardMessage::Open`. If the caller is gone, treats the new socket as lost.
     fn on_opened(&mut self, open_id: OpenId, outcome: Result<Attachment, OpenError>) {
-        let Some(reply) = self.pending_opens.remove(&open_id) else { return };
+        let Some(reply) = self.pending_opens.remove(&open_id) else {
+            return;
+        };
         let outcome = outcome.map(|attachment| {
             let user_id = self.driver.shard().user_of(attachment.session);
-            AttachReply { attachment, user_id }
+            AttachReply {
+                attachment,
+                user_id,
+            }
         });
         if let Err(Ok(AttachReply { attachment, .. })) = reply.send(outcome) {
             // The caller was cancelled in the meantime.
-            self.handle(Input::SocketClosed { session: attachment.session, end: SocketEnd::Lost });
+            self.handle(Input::SocketClosed {
+                session: attachment.session,
+                end: SocketEnd::Lost,
+            });
         }
     }
 
@@ -654,9 +749,8 @@ impl ShardTask {
 
 /// Returns a stream that yields whenever the watched value has changed, and ends when the sender is dropped.
 fn changes<T: Send + Sync + 'static>(receiver: watch::Receiver<T>) -> BoxStream<'static, ()> {
-    stream::unfold(
-        receiver,
-        |mut receiver| async move { receiver.changed().await.ok().map(|()| ((), receiver)) },
-    )
+    stream::unfold(receiver, |mut receiver| async move {
+        receiver.changed().await.ok().map(|()| ((), receiver))
+    })
     .boxed()
 }

@@ -87,7 +87,10 @@ pub(super) struct LiveCounts {
 
 impl LiveCounts {
     pub(super) fn new(totals: Arc<HubTotals>) -> Self {
-        Self { totals, ..Self::default() }
+        Self {
+            totals,
+            ..Self::default()
+        }
     }
 
     /// Returns the current statistics. Those that survive a close are read from `totals`, not from
@@ -160,7 +163,10 @@ mod tests {
         counts.update_sessions(0, 5);
         counts.update_sessions(0, 2);
         counts.update_sessions(5, 1);
-        let (first, second) = (SocketCountGuard::new(&counts), SocketCountGuard::new(&counts));
+        let (first, second) = (
+            SocketCountGuard::new(&counts),
+            SocketCountGuard::new(&counts),
+        );
         assert_eq!(sessions_and_sockets(), (3, 2));
         drop(first);
         assert_eq!(sessions_and_sockets(), (3, 1));

@@ -25,7 +25,10 @@ impl ReplayProgress {
     /// Registers a shard that replays the offsets `from..end`.
     pub(crate) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> ShardReplay {
         self.total.fetch_add(end.0.saturating_sub(from.0), Relaxed);
-        ShardReplay { progress: Arc::clone(self), remaining: from.0..end.0 }
+        ShardReplay {
+            progress: Arc::clone(self),
+            remaining: from.0..end.0,
+        }
     }
 }
 
@@ -41,7 +44,9 @@ impl ShardReplay {
     pub(crate) fn advance_to(&mut self, last: Offset) {
         let next = self.remaining.end.min(last.0 + 1);
         if next > self.remaining.start {
-            self.progress.replayed.fetch_add(next - self.remaining.start, Relaxed);
+            self.progress
+                .replayed
+                .fetch_add(next - self.remaining.start, Relaxed);
             self.remaining.start = next;
         }
     }
@@ -54,8 +59,10 @@ mod tests {
     #[test]
     fn progress_sums_across_shards_and_ignores_new_records() {
         let progress = Arc::<ReplayProgress>::default();
-        let (mut first, mut second) =
-            (progress.register(Offset(10), Offset(20)), progress.register(Offset(0), Offset(5)));
+        let (mut first, mut second) = (
+            progress.register(Offset(10), Offset(20)),
+            progress.register(Offset(0), Offset(5)),
+        );
         first.advance_to(Offset(12));
         assert_eq!(progress.progress(), (3, 15));
         first.advance_to(Offset(30));

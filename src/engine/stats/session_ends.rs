@@ -10,7 +10,9 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 
 use crate::engine::{EngineState, wall_clock};
-use crate::telemetry::{Counters, LabelValue as _, LogThrottle, SessionEnd, truncate_with_ellipsis};
+use crate::telemetry::{
+    Counters, LabelValue as _, LogThrottle, SessionEnd, truncate_with_ellipsis,
+};
 
 /// The maximum number of ended sessions kept for each end reason. The limit is per reason so that common
 /// reasons do not push out rare ones.
@@ -39,9 +41,18 @@ pub(crate) struct RecentSessionEnds(Arc<Mutex<BTreeMap<usize, VecDeque<EndedSess
 
 impl RecentSessionEnds {
     fn add(&self, hub: &HubName, ended: &SessionEnded, reason: SessionEnd) {
-        let user = ended.user_id.as_ref().map(|id| truncate_with_ellipsis(id.as_str(), USER_BYTES_SHOWN_MAX));
+        let user = ended
+            .user_id
+            .as_ref()
+            .map(|id| truncate_with_ellipsis(id.as_str(), USER_BYTES_SHOWN_MAX));
         let (hub, connection_id) = (hub.clone(), ended.connection_id.clone());
-        let entry = EndedSession { ended_at: wall_clock(), hub, connection_id, user, reason };
+        let entry = EndedSession {
+            ended_at: wall_clock(),
+            hub,
+            connection_id,
+            user,
+            reason,
+        };
         let mut by_reason = self.0.lock();
         let entries = by_reason.entry(reason.index()).or_default();
         entries.truncate(ENDS_PER_REASON_MAX - 1);
@@ -93,9 +104,17 @@ impl SessionEndReporter {
 
     /// Counts and logs an ended session, and adds it to the recently ended sessions.
     pub(crate) fn report(&self, ended: &SessionEnded) {
-        let SessionEnded { connection_id, user_id, reason, is_token_expired } = ended;
-        let (label, closed_by) =
-            if *is_token_expired { (SessionEnd::TokenExpired, "gateway") } else { classify_end(*reason) };
+        let SessionEnded {
+            connection_id,
+            user_id,
+            reason,
+            is_token_expired,
+        } = ended;
+        let (label, closed_by) = if *is_token_expired {
+            (SessionEnd::TokenExpired, "gateway")
+        } else {
+            classify_end(*reason)
+        };
         self.counters.sessions_ended.inc(label);
         self.recent_ends.add(&self.hub, ended, label);
         let (hub, reason) = (&self.hub, label.as_str());

@@ -21,11 +21,20 @@ impl ThroughputMeter {
     /// the previous reading. A rate is 0 at the first reading, if the time has not advanced, or if its total
     /// has decreased.
     pub fn update(&mut self, now: Time, messages_in: u64, messages_out: u64) -> Throughput {
-        let last = self.0.replace((now, messages_in, messages_out)).filter(|(last_at, ..)| *last_at < now);
-        let Some((last_at, last_in, last_out)) = last else { return Throughput::default() };
-        let rate =
-            |total: u64, last: u64| total.saturating_sub(last) as f64 * 1000.0 / (now.0 - last_at.0) as f64;
-        Throughput { messages_in: rate(messages_in, last_in), messages_out: rate(messages_out, last_out) }
+        let last = self
+            .0
+            .replace((now, messages_in, messages_out))
+            .filter(|(last_at, ..)| *last_at < now);
+        let Some((last_at, last_in, last_out)) = last else {
+            return Throughput::default();
+        };
+        let rate = |total: u64, last: u64| {
+            total.saturating_sub(last) as f64 * 1000.0 / (now.0 - last_at.0) as f64
+        };
+        Throughput {
+            messages_in: rate(messages_in, last_in),
+            messages_out: rate(messages_out, last_out),
+        }
     }
 }
 
@@ -37,7 +46,13 @@ mod tests {
     fn the_rate_is_zero_on_a_first_reading_a_counter_reset_or_a_stopped_clock() {
         let mut meter = ThroughputMeter::default();
         assert_eq!(meter.update(Time(1000), 500, 900), Throughput::default());
-        assert_eq!(meter.update(Time(3000), 501, 1000), Throughput { messages_in: 0.5, messages_out: 50.0 });
+        assert_eq!(
+            meter.update(Time(3000), 501, 1000),
+            Throughput {
+                messages_in: 0.5,
+                messages_out: 50.0
+            }
+        );
         assert_eq!(meter.update(Time(4000), 1, 1), Throughput::default());
         assert_eq!(meter.update(Time(4000), 9, 9), Throughput::default());
     }

@@ -24,7 +24,10 @@ struct ScriptedHandlers {
 }
 
 enum HandlerCall {
-    Event(UserEvent, oneshot::Sender<Result<HandlerResponse, EventError>>),
+    Event(
+        UserEvent,
+        oneshot::Sender<Result<HandlerResponse, EventError>>,
+    ),
     Connected(ConnectedEvent),
     /// The response says whether the handler accepted the event.
     Disconnected(Disconnected, oneshot::Sender<bool>),
@@ -43,7 +46,10 @@ impl EventHandlers for ScriptedHandlers {
         self.has_disconnected_handler.load(Ordering::Relaxed)
     }
 
-    fn connect(&self, _: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
+    fn connect(
+        &self,
+        _: ConnectRequest,
+    ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
         std::future::ready(Err(ConnectError::Failed)).boxed()
     }
 
@@ -67,7 +73,9 @@ impl EventHandlers for ScriptedHandlers {
 
     fn disconnected(&self, _: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {
         let (result_tx, result_rx) = oneshot::channel();
-        let _ = self.calls.send(HandlerCall::Disconnected(disconnected, result_tx));
+        let _ = self
+            .calls
+            .send(HandlerCall::Disconnected(disconnected, result_tx));
         async {
             match result_rx.await {
                 Ok(is_notified) => is_notified,
@@ -89,9 +97,15 @@ impl FakeApplication {
     pub(super) fn new(has_disconnected_handler: bool) -> Self {
         let (calls, receiver) = mpsc::unbounded_channel();
         let has_disconnected_handler = AtomicBool::new(has_disconnected_handler);
-        let handlers =
-            Arc::new(ScriptedHandlers { changes: watch::Sender::new(0), has_disconnected_handler, calls });
-        Self { handlers, calls: receiver }
+        let handlers = Arc::new(ScriptedHandlers {
+            changes: watch::Sender::new(0),
+            has_disconnected_handler,
+            calls,
+        });
+        Self {
+            handlers,
+            calls: receiver,
+        }
     }
 
     pub(super) fn handlers(&self) -> Arc<dyn EventHandlers> {
@@ -99,17 +113,30 @@ impl FakeApplication {
     }
 
     pub(super) fn engine(&self, store: Arc<dyn Store>, boot: u128) -> Engine {
-        let config = Arc::new(Config { hub_shards: 1, ..Config::default() });
-        let options = EngineOptions { event_handlers: self.handlers(), ..EngineOptions::default() };
+        let config = Arc::new(Config {
+            hub_shards: 1,
+            ..Config::default()
+        });
+        let options = EngineOptions {
+            event_handlers: self.handlers(),
+            ..EngineOptions::default()
+        };
         Engine::with_options(config, store, BootId(boot), options)
     }
 
     async fn next_call(&mut self) -> HandlerCall {
         let next = tokio::time::timeout(TEST_TIMEOUT, self.calls.recv());
-        next.await.expect("nothing is asked").expect("no handler was called")
+        next.await
+            .expect("nothing is asked")
+            .expect("no handler was called")
     }
 
-    async fn next_user_event(&mut self) -> (UserEvent, oneshot::Sender<Result<HandlerResponse, EventError>>) {
+    async fn next_user_event(
+        &mut self,
+    ) -> (
+        UserEvent,
+        oneshot::Sender<Result<HandlerResponse, EventError>>,
+    ) {
         loop {
             if let HandlerCall::Event(event, reply_tx) = self.next_call().await {
                 return (event, reply_tx);
@@ -129,36 +156,54 @@ impl FakeApplication {
 fn event(text: &'static str, ack_id: u64) -> Upstream {
     Upstream::Event {
         event: EventName::new("say").unwrap(),
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(text.as_bytes()) },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from_static(text.as_bytes()),
+        },
         metadata: Metadata::default(),
         ack_id: Some(ack_id),
     }
 }
 
 fn reply(text: &'static str) -> Result<HandlerResponse, EventError> {
-    let payload = Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(text.as_bytes()) };
-    let reply = Some(HandlerReply { payload, metadata: Metadata::default() });
+    let payload = Payload {
+        kind: PayloadKind::Text,
+        bytes: Bytes::from_static(text.as_bytes()),
+    };
+    let reply = Some(HandlerReply {
+        payload,
+        metadata: Metadata::default(),
+    });
     Ok(HandlerResponse { reply, state: None })
 }
 
 #[tokio::test]
 async fn a_slow_handler_delays_only_later_requests_of_the_same_session() {
     let mut application = FakeApplication::new(false);
-    let hub =
-        application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
+    let hub = application
+        .engine(Arc::new(MemoryStore::default()), 1)
+        .get_or_create_hub(&hub_name())
+        .await
+        .unwrap();
     let slow = open(&hub, "slow", &["room"]).await;
     let HandlerCall::Connected(connected) = application.next_call().await else {
         panic!("expected a connected event")
     };
     assert_eq!(
-        (connected.subject.identity.connection_id.as_str(), connected.id.to_string().as_str()),
+        (
+            connected.subject.identity.connection_id.as_str(),
+            connected.id.to_string().as_str()
+        ),
         ("slow", "1")
     );
     let other = open(&hub, "other", &["room"]).await;
     submit(&slow, event("long", 1)).await;
     let (long, reply_tx) = application.next_user_event().await;
     assert_eq!(
-        (long.subject.identity.connection_id.as_str(), &long.payload.bytes[..]),
+        (
+            long.subject.identity.connection_id.as_str(),
+            &long.payload.bytes[..]
+        ),
         ("slow", &b"long"[..])
     );
     submit(&slow, publish("behind", 2)).await;
@@ -166,12 +211,18 @@ async fn a_slow_handler_delays_only_later_requests_of_the_same_session() {
     let (_, short) = application.next_user_event().await;
     short.send(reply("done")).unwrap();
     let received = receive(&other, 2).await;
-    assert_eq!((text(&received[0]), ack(&received[1])), (("done", 1), (1, None)));
+    assert_eq!(
+        (text(&received[0]), ack(&received[1])),
+        (("done", 1), (1, None))
+    );
     submit(&other, publish("meanwhile", 2)).await;
     assert_eq!(text(&receive(&slow, 1).await[0]), ("meanwhile", 1));
     reply_tx.send(reply("done at last")).unwrap();
     let received = receive(&slow, 4).await;
-    assert_eq!((text(&received[0]), ack(&received[1])), (("done at last", 2), (1, None)));
+    assert_eq!(
+        (text(&received[0]), ack(&received[1])),
+        (("done at last", 2), (1, None))
+    );
     assert_eq!(text(&received[2]), ("behind", 3));
 }
 
@@ -191,31 +242,66 @@ async fn an_undelivered_disconnected_event_is_sent_after_a_restart() {
     let (notification, result_tx) = second.next_disconnected().await;
     assert_eq!(notification, first_notification);
     result_tx.send(true).unwrap();
-    open(&hub, "later", &[]).await.close(SocketEnd::ClosedNormally).await;
-    assert_eq!(second.next_disconnected().await.0.subject.identity.connection_id.as_str(), "later");
+    open(&hub, "later", &[])
+        .await
+        .close(SocketEnd::ClosedNormally)
+        .await;
+    assert_eq!(
+        second
+            .next_disconnected()
+            .await
+            .0
+            .subject
+            .identity
+            .connection_id
+            .as_str(),
+        "later"
+    );
 }
 
 #[tokio::test]
 async fn a_config_change_enables_disconnected_events() {
     let mut application = FakeApplication::new(false);
-    let hub =
-        application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
-    open(&hub, "before", &[]).await.close(SocketEnd::ClosedNormally).await;
+    let hub = application
+        .engine(Arc::new(MemoryStore::default()), 1)
+        .get_or_create_hub(&hub_name())
+        .await
+        .unwrap();
+    open(&hub, "before", &[])
+        .await
+        .close(SocketEnd::ClosedNormally)
+        .await;
     open(&hub, "between", &[]).await;
-    application.handlers.has_disconnected_handler.store(true, Ordering::Relaxed);
-    application.handlers.changes.send_modify(|change| *change += 1);
+    application
+        .handlers
+        .has_disconnected_handler
+        .store(true, Ordering::Relaxed);
+    application
+        .handlers
+        .changes
+        .send_modify(|change| *change += 1);
     // The shard checks for handler changes on each turn. The event of a session that ends later shows that it
     // has seen the change.
     let mut sessions = 0;
     let notification = loop {
         sessions += 1;
-        open(&hub, &format!("after-{sessions}"), &[]).await.close(SocketEnd::ClosedNormally).await;
+        open(&hub, &format!("after-{sessions}"), &[])
+            .await
+            .close(SocketEnd::ClosedNormally)
+            .await;
         let next = tokio::time::timeout(Duration::from_millis(50), application.next_disconnected());
         if let Ok((notification, _)) = next.await {
             break notification;
         }
     };
-    assert!(notification.subject.identity.connection_id.as_str().starts_with("after-"));
+    assert!(
+        notification
+            .subject
+            .identity
+            .connection_id
+            .as_str()
+            .starts_with("after-")
+    );
 }
 
 #[tokio::test]
@@ -227,7 +313,10 @@ async fn shutdown_with_an_in_memory_log_sends_disconnected_events() {
     let closing = tokio::spawn(async move { engine.close().await });
     let (notification, result_tx) = application.next_disconnected().await;
     assert_eq!(
-        (notification.subject.identity.connection_id.as_str(), notification.reason.as_str()),
+        (
+            notification.subject.identity.connection_id.as_str(),
+            notification.reason.as_str()
+        ),
         ("s", "The gateway was stopped.")
     );
     assert!(!closing.is_finished(), "closing waits for the application");
@@ -238,18 +327,27 @@ async fn shutdown_with_an_in_memory_log_sends_disconnected_events() {
 #[tokio::test]
 async fn disconnected_events_in_flight_are_limited() {
     let mut application = FakeApplication::new(true);
-    let hub =
-        application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
+    let hub = application
+        .engine(Arc::new(MemoryStore::default()), 1)
+        .get_or_create_hub(&hub_name())
+        .await
+        .unwrap();
     let sessions = NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX + 3;
     for n in 0..sessions {
-        open(&hub, &format!("s{n}"), &[]).await.close(SocketEnd::ClosedNormally).await;
+        open(&hub, &format!("s{n}"), &[])
+            .await
+            .close(SocketEnd::ClosedNormally)
+            .await;
     }
     let mut result_senders = Vec::new();
     while result_senders.len() < NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX {
         result_senders.push(application.next_disconnected().await.1);
     }
     while let Ok(call) = application.calls.try_recv() {
-        assert!(matches!(call, HandlerCall::Connected(_)), "one more event is sent");
+        assert!(
+            matches!(call, HandlerCall::Connected(_)),
+            "one more event is sent"
+        );
     }
     for result_tx in result_senders {
         result_tx.send(true).unwrap();
@@ -262,23 +360,35 @@ async fn disconnected_events_in_flight_are_limited() {
 #[tokio::test(start_paused = true)]
 async fn failing_disconnected_events_do_not_block_others() {
     let mut application = FakeApplication::new(true);
-    let hub =
-        application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
+    let hub = application
+        .engine(Arc::new(MemoryStore::default()), 1)
+        .get_or_create_hub(&hub_name())
+        .await
+        .unwrap();
     let sessions = NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX + 1;
     for n in 0..sessions {
-        open(&hub, &format!("s{n}"), &[]).await.close(SocketEnd::ClosedNormally).await;
+        open(&hub, &format!("s{n}"), &[])
+            .await
+            .close(SocketEnd::ClosedNormally)
+            .await;
     }
-    let is_refused =
-        |disconnected: &Disconnected| disconnected.subject.identity.connection_id.as_str() != "s256";
+    let is_refused = |disconnected: &Disconnected| {
+        disconnected.subject.identity.connection_id.as_str() != "s256"
+    };
     let mut attempts = 0;
     let (last, result_tx) = loop {
         match application.next_disconnected().await {
-            (disconnected, result_tx) if is_refused(&disconnected) => result_tx.send(false).unwrap(),
+            (disconnected, result_tx) if is_refused(&disconnected) => {
+                result_tx.send(false).unwrap()
+            }
             notification => break notification,
         }
         attempts += 1;
     };
-    assert!(attempts <= NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX, "the new event is sent before the retries");
+    assert!(
+        attempts <= NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX,
+        "the new event is sent before the retries"
+    );
     result_tx.send(true).unwrap();
     assert_eq!(last.reason, "");
     let (retried, result_tx) = application.next_disconnected().await;
@@ -289,8 +399,11 @@ async fn failing_disconnected_events_do_not_block_others() {
 #[tokio::test]
 async fn a_busy_inbox_does_not_starve_handler_responses() {
     let mut application = FakeApplication::new(false);
-    let hub =
-        application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
+    let hub = application
+        .engine(Arc::new(MemoryStore::default()), 1)
+        .get_or_create_hub(&hub_name())
+        .await
+        .unwrap();
     let caller = open(&hub, "asking", &[]).await;
     submit(&caller, event("x", 1)).await;
     let (_, reply_tx) = application.next_user_event().await;

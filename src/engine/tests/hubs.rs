@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::{Audience, IdempotencyKey, RequestDigest, RequestParts, Selection, Sent};
+use oncewire_protocol::log::{
+    Audience, IdempotencyKey, RequestDigest, RequestParts, Selection, Sent,
+};
 use oncewire_protocol::wire::UserId;
 use tempfile::TempDir;
 
@@ -15,46 +17,82 @@ use crate::store::EmbeddedStore;
 /// Long enough for any step on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Closes an idle hub at the first sweep and removes it at the next.
-pub(super) const REMOVE_IMMEDIATELY: HubRetention =
-    HubRetention { close_after: Duration::ZERO, remove_after: Duration::ZERO };
+pub(super) const REMOVE_IMMEDIATELY: HubRetention = HubRetention {
+    close_after: Duration::ZERO,
+    remove_after: Duration::ZERO,
+};
 /// Closes an idle hub at the first sweep and keeps its data.
-pub(super) const CLOSE_IMMEDIATELY: HubRetention =
-    HubRetention { close_after: Duration::ZERO, remove_after: Duration::from_secs(24 * 60 * 60) };
+pub(super) const CLOSE_IMMEDIATELY: HubRetention = HubRetention {
+    close_after: Duration::ZERO,
+    remove_after: Duration::from_secs(24 * 60 * 60),
+};
 
 /// Disables the idempotency window, so that only the retention times keep an empty hub.
 fn config() -> Config {
-    Config { idempotency_window_seconds: 0, ..Config::default() }
+    Config {
+        idempotency_window_seconds: 0,
+        ..Config::default()
+    }
 }
 
-fn engine_with_store(store: Arc<dyn Store>, boot: u128, config: Config, retention: HubRetention) -> Engine {
-    let checkpoint_config = CheckpointConfig { idle_delay_ms: 0, ..CheckpointConfig::default() };
-    let options = EngineOptions { checkpoint_config, hub_retention: retention, ..EngineOptions::default() };
+fn engine_with_store(
+    store: Arc<dyn Store>,
+    boot: u128,
+    config: Config,
+    retention: HubRetention,
+) -> Engine {
+    let checkpoint_config = CheckpointConfig {
+        idle_delay_ms: 0,
+        ..CheckpointConfig::default()
+    };
+    let options = EngineOptions {
+        checkpoint_config,
+        hub_retention: retention,
+        ..EngineOptions::default()
+    };
     Engine::with_options(Arc::new(config), store, BootId(boot), options)
 }
 
-async fn engine(directory: &TempDir, boot: u128, config: Config, retention: HubRetention) -> Engine {
+async fn engine(
+    directory: &TempDir,
+    boot: u128,
+    config: Config,
+    retention: HubRetention,
+) -> Engine {
     let store: EmbeddedStore = store(directory.path()).await;
     engine_with_store(Arc::new(store), boot, config, retention)
 }
 
 /// Counts the files in the `hubs` directory that this process has open.
 pub(super) fn open_files(directory: &TempDir) -> usize {
-    let hubs_dir = std::fs::canonicalize(directory.path()).unwrap().join("hubs");
-    open_paths().iter().filter(|path| path.starts_with(&hubs_dir)).count()
+    let hubs_dir = std::fs::canonicalize(directory.path())
+        .unwrap()
+        .join("hubs");
+    open_paths()
+        .iter()
+        .filter(|path| path.starts_with(&hubs_dir))
+        .count()
 }
 
 #[cfg(target_os = "linux")]
 fn open_paths() -> Vec<PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
-    open.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok()).collect()
+    open.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok())
+        .collect()
 }
 
 #[cfg(not(target_os = "linux"))]
 fn open_paths() -> Vec<PathBuf> {
     let pid = std::process::id().to_string();
-    let output = std::process::Command::new("lsof").args(["-nP", "-Fn", "-p", &pid]).output().unwrap();
+    let output = std::process::Command::new("lsof")
+        .args(["-nP", "-Fn", "-p", &pid])
+        .output()
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    text.lines().filter_map(|line| line.strip_prefix('n')).map(PathBuf::from).collect()
+    text.lines()
+        .filter_map(|line| line.strip_prefix('n'))
+        .map(PathBuf::from)
+        .collect()
 }
 
 /// Sweeps the hubs until `condition` holds.
@@ -65,7 +103,9 @@ pub(super) async fn sweep_until(engine: &Engine, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, sweeps).await.expect("the condition never became true");
+    tokio::time::timeout(TEST_TIMEOUT, sweeps)
+        .await
+        .expect("the condition never became true");
 }
 
 /// Opens a session, publishes a message to it, and ends it.
@@ -82,13 +122,23 @@ fn send_to_all() -> Action {
     Action::Send(Sent {
         selection: Selection::unfiltered(Audience::All),
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"to all") },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from_static(b"to all"),
+        },
         metadata: Metadata::default(),
     })
 }
 
 pub(super) fn idempotency_key(id: &str) -> Option<IdempotencyKey> {
-    let parts = RequestParts { id, client_id: None, method: "POST", target: "/", headers: &[], body: b"" };
+    let parts = RequestParts {
+        id,
+        client_id: None,
+        method: "POST",
+        target: "/",
+        headers: &[],
+        body: b"",
+    };
     let name = RequestDigest::of(parts);
     let key = IdempotencyKey {
         digest: name,
@@ -105,14 +155,22 @@ async fn execute(
     action: Action,
     idempotency_key: Option<IdempotencyKey>,
 ) -> Result<CommandOutcome, CommandError> {
-    engine.command_target(&hub_name()).await.unwrap().execute_as(None, action, idempotency_key).await
+    engine
+        .command_target(&hub_name())
+        .await
+        .unwrap()
+        .execute_as(None, action, idempotency_key)
+        .await
 }
 
 #[tokio::test]
 async fn commands_and_queries_do_not_create_a_hub() {
     let directory = TempDir::new().unwrap();
     let engine = engine(&directory, 1, config(), CLOSE_IMMEDIATELY).await;
-    let (connection, user) = (Audience::Connection(ConnectionId::new("a")), Audience::User(UserId::new("u")));
+    let (connection, user) = (
+        Audience::Connection(ConnectionId::new("a")),
+        Audience::User(UserId::new("u")),
+    );
     let add = |audience| Action::Add {
         selection: Selection::unfiltered(audience),
         groups: vec![group("g")],
@@ -127,11 +185,17 @@ async fn commands_and_queries_do_not_create_a_hub() {
     for (action, expected) in [
         (send_to_all(), Ok(CommandOutcome::Executed)),
         (
-            Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() },
+            Action::Close {
+                selection: Selection::unfiltered(Audience::All),
+                reason: String::new(),
+            },
             Ok(CommandOutcome::Executed),
         ),
         (
-            Action::Remove { selection: Selection::unfiltered(connection.clone()), groups: Vec::new() },
+            Action::Remove {
+                selection: Selection::unfiltered(connection.clone()),
+                groups: Vec::new(),
+            },
             Ok(CommandOutcome::Executed),
         ),
         (add(Audience::All), Ok(CommandOutcome::Executed)),
@@ -140,9 +204,19 @@ async fn commands_and_queries_do_not_create_a_hub() {
         (rule(true), Err(CommandError::UnknownConnection)),
         (rule(false), Err(CommandError::UnknownConnection)),
     ] {
-        assert_eq!(execute(&engine, action.clone(), idempotency_key("id")).await, expected, "{action:?}");
+        assert_eq!(
+            execute(&engine, action.clone(), idempotency_key("id")).await,
+            expected,
+            "{action:?}"
+        );
     }
-    assert!(engine.hub_with_sessions(&hub_name()).await.unwrap().is_none());
+    assert!(
+        engine
+            .hub_with_sessions(&hub_name())
+            .await
+            .unwrap()
+            .is_none()
+    );
     assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
     engine.check_admission(&hub_name()).await.unwrap();
     assert!(engine.hub_counts().is_empty());
@@ -152,21 +226,45 @@ async fn commands_and_queries_do_not_create_a_hub() {
 #[tokio::test]
 async fn a_new_hub_that_fails_to_start_is_not_registered() {
     let directory = TempDir::new().unwrap();
-    let engine = engine(&directory, 1, Config { hubs_max: Some(1), ..config() }, CLOSE_IMMEDIATELY).await;
+    let engine = engine(
+        &directory,
+        1,
+        Config {
+            hubs_max: Some(1),
+            ..config()
+        },
+        CLOSE_IMMEDIATELY,
+    )
+    .await;
     std::fs::write(directory.path().join("hubs/chat"), "in the way").unwrap();
     assert!(engine.get_or_create_hub(&hub_name()).await.is_err());
     assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
     let other = HubName::new("other").unwrap();
-    engine.get_or_create_hub(&other).await.expect("the failed hub doesn't count towards the limit");
+    engine
+        .get_or_create_hub(&other)
+        .await
+        .expect("the failed hub doesn't count towards the limit");
     std::fs::remove_file(directory.path().join("hubs/chat")).unwrap();
-    assert_eq!(engine.get_or_create_hub(&hub_name()).await.err(), Some(HubUnavailable::TooMany(1)));
+    assert_eq!(
+        engine.get_or_create_hub(&hub_name()).await.err(),
+        Some(HubUnavailable::TooMany(1))
+    );
 }
 
 #[tokio::test]
 async fn an_idle_hub_is_closed_and_reopens_with_its_state() {
     for hub_shards in [1, 3] {
         let directory = TempDir::new().unwrap();
-        let engine = engine(&directory, 1, Config { hub_shards, ..config() }, CLOSE_IMMEDIATELY).await;
+        let engine = engine(
+            &directory,
+            1,
+            Config {
+                hub_shards,
+                ..config()
+            },
+            CLOSE_IMMEDIATELY,
+        )
+        .await;
         run_one_session(&engine, "first").await;
         let epoch = engine.get_or_create_hub(&hub_name()).await.unwrap().epoch();
         assert_eq!(
@@ -178,21 +276,43 @@ async fn an_idle_hub_is_closed_and_reopens_with_its_state() {
             sweep_until(&engine, || open_files(&directory) == 0).await;
             // The engine knows that the hub has no sessions without starting it.
             assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
-            assert!(engine.hub_with_sessions(&hub_name()).await.unwrap().is_none());
+            assert!(
+                engine
+                    .hub_with_sessions(&hub_name())
+                    .await
+                    .unwrap()
+                    .is_none()
+            );
             assert_eq!(engine.hub_counts().len(), 1, "it exists");
             assert_eq!(open_files(&directory), 0);
             run_one_session(&engine, &format!("again {n}")).await;
-            assert_eq!(engine.get_or_create_hub(&hub_name()).await.unwrap().epoch(), epoch);
+            assert_eq!(
+                engine.get_or_create_hub(&hub_name()).await.unwrap().epoch(),
+                epoch
+            );
             sweep_until(&engine, || open_files(&directory) == 0).await;
             assert_eq!(
                 execute(&engine, send_to_all(), idempotency_key("once")).await,
                 Ok(CommandOutcome::Duplicate)
             );
         }
-        assert_eq!(engine.hub_counts()[0].duplicate_requests, 3, "the counter survives closing the hub");
+        assert_eq!(
+            engine.hub_counts()[0].duplicate_requests,
+            3,
+            "the counter survives closing the hub"
+        );
         engine.close().await.unwrap();
         drop(engine);
-        let engine = self::engine(&directory, 2, Config { hub_shards, ..config() }, CLOSE_IMMEDIATELY).await;
+        let engine = self::engine(
+            &directory,
+            2,
+            Config {
+                hub_shards,
+                ..config()
+            },
+            CLOSE_IMMEDIATELY,
+        )
+        .await;
         engine.start_stored_hubs().await.unwrap();
         assert_eq!(
             execute(&engine, send_to_all(), idempotency_key("once")).await,
@@ -222,8 +342,13 @@ async fn a_hub_with_a_session_or_a_handle_stays_open() {
     for _ in 0..10 {
         engine.sweep_hubs().await;
     }
-    let hub = engine.try_get_hub(&hub_name()).unwrap().expect("it is live");
-    hub.resume(ConnectionId::new("one"), Subprotocol::JsonReliable).await.unwrap();
+    let hub = engine
+        .try_get_hub(&hub_name())
+        .unwrap()
+        .expect("it is live");
+    hub.resume(ConnectionId::new("one"), Subprotocol::JsonReliable)
+        .await
+        .unwrap();
 }
 
 /// Opens sockets continuously while the hub is closed at every opportunity.
@@ -244,7 +369,11 @@ async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
     let mut closes = 0;
     for n in 0..SESSIONS {
         run_one_session(&engine, &format!("session {n}")).await;
-        closes += usize::from(engine.try_get_hub(&hub_name()).is_ok_and(|hub| hub.is_none()));
+        closes += usize::from(
+            engine
+                .try_get_hub(&hub_name())
+                .is_ok_and(|hub| hub.is_none()),
+        );
         if n % 3 == 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -253,7 +382,11 @@ async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
     let _ = closer.await;
     engine.close().await.unwrap();
     drop(engine);
-    let log = store(directory.path()).await.open(&hub_name()).await.unwrap();
+    let log = store(directory.path())
+        .await
+        .open(&hub_name())
+        .await
+        .unwrap();
     let (mut tail, mut published, mut boots) = (log.tail(log.bounds().await.unwrap().first), 0, 0);
     let mut keys = std::collections::BTreeSet::new();
     let end = log.bounds().await.unwrap().end;
@@ -262,12 +395,18 @@ async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
         for (offset, record) in tail.next().await.unwrap().unwrap() {
             next = Offset(offset.0 + 1);
             let key = record.key.append;
-            assert!(keys.insert((key.boot, key.shard, key.counter)), "a key is used twice: {record:?}");
+            assert!(
+                keys.insert((key.boot, key.shard, key.counter)),
+                "a key is used twice: {record:?}"
+            );
             published += usize::from(matches!(record.body, Body::Published(_)));
             boots += usize::from(matches!(record.body, Body::Booted { .. }));
         }
     }
-    assert_eq!(published, SESSIONS, "each publish was acknowledged, and is there once");
+    assert_eq!(
+        published, SESSIONS,
+        "each publish was acknowledged, and is there once"
+    );
     assert!(boots > 1, "it was never closed: {closes}");
 }
 
@@ -281,7 +420,10 @@ async fn a_hub_that_has_long_been_empty_is_removed() {
     assert!(path.exists());
     sweep_until(&engine, || !path.exists()).await;
     assert!(engine.hub_counts().is_empty());
-    assert_eq!(execute(&engine, send_to_all(), None).await, Ok(CommandOutcome::Executed));
+    assert_eq!(
+        execute(&engine, send_to_all(), None).await,
+        Ok(CommandOutcome::Executed)
+    );
     assert!(!path.exists(), "a send doesn't recreate the hub");
     run_one_session(&engine, "one").await;
     assert_ne!(
@@ -294,14 +436,23 @@ async fn a_hub_that_has_long_been_empty_is_removed() {
 #[tokio::test]
 async fn a_hub_is_not_removed_within_its_idempotency_window() {
     let directory = TempDir::new().unwrap();
-    let dedup_config = Config { idempotency_window_seconds: 300, ..Config::default() };
+    let dedup_config = Config {
+        idempotency_window_seconds: 300,
+        ..Config::default()
+    };
     let engine = engine(&directory, 1, dedup_config, REMOVE_IMMEDIATELY).await;
     run_one_session(&engine, "one").await;
-    assert_eq!(execute(&engine, send_to_all(), idempotency_key("once")).await, Ok(CommandOutcome::Executed));
+    assert_eq!(
+        execute(&engine, send_to_all(), idempotency_key("once")).await,
+        Ok(CommandOutcome::Executed)
+    );
     sweep_until(&engine, || open_files(&directory) == 0).await;
     engine.sweep_hubs().await;
     assert!(directory.path().join("hubs/chat").exists());
-    assert_eq!(execute(&engine, send_to_all(), idempotency_key("once")).await, Ok(CommandOutcome::Duplicate));
+    assert_eq!(
+        execute(&engine, send_to_all(), idempotency_key("once")).await,
+        Ok(CommandOutcome::Duplicate)
+    );
 }
 
 #[tokio::test]
@@ -310,7 +461,13 @@ async fn the_idle_time_of_a_hub_survives_a_restart() {
     let day = Duration::from_secs(24 * 60 * 60);
     let first = store(directory.path()).await;
     let log = first.open(&hub_name()).await.unwrap();
-    log.append(vec![Arc::new(Shard::booted_record(BootId(1), wall_clock(), false))]).await.unwrap();
+    log.append(vec![Arc::new(Shard::booted_record(
+        BootId(1),
+        wall_clock(),
+        false,
+    ))])
+    .await
+    .unwrap();
     drop(log);
     let two_days_ago = Time(wall_clock().0 - 2 * day.as_millis() as u64);
     first.close_hub(&hub_name(), two_days_ago).await.unwrap();
@@ -324,16 +481,25 @@ async fn the_idle_time_of_a_hub_survives_a_restart() {
 #[tokio::test]
 async fn a_clock_that_is_ahead_at_a_start_neither_removes_a_hub_nor_expires_its_requests() {
     let directory = TempDir::new().unwrap();
-    for (boot, expected) in [(1, CommandOutcome::Executed), (2, CommandOutcome::Duplicate)] {
+    for (boot, expected) in [
+        (1, CommandOutcome::Executed),
+        (2, CommandOutcome::Duplicate),
+    ] {
         let start_time = wall_clock().plus_seconds(boot * 1_000_000);
-        let options =
-            EngineOptions { hub_retention: CLOSE_IMMEDIATELY, start_time, ..EngineOptions::default() };
+        let options = EngineOptions {
+            hub_retention: CLOSE_IMMEDIATELY,
+            start_time,
+            ..EngineOptions::default()
+        };
         let store = Arc::new(store(directory.path()).await);
         let engine = Engine::with_options(Arc::default(), store, BootId(boot.into()), options);
         engine.start_stored_hubs().await.unwrap().wait().await;
         sweep_until(&engine, || open_files(&directory) == 0).await;
         run_one_session(&engine, &boot.to_string()).await;
-        assert_eq!(execute(&engine, send_to_all(), idempotency_key("once")).await, Ok(expected));
+        assert_eq!(
+            execute(&engine, send_to_all(), idempotency_key("once")).await,
+            Ok(expected)
+        );
         sweep_until(&engine, || open_files(&directory) == 0).await;
         engine.close().await.unwrap();
     }
@@ -353,7 +519,10 @@ async fn a_hub_with_a_pending_disconnected_event_stays_open() {
     let engine = Engine::with_options(Arc::new(config()), store, BootId(1), options);
     run_one_session(&engine, "one").await;
     let (ended, result_tx) = application.next_disconnected().await;
-    assert_eq!(ended.subject.identity.connection_id, ConnectionId::new("one"));
+    assert_eq!(
+        ended.subject.identity.connection_id,
+        ConnectionId::new("one")
+    );
     for _ in 0..10 {
         engine.sweep_hubs().await;
     }
@@ -367,17 +536,36 @@ async fn a_hub_with_a_pending_disconnected_event_stays_open() {
 async fn a_hub_over_the_limit_is_refused_and_existing_hubs_keep_working() {
     for is_on_disk in [true, false] {
         let directory = TempDir::new().unwrap();
-        let limited_config = Config { hubs_max: Some(2), ..config() };
+        let limited_config = Config {
+            hubs_max: Some(2),
+            ..config()
+        };
         let engine = if is_on_disk {
             engine(&directory, 1, limited_config, REMOVE_IMMEDIATELY).await
         } else {
-            engine_with_store(Arc::new(MemoryStore::default()), 1, limited_config, REMOVE_IMMEDIATELY)
+            engine_with_store(
+                Arc::new(MemoryStore::default()),
+                1,
+                limited_config,
+                REMOVE_IMMEDIATELY,
+            )
         };
         let others: Vec<_> = ["b", "c"].map(|name| HubName::new(name).unwrap()).into();
         run_one_session(&engine, "one").await;
-        let socket = open(&engine.get_or_create_hub(&others[0]).await.unwrap(), "kept", &[]).await;
-        assert_eq!(engine.get_or_create_hub(&others[1]).await.err(), Some(HubUnavailable::TooMany(2)));
-        assert_eq!(engine.check_admission(&others[1]).await, Err(HubUnavailable::TooMany(2)));
+        let socket = open(
+            &engine.get_or_create_hub(&others[0]).await.unwrap(),
+            "kept",
+            &[],
+        )
+        .await;
+        assert_eq!(
+            engine.get_or_create_hub(&others[1]).await.err(),
+            Some(HubUnavailable::TooMany(2))
+        );
+        assert_eq!(
+            engine.check_admission(&others[1]).await,
+            Err(HubUnavailable::TooMany(2))
+        );
         assert!(
             engine.try_get_hub(&others[1]).unwrap().is_none(),
             "a recovery on this hub is definitely refused"
@@ -391,7 +579,9 @@ async fn a_hub_over_the_limit_is_refused_and_existing_hubs_keep_working() {
                 engine.sweep_hubs().await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, removed).await.expect("the empty hub is removed");
+        tokio::time::timeout(TEST_TIMEOUT, removed)
+            .await
+            .expect("the empty hub is removed");
         engine.get_or_create_hub(&others[1]).await.unwrap();
         submit(&socket, publish("hi", 1)).await;
         assert_eq!(ack(&receive(&socket, 1).await[0]), (1, None));
@@ -400,9 +590,17 @@ async fn a_hub_over_the_limit_is_refused_and_existing_hubs_keep_working() {
 
 #[tokio::test]
 async fn a_sweep_closes_a_limited_number_of_hubs() {
-    let engine = engine_with_store(Arc::new(MemoryStore::default()), 1, config(), REMOVE_IMMEDIATELY);
+    let engine = engine_with_store(
+        Arc::new(MemoryStore::default()),
+        1,
+        config(),
+        REMOVE_IMMEDIATELY,
+    );
     for n in 0..=HUBS_PER_SWEEP_MAX {
-        engine.get_or_create_hub(&HubName::new(&format!("h{n}")).unwrap()).await.unwrap();
+        engine
+            .get_or_create_hub(&HubName::new(&format!("h{n}")).unwrap())
+            .await
+            .unwrap();
     }
     engine.sweep_hubs().await;
     assert_eq!(engine.hub_counts().len(), 1);
@@ -417,7 +615,10 @@ async fn a_closed_engine_starts_no_hub() {
     run_one_session(&engine, "one").await;
     engine.close().await.unwrap();
     assert_eq!(
-        engine.get_or_create_hub(&HubName::new("other").unwrap()).await.err(),
+        engine
+            .get_or_create_hub(&HubName::new("other").unwrap())
+            .await
+            .err(),
         Some(HubUnavailable::Starting)
     );
     assert!(!directory.path().join("hubs/other").exists());
@@ -426,8 +627,9 @@ async fn a_closed_engine_starts_no_hub() {
 /// Creates a backup of the store, as a gateway does.
 async fn back_up(store: &Arc<EmbeddedStore>, backup_dir: &std::path::Path) {
     let (store, backup_dir) = (Arc::clone(store), backup_dir.to_owned());
-    let task =
-        tokio::task::spawn_blocking(move || store.back_up(&backup_dir, &AtomicBool::new(false), |_, _| {}));
+    let task = tokio::task::spawn_blocking(move || {
+        store.back_up(&backup_dir, &AtomicBool::new(false), |_, _| {})
+    });
     task.await.unwrap().unwrap();
 }
 
@@ -444,12 +646,19 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
     closed_socket.close(SocketEnd::ClosedNormally).await;
     // The event is never accepted in the original, so it is pending in both the original and the backup.
     let (_, _result_tx) = application.next_disconnected().await;
-    assert_eq!(execute(&engine, send_to_all(), idempotency_key("once")).await, Ok(CommandOutcome::Executed));
+    assert_eq!(
+        execute(&engine, send_to_all(), idempotency_key("once")).await,
+        Ok(CommandOutcome::Executed)
+    );
     let backup_dir = TempDir::new().unwrap();
     back_up(&original, backup_dir.path()).await;
 
     submit(&socket, publish("after it", 1)).await;
-    assert_eq!(receive(&socket, 3).await.len(), 3, "the original keeps running");
+    assert_eq!(
+        receive(&socket, 3).await.len(),
+        3,
+        "the original keeps running"
+    );
     drop(original);
 
     // A start that is interrupted after ending the sessions, but before the new epoch, is repeated.
@@ -477,7 +686,9 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
         assert_ne!(hub.epoch(), epoch);
         let log = backup_store.open(&hub_name()).await.unwrap();
         assert!(!log.is_backup());
-        let resumed = hub.resume(ConnectionId::new("one"), Subprotocol::JsonReliable).await;
+        let resumed = hub
+            .resume(ConnectionId::new("one"), Subprotocol::JsonReliable)
+            .await;
         assert_eq!(resumed.err(), Some(OpenError::Refused));
         assert_eq!(engine.hub_counts()[0].sessions, 0);
         assert_eq!(
@@ -485,15 +696,21 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
             Ok(CommandOutcome::Duplicate)
         );
         // The events get no response, so the next boot sends them again.
-        let notifications =
-            [application.next_disconnected().await.0, application.next_disconnected().await.0];
+        let notifications = [
+            application.next_disconnected().await.0,
+            application.next_disconnected().await.0,
+        ];
         let mut ended: Vec<_> = notifications
             .iter()
             .map(|notification| notification.subject.identity.connection_id.as_str())
             .collect();
         ended.sort_unstable();
         assert_eq!(ended, ["gone", "one"]);
-        assert!(notifications.iter().any(|notification| notification.reason == "The gateway was restarted."));
+        assert!(
+            notifications
+                .iter()
+                .any(|notification| notification.reason == "The gateway was restarted.")
+        );
         drop((hub, log, engine, backup_store, application));
     }
 }
@@ -502,7 +719,12 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
 async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
     let directory = TempDir::new().unwrap();
     let original = Arc::new(store(directory.path()).await);
-    let engine = engine_with_store(Arc::clone(&original) as Arc<dyn Store>, 1, config(), CLOSE_IMMEDIATELY);
+    let engine = engine_with_store(
+        Arc::clone(&original) as Arc<dyn Store>,
+        1,
+        config(),
+        CLOSE_IMMEDIATELY,
+    );
     let other = HubName::new("other").unwrap();
     for name in [&hub_name(), &other] {
         let hub = engine.get_or_create_hub(name).await.unwrap();
@@ -533,7 +755,9 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
     );
     for name in [&hub_name(), &other] {
         let resumed = engine.get_or_create_hub(name).await.unwrap();
-        let resumed = resumed.resume(ConnectionId::new("one"), Subprotocol::JsonReliable).await;
+        let resumed = resumed
+            .resume(ConnectionId::new("one"), Subprotocol::JsonReliable)
+            .await;
         assert_eq!(resumed.err(), Some(OpenError::Refused), "{name}");
     }
 }

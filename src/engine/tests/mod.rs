@@ -12,8 +12,9 @@ use oncewire_protocol::hub::{Attachment, OpenError, Shard, SocketEnd};
 use oncewire_protocol::log::{Body, FailureCertainty, Offset, Permission, Record, SessionIdentity};
 use oncewire_protocol::session::{Request, SharedOutbox, TransmitStatus};
 use oncewire_protocol::wire::{
-    AckError, ConnectionId, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Payload,
-    PayloadKind, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream,
+    AckError, ConnectionId, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata,
+    Payload, PayloadKind, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream,
+    decode_downstream,
 };
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -72,11 +73,22 @@ impl Interceptor for TestAppends {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        let has_publish = records.iter().any(|record| matches!(record.body, Body::Published(_)));
-        let fault = if has_publish { self.0.faults.lock().pop() } else { None };
+        let has_publish = records
+            .iter()
+            .any(|record| matches!(record.body, Body::Published(_)));
+        let fault = if has_publish {
+            self.0.faults.lock().pop()
+        } else {
+            None
+        };
         let (log, control) = (Arc::clone(log), Arc::clone(&self.0));
         async move {
-            control.permits.acquire().await.expect("never closed").forget();
+            control
+                .permits
+                .acquire()
+                .await
+                .expect("never closed")
+                .forget();
             let is_fatal = control.is_fatal.load(Ordering::Relaxed);
             let cause = if is_fatal {
                 StoreErrorCause::Fatal("a sync".to_owned())
@@ -87,9 +99,10 @@ impl Interceptor for TestAppends {
             match fault {
                 None => log.append(records).await,
                 Some(FailureCertainty::Definite) => Err(error(FailureCertainty::Definite)),
-                Some(FailureCertainty::Indefinite) => {
-                    log.append(records).await.and(Err(error(FailureCertainty::Indefinite)))
-                }
+                Some(FailureCertainty::Indefinite) => log
+                    .append(records)
+                    .await
+                    .and(Err(error(FailureCertainty::Indefinite))),
             }
         }
         .boxed()
@@ -97,9 +110,16 @@ impl Interceptor for TestAppends {
 
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
         let control = Arc::clone(&self.0);
-        let error = StoreError { certainty: FailureCertainty::Definite, cause: StoreErrorCause::Injected };
+        let error = StoreError {
+            certainty: FailureCertainty::Definite,
+            cause: StoreErrorCause::Injected,
+        };
         let inject_failure = move |batch| {
-            if control.is_unreadable.load(Ordering::Relaxed) { Err(error.clone()) } else { batch }
+            if control.is_unreadable.load(Ordering::Relaxed) {
+                Err(error.clone())
+            } else {
+                batch
+            }
         };
         log.tail(from).map(inject_failure).boxed()
     }
@@ -118,9 +138,18 @@ impl TestEngine {
             is_unreadable: AtomicBool::new(false),
             is_fatal: AtomicBool::new(false),
         });
-        let store = TestStore { inner: MemoryStore::default(), control: Arc::clone(&control) };
-        let config = Config { hub_shards, ..Config::default() };
-        Self { control, engine: Engine::new(Arc::new(config), Arc::new(store), BootId(1)) }
+        let store = TestStore {
+            inner: MemoryStore::default(),
+            control: Arc::clone(&control),
+        };
+        let config = Config {
+            hub_shards,
+            ..Config::default()
+        };
+        Self {
+            control,
+            engine: Engine::new(Arc::new(config), Arc::new(store), BootId(1)),
+        }
     }
 
     async fn hub(&self) -> HubHandle {
@@ -129,7 +158,10 @@ impl TestEngine {
 
     /// Makes appends wait until the guard is dropped.
     fn block_appends(&self) -> BlockedAppends<'_> {
-        BlockedAppends(&self.control.permits, self.control.permits.forget_permits(usize::MAX))
+        BlockedAppends(
+            &self.control.permits,
+            self.control.permits.forget_permits(usize::MAX),
+        )
     }
 
     fn fail_next_publish(&self, certainty: FailureCertainty) {
@@ -173,7 +205,10 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
 fn publish(text: &'static str, ack_id: u64) -> Upstream {
     Upstream::SendToGroup {
         group: group("room"),
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(text.as_bytes()) },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from_static(text.as_bytes()),
+        },
         metadata: Metadata::default(),
         ack_id: Some(ack_id),
         no_echo: false,
@@ -182,7 +217,12 @@ fn publish(text: &'static str, ack_id: u64) -> Upstream {
 }
 
 async fn submit(socket: &AttachedSocket, message: Upstream) {
-    socket.submit(vec![Request { message, bytes: 100 }]).await;
+    socket
+        .submit(vec![Request {
+            message,
+            bytes: 100,
+        }])
+        .await;
 }
 
 /// Returns the next messages that the socket's writer would write.
@@ -192,7 +232,14 @@ async fn transmit(socket: &AttachedSocket) -> Vec<ServerMessage> {
     poll_fn(|context| {
         let mut outbox = attachment.outbox.lock();
         let epoch = attachment.session.attach_id;
-        match outbox.transmit(epoch, socket.clock().now(), 1 << 20, &mut out, &mut sent, context.waker()) {
+        match outbox.transmit(
+            epoch,
+            socket.clock().now(),
+            1 << 20,
+            &mut out,
+            &mut sent,
+            context.waker(),
+        ) {
             TransmitStatus::Idle => Poll::Pending,
             TransmitStatus::Frames | TransmitStatus::LastFrames => Poll::Ready(()),
             other => panic!("{other:?}"),
@@ -228,7 +275,15 @@ async fn open(hub: &HubHandle, id: &str, groups: &[&str]) -> AttachedSocket {
 fn text(received: &ServerMessage) -> (&str, SequenceId) {
     match received {
         ServerMessage::Message {
-            message: Message { payload: Payload { kind: PayloadKind::Text, bytes }, .. },
+            message:
+                Message {
+                    payload:
+                        Payload {
+                            kind: PayloadKind::Text,
+                            bytes,
+                        },
+                    ..
+                },
             sequence_id: Some(id),
         } => (std::str::from_utf8(bytes).unwrap(), *id),
         other => panic!("{other:?}"),
@@ -266,8 +321,9 @@ async fn messages_cross_shards_and_arrive_before_the_publishers_own_ack() {
         submit(&sockets[0], publish("one", 1)).await;
         submit(&sockets[0], publish("two", 2)).await;
         let publisher_frames = receive(&sockets[0], 4).await;
-        let position =
-            |predicate: &dyn Fn(&ServerMessage) -> bool| publisher_frames.iter().position(predicate).unwrap();
+        let position = |predicate: &dyn Fn(&ServerMessage) -> bool| {
+            publisher_frames.iter().position(predicate).unwrap()
+        };
         let is_text = |expected: &'static str| {
             move |received: &ServerMessage| {
                 matches!(received, ServerMessage::Message { .. }) && text(received).0 == expected
@@ -283,7 +339,10 @@ async fn messages_cross_shards_and_arrive_before_the_publishers_own_ack() {
         assert!(position(&is_ack(1)) < position(&is_ack(2)));
         for socket in &sockets[1..] {
             let received = receive(socket, 2).await;
-            assert_eq!(received.iter().map(text).collect::<Vec<_>>(), [("one", 1), ("two", 2)]);
+            assert_eq!(
+                received.iter().map(text).collect::<Vec<_>>(),
+                [("one", 1), ("two", 2)]
+            );
         }
     }
 }
@@ -314,16 +373,28 @@ async fn a_publish_whose_append_definitely_failed_gets_an_error_and_can_be_retri
     let subscriber = open(&hub, "subscriber", &["room"]).await;
     fixture.fail_next_publish(FailureCertainty::Definite);
     submit(&publisher, publish("hi", 1)).await;
-    assert_eq!(ack(&transmit(&publisher).await[0]), (1, Some(ErrorName::InternalServerError)));
+    assert_eq!(
+        ack(&transmit(&publisher).await[0]),
+        (1, Some(ErrorName::InternalServerError))
+    );
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
     submit(&publisher, publish("hi", 1)).await;
-    assert_eq!(ack(&transmit(&publisher).await[0]), (1, Some(ErrorName::Duplicate)));
+    assert_eq!(
+        ack(&transmit(&publisher).await[0]),
+        (1, Some(ErrorName::Duplicate))
+    );
     submit(&publisher, publish("ho", 1)).await;
-    assert_eq!(ack(&transmit(&publisher).await[0]), (1, Some(ErrorName::PayloadMismatch)));
+    assert_eq!(
+        ack(&transmit(&publisher).await[0]),
+        (1, Some(ErrorName::PayloadMismatch))
+    );
     submit(&publisher, publish("end", 2)).await;
     let received = receive(&subscriber, 2).await;
-    assert_eq!(received.iter().map(text).collect::<Vec<_>>(), [("hi", 1), ("end", 2)]);
+    assert_eq!(
+        received.iter().map(text).collect::<Vec<_>>(),
+        [("hi", 1), ("end", 2)]
+    );
 }
 
 #[tokio::test]
@@ -339,7 +410,10 @@ async fn an_append_in_doubt_is_resolved_without_a_duplicate() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     submit(&publisher, publish("end", 2)).await;
     let received = receive(&subscriber, 2).await;
-    assert_eq!(received.iter().map(text).collect::<Vec<_>>(), [("hi", 1), ("end", 2)]);
+    assert_eq!(
+        received.iter().map(text).collect::<Vec<_>>(),
+        [("hi", 1), ("end", 2)]
+    );
 }
 
 #[tokio::test]
@@ -353,12 +427,20 @@ async fn a_dropped_socket_can_be_resumed_and_misses_nothing() {
     drop(subscriber);
     submit(&publisher, publish("two", 2)).await;
     assert_eq!(ack(&receive(&publisher, 2).await[1]), (2, None));
-    let resumed = hub.resume(ConnectionId::new("subscriber"), Subprotocol::JsonReliable).await.unwrap();
+    let resumed = hub
+        .resume(ConnectionId::new("subscriber"), Subprotocol::JsonReliable)
+        .await
+        .unwrap();
     let received = receive(&resumed, 2).await;
-    assert_eq!(received.iter().map(text).collect::<Vec<_>>(), [("one", 1), ("two", 2)]);
+    assert_eq!(
+        received.iter().map(text).collect::<Vec<_>>(),
+        [("one", 1), ("two", 2)]
+    );
 
     resumed.close(SocketEnd::ClosedNormally).await;
-    let refused = hub.resume(ConnectionId::new("subscriber"), Subprotocol::JsonReliable).await;
+    let refused = hub
+        .resume(ConnectionId::new("subscriber"), Subprotocol::JsonReliable)
+        .await;
     assert_eq!(refused.err(), Some(OpenError::Refused));
 }
 
@@ -374,7 +456,10 @@ async fn a_session_whose_open_was_cancelled_can_be_resumed() {
     let publisher = open(&hub, "publisher", &[]).await;
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
-    let resumed = hub.resume(ConnectionId::new("impatient"), Subprotocol::JsonReliable).await.unwrap();
+    let resumed = hub
+        .resume(ConnectionId::new("impatient"), Subprotocol::JsonReliable)
+        .await
+        .unwrap();
     assert_eq!(text(&transmit(&resumed).await[0]), ("hi", 1));
 }
 
@@ -385,7 +470,16 @@ async fn change_rule(
     name: &str,
     allow: bool,
 ) -> Result<CommandOutcome, CommandError> {
-    hub.execute(Action::ChangePermission { connection_id, permission, group: group(name), allow }, None).await
+    hub.execute(
+        Action::ChangePermission {
+            connection_id,
+            permission,
+            group: group(name),
+            allow,
+        },
+        None,
+    )
+    .await
 }
 
 #[tokio::test]
@@ -393,17 +487,45 @@ async fn a_forbidden_request_can_be_retried_after_a_grant() {
     let fixture = TestEngine::new(1);
     let hub = fixture.hub().await;
     let client = open(&hub, "client", &[]).await;
-    let join = || Upstream::JoinGroup { group: group("ops"), ack_id: Some(7), rewind: None };
+    let join = || Upstream::JoinGroup {
+        group: group("ops"),
+        ack_id: Some(7),
+        rewind: None,
+    };
     submit(&client, join()).await;
-    assert_eq!(ack(&transmit(&client).await[0]), (7, Some(ErrorName::Forbidden)));
+    assert_eq!(
+        ack(&transmit(&client).await[0]),
+        (7, Some(ErrorName::Forbidden))
+    );
     let id = || ConnectionId::new("client");
-    change_rule(&hub, id(), Permission::JoinLeaveGroup, "ops", true).await.unwrap();
+    change_rule(&hub, id(), Permission::JoinLeaveGroup, "ops", true)
+        .await
+        .unwrap();
     submit(&client, join()).await;
     assert_eq!(ack(&transmit(&client).await[0]), (7, None));
-    change_rule(&hub, id(), Permission::JoinLeaveGroup, "ops", false).await.unwrap();
-    submit(&client, Upstream::LeaveGroup { group: group("ops"), ack_id: Some(8) }).await;
-    assert_eq!(ack(&transmit(&client).await[0]), (8, Some(ErrorName::Forbidden)));
-    let unknown = change_rule(&hub, ConnectionId::new("nobody"), Permission::SendToGroup, "ops", true).await;
+    change_rule(&hub, id(), Permission::JoinLeaveGroup, "ops", false)
+        .await
+        .unwrap();
+    submit(
+        &client,
+        Upstream::LeaveGroup {
+            group: group("ops"),
+            ack_id: Some(8),
+        },
+    )
+    .await;
+    assert_eq!(
+        ack(&transmit(&client).await[0]),
+        (8, Some(ErrorName::Forbidden))
+    );
+    let unknown = change_rule(
+        &hub,
+        ConnectionId::new("nobody"),
+        Permission::SendToGroup,
+        "ops",
+        true,
+    )
+    .await;
     assert_eq!(unknown, Err(CommandError::UnknownConnection));
 }
 
@@ -426,7 +548,9 @@ async fn the_log_is_trimmed_up_to_the_offset_all_shards_have_applied() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), trimmed).await.expect("the log was not trimmed");
+    tokio::time::timeout(Duration::from_secs(60), trimmed)
+        .await
+        .expect("the log was not trimmed");
 }
 
 #[tokio::test]
@@ -437,10 +561,14 @@ async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
     fixture.control.is_unreadable.store(true, Ordering::Relaxed);
     submit(&publisher, publish("hi", 1)).await;
     let opening = hub.open(session("late", &[]));
-    let opened =
-        tokio::time::timeout(Duration::from_secs(60), opening).await.expect("the shard is still running");
+    let opened = tokio::time::timeout(Duration::from_secs(60), opening)
+        .await
+        .expect("the shard is still running");
     assert_eq!(opened.err(), Some(OpenError::Unavailable));
-    let failed = tokio::time::timeout(Duration::from_secs(60), fixture.engine.wait_for_fatal_error());
+    let failed = tokio::time::timeout(
+        Duration::from_secs(60),
+        fixture.engine.wait_for_fatal_error(),
+    );
     failed.await.expect("the engine reported no fatal error");
 }
 
@@ -449,11 +577,25 @@ async fn hubs_are_created_on_first_use_and_are_independent() {
     let fixture = TestEngine::new(1);
     assert!(fixture.engine.try_get_hub(&hub_name()).unwrap().is_none());
     let hub = fixture.hub().await;
-    assert_eq!(fixture.engine.try_get_hub(&hub_name()).unwrap().unwrap().epoch(), hub.epoch());
-    let other = fixture.engine.get_or_create_hub(&HubName::new("other").unwrap()).await.unwrap();
+    assert_eq!(
+        fixture
+            .engine
+            .try_get_hub(&hub_name())
+            .unwrap()
+            .unwrap()
+            .epoch(),
+        hub.epoch()
+    );
+    let other = fixture
+        .engine
+        .get_or_create_hub(&HubName::new("other").unwrap())
+        .await
+        .unwrap();
     assert_ne!(other.epoch(), hub.epoch());
     open(&hub, "client", &[]).await;
-    let elsewhere = other.resume(ConnectionId::new("client"), Subprotocol::JsonReliable).await;
+    let elsewhere = other
+        .resume(ConnectionId::new("client"), Subprotocol::JsonReliable)
+        .await;
     assert_eq!(elsewhere.err(), Some(OpenError::Refused));
 }
 
@@ -496,14 +638,24 @@ async fn a_full_inbox_makes_senders_wait_and_loses_nothing() {
     let hub = fixture.hub().await;
     let socket = open(&hub, "a", &[]).await;
     let publish_one = |ack_id: usize| submit(&socket, publish("x", ack_id as u64));
-    let accepted = (1..=INBOX_INPUTS_MAX).take_while(|n| publish_one(*n).now_or_never().is_some()).count();
+    let accepted = (1..=INBOX_INPUTS_MAX)
+        .take_while(|n| publish_one(*n).now_or_never().is_some())
+        .count();
     assert_eq!(accepted, INBOX_INPUTS_MAX);
     let mut late = Box::pin(publish_one(INBOX_INPUTS_MAX + 1));
-    assert!(late.as_mut().now_or_never().is_none(), "the next sender waits");
+    assert!(
+        late.as_mut().now_or_never().is_none(),
+        "the next sender waits"
+    );
     late.await;
     let received = receive(&socket, INBOX_INPUTS_MAX + 1).await;
     let acks: Vec<_> = received.iter().map(ack).collect();
-    assert_eq!(acks, (1..=INBOX_INPUTS_MAX as u64 + 1).map(|n| (n, None)).collect::<Vec<_>>());
+    assert_eq!(
+        acks,
+        (1..=INBOX_INPUTS_MAX as u64 + 1)
+            .map(|n| (n, None))
+            .collect::<Vec<_>>()
+    );
 }
 
 /// Records the number of messages in the outbox each time the writer is woken.
@@ -520,7 +672,8 @@ async fn writers_are_woken_after_a_limited_number_of_inputs() {
     for inputs in [shard::TURN_INPUTS_MAX, shard::TURN_INPUTS_MAX + 1] {
         let fixture = TestEngine::new(1);
         let hub = fixture.hub().await;
-        let (subscriber, publisher) = (open(&hub, "s", &["room"]).await, open(&hub, "p", &[]).await);
+        let (subscriber, publisher) =
+            (open(&hub, "s", &["room"]).await, open(&hub, "p", &[]).await);
         let Attachment { session, outbox } = subscriber.attachment();
         let recorder = Arc::new(WakeRecorder(Arc::clone(outbox), Mutex::default()));
         let waker = std::task::Waker::from(Arc::clone(&recorder));
@@ -537,7 +690,11 @@ async fn writers_are_woken_after_a_limited_number_of_inputs() {
             submit(&publisher, publish("x", ack_id as u64)).await;
         }
         receive(&publisher, inputs).await;
-        assert_eq!(recorder.1.lock().first(), Some(&shard::TURN_INPUTS_MAX), "of {inputs}");
+        assert_eq!(
+            recorder.1.lock().first(),
+            Some(&shard::TURN_INPUTS_MAX),
+            "of {inputs}"
+        );
         assert_eq!(outbox.lock().message_count(), inputs);
     }
 }

@@ -33,20 +33,36 @@ pub(super) async fn store(directory: &Path) -> EmbeddedStore {
         loop {
             // A dropped engine unlocks the directory only after its shards have stopped.
             match EmbeddedStore::open(directory, |_| Durability::Os) {
-                Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => {
+                Err(StoreError {
+                    cause: StoreErrorCause::Locked(_),
+                    ..
+                }) => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
                 opened => return opened.unwrap(),
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, opened).await.expect("the directory stays locked")
+    tokio::time::timeout(TEST_TIMEOUT, opened)
+        .await
+        .expect("the directory stays locked")
 }
 
 async fn engine(directory: &Path, boot: u128, hub_shards: u16) -> Engine {
-    let config = Arc::new(Config { hub_shards, ..Config::default() });
-    let options = EngineOptions { checkpoint_config: FREQUENT_CHECKPOINTS, ..EngineOptions::default() };
-    Engine::with_options(config, Arc::new(store(directory).await), BootId(boot), options)
+    let config = Arc::new(Config {
+        hub_shards,
+        ..Config::default()
+    });
+    let options = EngineOptions {
+        checkpoint_config: FREQUENT_CHECKPOINTS,
+        ..EngineOptions::default()
+    };
+    Engine::with_options(
+        config,
+        Arc::new(store(directory).await),
+        BootId(boot),
+        options,
+    )
 }
 
 /// Waits for the hub to start.
@@ -60,20 +76,27 @@ async fn wait_for_hub(engine: &Engine) -> HubHandle {
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the hub does not start")
+    tokio::time::timeout(TEST_TIMEOUT, wait)
+        .await
+        .expect("the hub does not start")
 }
 
 /// Resumes an existing session, retrying until its hub is live.
 async fn resume(hub: &HubHandle, id: &str) -> AttachedSocket {
     let resumed = async {
         loop {
-            match hub.resume(ConnectionId::new(id), Subprotocol::JsonReliable).await {
+            match hub
+                .resume(ConnectionId::new(id), Subprotocol::JsonReliable)
+                .await
+            {
                 Ok(socket) => return socket,
                 Err(error) => assert_eq!(error, OpenError::Unavailable),
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, resumed).await.expect("the session can't be resumed")
+    tokio::time::timeout(TEST_TIMEOUT, resumed)
+        .await
+        .expect("the session can't be resumed")
 }
 
 async fn publish_many(socket: &AttachedSocket, ack_ids: std::ops::Range<u64>) {
@@ -88,7 +111,10 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
     let directory = TempDir::new().unwrap();
     let first = engine(directory.path(), 1, 2).await;
     first.start_stored_hubs().await.unwrap();
-    assert!(first.try_get_hub(&hub_name()).unwrap().is_none(), "the hub doesn't exist yet");
+    assert!(
+        first.try_get_hub(&hub_name()).unwrap().is_none(),
+        "the hub doesn't exist yet"
+    );
     let hub = first.get_or_create_hub(&hub_name()).await.unwrap();
     let epoch = hub.epoch();
     let publisher = open(&hub, "publisher", &[]).await;
@@ -96,7 +122,9 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
     let idle = open(&hub, "idle", &["room"]).await;
     publish_many(&publisher, 0..100).await;
     let sent = receive(&subscriber, 100).await;
-    subscriber.attachment().receive(Upstream::SequenceAck { sequence_id: 90 });
+    subscriber
+        .attachment()
+        .receive(Upstream::SequenceAck { sequence_id: 90 });
     drop((publisher, subscriber, idle, hub, first));
     for (boot, shards) in [(2, 1), (3, 3), (4, 3)] {
         let engine = engine(directory.path(), boot, shards).await;
@@ -105,12 +133,23 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
         assert_eq!(hub.epoch(), epoch);
         let publisher = resume(&hub, "publisher").await;
         submit(&publisher, publish("some text", 99)).await;
-        assert_eq!(ack(&receive(&publisher, 1).await[0]), (99, Some(ErrorName::Duplicate)));
+        assert_eq!(
+            ack(&receive(&publisher, 1).await[0]),
+            (99, Some(ErrorName::Duplicate))
+        );
         let subscriber = resume(&hub, "subscriber").await;
         let redelivered = receive(&subscriber, 10).await;
-        let (first, _) = redelivered.iter().map(text).map(|(_, id)| (id, ())).next().unwrap();
+        let (first, _) = redelivered
+            .iter()
+            .map(text)
+            .map(|(_, id)| (id, ()))
+            .next()
+            .unwrap();
         assert!(first <= 91, "{first} was not acknowledged");
-        let from = sent.iter().position(|message| text(message).1 == first).unwrap();
+        let from = sent
+            .iter()
+            .position(|message| text(message).1 == first)
+            .unwrap();
         assert_eq!(redelivered[..sent.len() - from], sent[from..]);
         let idle = resume(&hub, "idle").await;
         assert_eq!(receive(&idle, 100).await[..100], sent);
@@ -119,7 +158,14 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
         drop((publisher, subscriber, idle, hub));
         engine.close().await.unwrap();
     }
-    let checkpoints = store(directory.path()).await.open(&hub_name()).await.unwrap().list().await.unwrap();
+    let checkpoints = store(directory.path())
+        .await
+        .open(&hub_name())
+        .await
+        .unwrap()
+        .list()
+        .await
+        .unwrap();
     assert!(checkpoints.contains(&"hub".to_owned()), "{checkpoints:?}");
     assert!(
         checkpoints.iter().any(|key| key.starts_with("message/")),
@@ -131,7 +177,12 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
 async fn checkpoints_are_counted() {
     let directory = TempDir::new().unwrap();
     let engine = engine(directory.path(), 1, 1).await;
-    let publisher = open(&engine.get_or_create_hub(&hub_name()).await.unwrap(), "publisher", &[]).await;
+    let publisher = open(
+        &engine.get_or_create_hub(&hub_name()).await.unwrap(),
+        "publisher",
+        &[],
+    )
+    .await;
     publish_many(&publisher, 0..100).await;
     let metrics = &engine.counters().metrics;
     let wait = async {
@@ -139,27 +190,55 @@ async fn checkpoints_are_counted() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("no checkpoint is counted");
+    tokio::time::timeout(TEST_TIMEOUT, wait)
+        .await
+        .expect("no checkpoint is counted");
     assert_eq!(metrics.checkpoint_failures.get(), 0);
 }
 
 #[tokio::test]
 async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
     let directory = TempDir::new().unwrap();
-    let log = store(directory.path()).await.open(&hub_name()).await.unwrap();
-    log.append(vec![Arc::new(Shard::booted_record(BootId(1), wall_clock(), false))]).await.unwrap();
+    let log = store(directory.path())
+        .await
+        .open(&hub_name())
+        .await
+        .unwrap();
+    log.append(vec![Arc::new(Shard::booted_record(
+        BootId(1),
+        wall_clock(),
+        false,
+    ))])
+    .await
+    .unwrap();
     let (covers, bytes) = (Offset(0), Bytes::from_static(b"\xff"));
-    let broken = CheckpointChange::Save { key: "hub".to_owned(), covered_offset: covers, bytes };
+    let broken = CheckpointChange::Save {
+        key: "hub".to_owned(),
+        covered_offset: covers,
+        bytes,
+    };
     log.checkpoint(Offset(0), vec![broken]).await.unwrap();
     drop(log);
     let engine = engine(directory.path(), 2, 1).await;
     let starting_hubs = engine.start_stored_hubs().await.unwrap();
-    tokio::time::timeout(TEST_TIMEOUT, starting_hubs.wait()).await.expect("it never fails");
+    tokio::time::timeout(TEST_TIMEOUT, starting_hubs.wait())
+        .await
+        .expect("it never fails");
     let error = HubUnavailable::Checkpoint(CheckpointError::UnknownVersion(0xff));
-    assert_eq!(engine.get_or_create_hub(&hub_name()).await.map(|_| ()), Err(error.clone()));
-    assert_eq!(engine.try_get_hub(&hub_name()).map(|_| ()), Err(error), "the start is not retried in a loop");
+    assert_eq!(
+        engine.get_or_create_hub(&hub_name()).await.map(|_| ()),
+        Err(error.clone())
+    );
+    assert_eq!(
+        engine.try_get_hub(&hub_name()).map(|_| ()),
+        Err(error),
+        "the start is not retried in a loop"
+    );
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
-    assert!(engine.wait_for_fatal_error().now_or_never().is_none(), "other hubs are still served");
+    assert!(
+        engine.wait_for_fatal_error().now_or_never().is_none(),
+        "other hubs are still served"
+    );
 }
 
 #[tokio::test]
@@ -171,12 +250,16 @@ async fn a_fatal_store_error_is_reported() {
     world.fail_next_publish(FailureCertainty::Definite);
     submit(&publisher, publish("hi", 1)).await;
     receive(&publisher, 1).await;
-    assert!(world.engine.wait_for_fatal_error().now_or_never().is_none(), "other failures are not fatal");
+    assert!(
+        world.engine.wait_for_fatal_error().now_or_never().is_none(),
+        "other failures are not fatal"
+    );
     world.control.is_fatal.store(true, Ordering::Relaxed);
     world.fail_next_publish(FailureCertainty::Indefinite);
     submit(&publisher, publish("hi", 1)).await;
-    let error =
-        tokio::time::timeout(TEST_TIMEOUT, world.engine.wait_for_fatal_error()).await.expect("a report");
+    let error = tokio::time::timeout(TEST_TIMEOUT, world.engine.wait_for_fatal_error())
+        .await
+        .expect("a report");
     assert!(matches!(error, crate::engine::FatalError::Store(error) if error.is_fatal()));
 }
 
@@ -184,7 +267,13 @@ async fn a_fatal_store_error_is_reported() {
 async fn a_hub_start_continues_after_its_caller_is_cancelled() {
     let directory = TempDir::new().unwrap();
     let engine = engine(directory.path(), 1, 1).await;
-    assert!(engine.get_or_create_hub(&hub_name()).now_or_never().is_none(), "it waits for the disk");
+    assert!(
+        engine
+            .get_or_create_hub(&hub_name())
+            .now_or_never()
+            .is_none(),
+        "it waits for the disk"
+    );
     wait_for_hub(&engine).await;
 }
 
@@ -211,7 +300,10 @@ async fn a_hub_continues_from_log_time_when_the_wall_clock_is_earlier() {
     const AHEAD_MS: u64 = 30 * 24 * 3_600_000;
     let directory = TempDir::new().unwrap();
     let engine = async |boot: u128, wall: Time| {
-        let config = Arc::new(Config { session_retention_seconds: 1, ..Config::default() });
+        let config = Arc::new(Config {
+            session_retention_seconds: 1,
+            ..Config::default()
+        });
         let store = Arc::new(store(directory.path()).await);
         let options = EngineOptions {
             checkpoint_config: FREQUENT_CHECKPOINTS,
@@ -239,5 +331,7 @@ async fn a_hub_continues_from_log_time_when_the_wall_clock_is_earlier() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, ended).await.expect("the session is kept for thirty days");
+    tokio::time::timeout(TEST_TIMEOUT, ended)
+        .await
+        .expect("the session is kept for thirty days");
 }

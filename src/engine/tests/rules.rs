@@ -1,6 +1,8 @@
 //! The feature level and rules of a single gateway's hubs, and hubs with lasting state.
 
-use oncewire_protocol::log::{Audience, Producer, RECORD_VERSION, Rewind, Selection, Sent, TransactionItem};
+use oncewire_protocol::log::{
+    Audience, Producer, RECORD_VERSION, Rewind, Selection, Sent, TransactionItem,
+};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
@@ -9,26 +11,52 @@ use super::restart::store;
 use super::*;
 use crate::store::conformance::CheckpointLookup;
 
-const FENCE: Action = Action::ChangeProducer(Producer { name_hash: 1, is_removed: false });
-const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer { name_hash: 1, is_removed: true });
+const FENCE: Action = Action::ChangeProducer(Producer {
+    name_hash: 1,
+    is_removed: false,
+});
+const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer {
+    name_hash: 1,
+    is_removed: true,
+});
 
 fn without_ids() -> Config {
-    Config { idempotency_window_seconds: 0, hub_shards: 2, ..Config::default() }
+    Config {
+        idempotency_window_seconds: 0,
+        hub_shards: 2,
+        ..Config::default()
+    }
 }
 
 fn with_ids() -> Config {
-    Config { message_id_metadata: Some("id".to_owned()), ..without_ids() }
+    Config {
+        message_id_metadata: Some("id".to_owned()),
+        ..without_ids()
+    }
 }
 
 /// Starts an engine and its stored hubs, with a clock that is `seconds_later` ahead.
-async fn start(store: impl Store, config: Config, hub_retention: HubRetention, seconds_later: u64) -> Engine {
+async fn start(
+    store: impl Store,
+    config: Config,
+    hub_retention: HubRetention,
+    seconds_later: u64,
+) -> Engine {
     let options = EngineOptions {
-        checkpoint_config: CheckpointConfig { idle_delay_ms: 0, ..CheckpointConfig::default() },
+        checkpoint_config: CheckpointConfig {
+            idle_delay_ms: 0,
+            ..CheckpointConfig::default()
+        },
         hub_retention,
         start_time: wall_clock().plus_seconds(seconds_later),
         ..EngineOptions::default()
     };
-    let engine = Engine::with_options(Arc::new(config), Arc::new(store), BootId(rand::random()), options);
+    let engine = Engine::with_options(
+        Arc::new(config),
+        Arc::new(store),
+        BootId(rand::random()),
+        options,
+    );
     engine.start_stored_hubs().await.unwrap().wait().await;
     engine
 }
@@ -37,13 +65,22 @@ fn send_with(key: &str, id: &str) -> Action {
     Action::Send(Sent {
         selection: Selection::unfiltered(Audience::All),
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from_static(b"hi"),
+        },
         metadata: Metadata::new([(key, id)]).unwrap(),
     })
 }
 
 async fn execute(engine: &Engine, action: Action) -> CommandOutcome {
-    engine.get_or_create_hub(&hub_name()).await.unwrap().execute(action, None).await.unwrap()
+    engine
+        .get_or_create_hub(&hub_name())
+        .await
+        .unwrap()
+        .execute(action, None)
+        .await
+        .unwrap()
 }
 
 async fn is_duplicate(engine: &Engine) -> bool {
@@ -63,15 +100,29 @@ async fn reload(engine: &Engine, config: Config) {
 }
 
 fn difference(engine: &Engine) -> Option<String> {
-    engine.hub_rules().remove(0).1.difference.map(|difference| difference.to_string())
+    engine
+        .hub_rules()
+        .remove(0)
+        .1
+        .difference
+        .map(|difference| difference.to_string())
 }
 
 #[tokio::test]
 async fn only_actions_that_leave_state_create_a_hub() {
     let engine = start(MemoryStore::default(), with_ids(), REMOVE_IMMEDIATELY, 0).await;
-    let actions =
-        [FENCE, send_with("ID", "1"), send_with("id", ""), send_with("other", "1"), REMOVE_PRODUCER];
-    let creates_hub = || actions.each_ref().map(|action| engine.creates_hub(&hub_name(), action));
+    let actions = [
+        FENCE,
+        send_with("ID", "1"),
+        send_with("id", ""),
+        send_with("other", "1"),
+        REMOVE_PRODUCER,
+    ];
+    let creates_hub = || {
+        actions
+            .each_ref()
+            .map(|action| engine.creates_hub(&hub_name(), action))
+    };
     assert_eq!(creates_hub(), [true, true, false, false, false]);
     reload(&engine, without_ids()).await;
     assert_eq!(creates_hub(), [true, false, false, false, false]);
@@ -79,7 +130,10 @@ async fn only_actions_that_leave_state_create_a_hub() {
 
 fn load(text: &str) -> Config {
     let config = Config::from_toml(text, crate::config::Overrides::default()).unwrap();
-    Config { idempotency_window_seconds: 0, ..config }
+    Config {
+        idempotency_window_seconds: 0,
+        ..config
+    }
 }
 
 const HISTORY: &str = "history = [{ groups = 'room.*', seconds = 300 }]\n";
@@ -89,7 +143,10 @@ fn sent_to(group: &str) -> Sent {
     Sent {
         selection: Selection::unfiltered(Audience::Group(GroupName::new(group).unwrap())),
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from_static(b"hi"),
+        },
         metadata: Metadata::default(),
     }
 }
@@ -98,39 +155,95 @@ fn sent_to(group: &str) -> Sent {
 async fn a_send_creates_a_hub_that_would_keep_its_message() {
     let mut for_some = sent_to("room.1");
     for_some.selection.excluded.push(ConnectionId::new("a"));
-    let items = ["other", "room.1"].map(|group| TransactionItem { message: sent_to(group), no_echo: false });
+    let items = ["other", "room.1"].map(|group| TransactionItem {
+        message: sent_to(group),
+        no_echo: false,
+    });
     let actions = [
         Action::Send(sent_to("room.1")),
-        Action::Transact { items: items.to_vec(), settlements: Vec::new() },
+        Action::Transact {
+            items: items.to_vec(),
+            settlements: Vec::new(),
+        },
         Action::Send(sent_to("other")),
         Action::Send(for_some),
         send_with("to", "all"),
     ];
     for (settings, creating) in [("", 0), (HISTORY, 2), (RETENTION, 3)] {
-        let engine = start(MemoryStore::default(), load(settings), REMOVE_IMMEDIATELY, 0).await;
+        let engine = start(
+            MemoryStore::default(),
+            load(settings),
+            REMOVE_IMMEDIATELY,
+            0,
+        )
+        .await;
         for (index, action) in actions.iter().enumerate() {
-            assert_eq!(engine.creates_hub(&hub_name(), action), index < creating, "{settings}{action:?}");
+            assert_eq!(
+                engine.creates_hub(&hub_name(), action),
+                index < creating,
+                "{settings}{action:?}"
+            );
         }
     }
 }
 
 #[tokio::test]
 async fn history_waits_for_its_level_and_for_a_confirmation_before_it_is_deleted() {
-    let held_back = load(&format!("{HISTORY}{RETENTION}retry_guard_seconds = 10\nfeature_level_max = 3"));
-    let engine = start(MemoryStore::default(), held_back.clone(), CLOSE_IMMEDIATELY, 0).await;
+    let held_back = load(&format!(
+        "{HISTORY}{RETENTION}retry_guard_seconds = 10\nfeature_level_max = 3"
+    ));
+    let engine = start(
+        MemoryStore::default(),
+        held_back.clone(),
+        CLOSE_IMMEDIATELY,
+        0,
+    )
+    .await;
     let _hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
-    assert!(difference(&engine).unwrap().contains("rules need feature level 4"));
-    assert_eq!(engine.hub_rules()[0].1.rules, load("retry_guard_seconds = 10").rules("chat"));
-    let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
-    assert_eq!(engine.apply_rules_change(&hub_name(), &change).await, Err(CommandError::BelowLevel));
+    assert!(
+        difference(&engine)
+            .unwrap()
+            .contains("rules need feature level 4")
+    );
+    assert_eq!(
+        engine.hub_rules()[0].1.rules,
+        load("retry_guard_seconds = 10").rules("chat")
+    );
+    let change = engine
+        .plan_rules_change(&hub_name())
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        engine.apply_rules_change(&hub_name(), &change).await,
+        Err(CommandError::BelowLevel)
+    );
 
-    reload(&engine, Config { feature_level_max: None, ..held_back.clone() }).await;
-    assert_eq!((difference(&engine), &engine.hub_rules()[0].1.rules), (None, &held_back.rules("chat")));
+    reload(
+        &engine,
+        Config {
+            feature_level_max: None,
+            ..held_back.clone()
+        },
+    )
+    .await;
+    assert_eq!(
+        (difference(&engine), &engine.hub_rules()[0].1.rules),
+        (None, &held_back.rules("chat"))
+    );
 
     reload(&engine, load("")).await;
-    assert!(difference(&engine).unwrap().contains("the change deletes history and the retained log"));
+    assert!(
+        difference(&engine)
+            .unwrap()
+            .contains("the change deletes history and the retained log")
+    );
     assert_eq!(engine.hub_rules()[0].1.rules, held_back.rules("chat"));
-    let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
+    let change = engine
+        .plan_rules_change(&hub_name())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(
         change.deletes.as_deref(),
         Some("all history (the hub has 0 messages), and the whole retained log")
@@ -140,30 +253,67 @@ async fn history_waits_for_its_level_and_for_a_confirmation_before_it_is_deleted
 #[tokio::test]
 async fn a_hub_is_kept_until_its_history_expires_whatever_the_configuration() {
     let directory = TempDir::new().unwrap();
-    let engine = start(store(directory.path()).await, load(HISTORY), REMOVE_IMMEDIATELY, 0).await;
+    let engine = start(
+        store(directory.path()).await,
+        load(HISTORY),
+        REMOVE_IMMEDIATELY,
+        0,
+    )
+    .await;
     // Enough for a checkpoint, after which the log no longer has the messages.
-    let large = Payload { kind: PayloadKind::Text, bytes: vec![b'x'; 600_000].into() };
+    let large = Payload {
+        kind: PayloadKind::Text,
+        bytes: vec![b'x'; 600_000].into(),
+    };
     for payload in [large.clone(), large, sent_to("room.1").payload] {
-        execute(&engine, Action::Send(Sent { payload, ..sent_to("room.1") })).await;
+        execute(
+            &engine,
+            Action::Send(Sent {
+                payload,
+                ..sent_to("room.1")
+            }),
+        )
+        .await;
     }
     sweep_until(&engine, || open_files(&directory) == 0).await;
     sweep_often(&engine).await;
     engine.close().await.unwrap();
     drop(engine);
-    let log = store(directory.path()).await.open(&hub_name()).await.unwrap();
+    let log = store(directory.path())
+        .await
+        .open(&hub_name())
+        .await
+        .unwrap();
     let keys = log.list().await.unwrap();
-    assert!(keys.iter().any(|key| key.starts_with("history/")), "{keys:?}");
+    assert!(
+        keys.iter().any(|key| key.starts_with("history/")),
+        "{keys:?}"
+    );
     drop(log);
 
-    let engine = start(store(directory.path()).await, load(""), REMOVE_IMMEDIATELY, 0).await;
+    let engine = start(
+        store(directory.path()).await,
+        load(""),
+        REMOVE_IMMEDIATELY,
+        0,
+    )
+    .await;
     sweep_often(&engine).await;
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
-    let socket = hub.open_with_rewind(session("late", &["room.1"]), Some(Rewind::Last(1))).await.unwrap();
+    let socket = hub
+        .open_with_rewind(session("late", &["room.1"]), Some(Rewind::Last(1)))
+        .await
+        .unwrap();
     let received = receive(&socket, 2).await;
-    assert!(matches!(&received[1], ServerMessage::Message { message, .. } if message.revision.is_some()));
+    assert!(
+        matches!(&received[1], ServerMessage::Message { message, .. } if message.revision.is_some())
+    );
     assert_eq!(text(&received[1]), ("hi", 1));
     hub.execute(
-        Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() },
+        Action::Close {
+            selection: Selection::unfiltered(Audience::All),
+            reason: String::new(),
+        },
         None,
     )
     .await
@@ -172,7 +322,13 @@ async fn a_hub_is_kept_until_its_history_expires_whatever_the_configuration() {
     engine.close().await.unwrap();
     drop(engine);
 
-    let engine = start(store(directory.path()).await, load(HISTORY), REMOVE_IMMEDIATELY, 301).await;
+    let engine = start(
+        store(directory.path()).await,
+        load(HISTORY),
+        REMOVE_IMMEDIATELY,
+        301,
+    )
+    .await;
     sweep_until(&engine, || !directory.path().join("hubs/chat").exists()).await;
 }
 
@@ -180,18 +336,36 @@ async fn a_hub_is_kept_until_its_history_expires_whatever_the_configuration() {
 async fn the_retained_log_may_fill_an_eighth_of_the_volume() {
     let directory = TempDir::new().unwrap();
     let volume = rustix::fs::statvfs(directory.path()).unwrap();
-    let config = load(&format!("{RETENTION}log_retention_bytes_max = {}", 1_u64 << 40));
+    let config = load(&format!(
+        "{RETENTION}log_retention_bytes_max = {}",
+        1_u64 << 40
+    ));
     let engine = start(store(directory.path()).await, config, CLOSE_IMMEDIATELY, 0).await;
     let _hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let retention = engine.hub_rules()[0].1.rules.log_retention.unwrap();
-    assert_eq!(retention.bytes_max, (volume.f_blocks * volume.f_frsize / 8).min(1 << 40));
-    assert!(engine.plan_rules_change(&hub_name()).await.unwrap().is_none());
+    assert_eq!(
+        retention.bytes_max,
+        (volume.f_blocks * volume.f_frsize / 8).min(1 << 40)
+    );
+    assert!(
+        engine
+            .plan_rules_change(&hub_name())
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]
 async fn a_hub_on_disk_is_kept_until_its_ids_expire_whatever_the_configuration() {
     let directory = TempDir::new().unwrap();
-    let engine = start(store(directory.path()).await, with_ids(), REMOVE_IMMEDIATELY, 0).await;
+    let engine = start(
+        store(directory.path()).await,
+        with_ids(),
+        REMOVE_IMMEDIATELY,
+        0,
+    )
+    .await;
     assert!(!is_duplicate(&engine).await);
     sweep_until(&engine, || open_files(&directory) == 0).await;
     sweep_often(&engine).await;
@@ -199,14 +373,26 @@ async fn a_hub_on_disk_is_kept_until_its_ids_expire_whatever_the_configuration()
     engine.close().await.unwrap();
     drop(engine);
 
-    let engine = start(store(directory.path()).await, without_ids(), REMOVE_IMMEDIATELY, 0).await;
+    let engine = start(
+        store(directory.path()).await,
+        without_ids(),
+        REMOVE_IMMEDIATELY,
+        0,
+    )
+    .await;
     sweep_often(&engine).await;
     assert!(is_duplicate(&engine).await);
     engine.close().await.unwrap();
     drop(engine);
 
     // A clock that is ahead at the start expires no id. They expire in running time.
-    let engine = start(store(directory.path()).await, with_ids(), REMOVE_IMMEDIATELY, 1_000_000).await;
+    let engine = start(
+        store(directory.path()).await,
+        with_ids(),
+        REMOVE_IMMEDIATELY,
+        1_000_000,
+    )
+    .await;
     sweep_often(&engine).await;
     assert!(is_duplicate(&engine).await);
     tokio::time::pause();
@@ -220,7 +406,13 @@ async fn a_hub_is_kept_until_its_last_producer_is_removed() {
     let directory = TempDir::new().unwrap();
     for engine in [
         start(MemoryStore::default(), without_ids(), REMOVE_IMMEDIATELY, 0).await,
-        start(store(directory.path()).await, without_ids(), REMOVE_IMMEDIATELY, 0).await,
+        start(
+            store(directory.path()).await,
+            without_ids(),
+            REMOVE_IMMEDIATELY,
+            0,
+        )
+        .await,
     ] {
         execute(&engine, FENCE).await;
         sweep_often(&engine).await;
@@ -232,15 +424,21 @@ async fn a_hub_is_kept_until_its_last_producer_is_removed() {
 
 #[tokio::test]
 async fn a_hub_in_memory_with_ids_is_not_evicted() {
-    let config =
-        Config { store: crate::config::Store::Memory, message_memory_bytes_max: 1 << 20, ..with_ids() };
+    let config = Config {
+        store: crate::config::Store::Memory,
+        message_memory_bytes_max: 1 << 20,
+        ..with_ids()
+    };
     let engine = start(MemoryStore::default(), config, CLOSE_IMMEDIATELY, 0).await;
     assert!(!is_duplicate(&engine).await);
     for number in 0..300 {
         let name = format!("other{number}");
         let principal = Principal::new(Some(&oncewire_protocol::wire::UserId::new(&name)), None);
         let name = HubName::new(&name).unwrap();
-        engine.open_hub_for(&name, principal, |_| Ok::<_, HubUnavailable>(())).await.unwrap();
+        engine
+            .open_hub_for(&name, principal, |_| Ok::<_, HubUnavailable>(()))
+            .await
+            .unwrap();
     }
     assert_eq!(engine.hub_names().len(), 256, "other hubs were evicted");
     assert!(is_duplicate(&engine).await);
@@ -250,27 +448,78 @@ async fn a_hub_in_memory_with_ids_is_not_evicted() {
 async fn each_destructive_change_waits_for_a_confirmation_also_in_a_closed_hub() {
     for (destructive, deletes_all) in [
         (without_ids(), true),
-        (Config { message_id_metadata: Some("other".to_owned()), ..with_ids() }, true),
-        (Config { message_id_window_seconds: 299, ..with_ids() }, false),
-        (Config { message_id_messages_max: 99_999, ..with_ids() }, false),
+        (
+            Config {
+                message_id_metadata: Some("other".to_owned()),
+                ..with_ids()
+            },
+            true,
+        ),
+        (
+            Config {
+                message_id_window_seconds: 299,
+                ..with_ids()
+            },
+            false,
+        ),
+        (
+            Config {
+                message_id_messages_max: 99_999,
+                ..with_ids()
+            },
+            false,
+        ),
     ] {
         let directory = TempDir::new().unwrap();
-        let engine = start(store(directory.path()).await, with_ids(), CLOSE_IMMEDIATELY, 0).await;
+        let engine = start(
+            store(directory.path()).await,
+            with_ids(),
+            CLOSE_IMMEDIATELY,
+            0,
+        )
+        .await;
         assert!(!is_duplicate(&engine).await);
-        let destructive = Config { retry_guard_seconds: 10, ..destructive };
+        let destructive = Config {
+            retry_guard_seconds: 10,
+            ..destructive
+        };
         sweep_until(&engine, || open_files(&directory) == 0).await;
         reload(&engine, destructive.clone()).await;
-        assert!(difference(&engine).unwrap().contains("oncewire rules apply"));
+        assert!(
+            difference(&engine)
+                .unwrap()
+                .contains("oncewire rules apply")
+        );
         assert!(is_duplicate(&engine).await);
-        assert_eq!(engine.hub_rules()[0].1.rules, with_ids().rules("chat"), "no part of the change is made");
+        assert_eq!(
+            engine.hub_rules()[0].1.rules,
+            with_ids().rules("chat"),
+            "no part of the change is made"
+        );
 
         sweep_until(&engine, || open_files(&directory) == 0).await;
-        let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
-        assert_eq!(change.deletes.as_ref().unwrap().starts_with("all"), deletes_all);
-        engine.apply_rules_change(&hub_name(), &change).await.unwrap();
-        assert_eq!((difference(&engine), &engine.hub_rules()[0].1.rules), (None, &destructive.rules("chat")));
+        let change = engine
+            .plan_rules_change(&hub_name())
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            change.deletes.as_ref().unwrap().starts_with("all"),
+            deletes_all
+        );
+        engine
+            .apply_rules_change(&hub_name(), &change)
+            .await
+            .unwrap();
+        assert_eq!(
+            (difference(&engine), &engine.hub_rules()[0].1.rules),
+            (None, &destructive.rules("chat"))
+        );
         assert_eq!(is_duplicate(&engine).await, !deletes_all);
-        assert_eq!(engine.apply_rules_change(&hub_name(), &change).await, Err(CommandError::Outdated));
+        assert_eq!(
+            engine.apply_rules_change(&hub_name(), &change).await,
+            Err(CommandError::Outdated)
+        );
     }
 }
 
@@ -278,7 +527,14 @@ async fn each_destructive_change_waits_for_a_confirmation_also_in_a_closed_hub()
 async fn a_development_gateway_confirms_a_destructive_change_by_itself() {
     let engine = start(MemoryStore::default(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
     assert!(!is_duplicate(&engine).await);
-    reload(&engine, Config { confirms_rule_changes: true, ..without_ids() }).await;
+    reload(
+        &engine,
+        Config {
+            confirms_rule_changes: true,
+            ..without_ids()
+        },
+    )
+    .await;
     assert!(!is_duplicate(&engine).await);
 }
 
@@ -292,18 +548,30 @@ impl Interceptor for FullStore {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        assert!(records.iter().all(|record| record.version() < 3 || record.body.is_essential()));
+        assert!(
+            records
+                .iter()
+                .all(|record| record.version() < 3 || record.body.is_essential())
+        );
         if !self.0.1.load(Ordering::Relaxed) || records[0].version() < 3 {
             return log.append(records);
         }
         let cause = StoreErrorCause::Full("a test".to_owned());
-        std::future::ready(Err(StoreError { certainty: FailureCertainty::Definite, cause })).boxed()
+        std::future::ready(Err(StoreError {
+            certainty: FailureCertainty::Definite,
+            cause,
+        }))
+        .boxed()
     }
 }
 
 impl Store for FullStore {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
-        self.0.0.open(hub).map(|log| Ok(intercept(log?, self.clone()))).boxed()
+        self.0
+            .0
+            .open(hub)
+            .map(|log| Ok(intercept(log?, self.clone())))
+            .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
@@ -340,42 +608,77 @@ async fn a_hub_that_started_on_a_full_store_publishes_nothing_before_it_has_its_
     let engine = start(store.clone(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     store.0.1.store(false, Ordering::Relaxed);
-    assert_eq!(hub.execute(send_with("id", "1"), None).await, Err(CommandError::Unavailable));
+    assert_eq!(
+        hub.execute(send_with("id", "1"), None).await,
+        Err(CommandError::Unavailable)
+    );
     engine.check_all_rules().await;
-    assert_eq!([is_duplicate(&engine).await, is_duplicate(&engine).await], [false, true]);
+    assert_eq!(
+        [is_duplicate(&engine).await, is_duplicate(&engine).await],
+        [false, true]
+    );
 }
 
 #[tokio::test]
 async fn a_limit_on_the_feature_level_that_comes_too_late_is_noticed() {
     let engine = start(MemoryStore::default(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
     assert!(!is_duplicate(&engine).await && !engine.hub_rules()[0].1.exceeds_level_max);
-    reload(&engine, Config { feature_level_max: Some(2), ..with_ids() }).await;
+    reload(
+        &engine,
+        Config {
+            feature_level_max: Some(2),
+            ..with_ids()
+        },
+    )
+    .await;
     assert!(engine.hub_rules()[0].1.exceeds_level_max);
 }
 
 #[tokio::test]
 async fn a_single_gateway_exits_at_a_level_above_its_version() {
     let directory = TempDir::new().unwrap();
-    let (store, booted) =
-        (store(directory.path()).await, Shard::booted_record(BootId(1), wall_clock(), false));
-    let mut level = Record { body: Body::Level(RECORD_VERSION + 1), ..booted.clone() };
+    let (store, booted) = (
+        store(directory.path()).await,
+        Shard::booted_record(BootId(1), wall_clock(), false),
+    );
+    let mut level = Record {
+        body: Body::Level(RECORD_VERSION + 1),
+        ..booted.clone()
+    };
     level.key.append.counter += 1;
-    store.open(&hub_name()).await.unwrap().append(vec![Arc::new(booted), Arc::new(level)]).await.unwrap();
+    store
+        .open(&hub_name())
+        .await
+        .unwrap()
+        .append(vec![Arc::new(booted), Arc::new(level)])
+        .await
+        .unwrap();
     let engine = Engine::new(Arc::default(), Arc::new(store), BootId(2));
     engine.start_stored_hubs().await.unwrap();
-    assert!(matches!(engine.wait_for_fatal_error().await, FatalError::VersionTooOld(..)));
+    assert!(matches!(
+        engine.wait_for_fatal_error().await,
+        FatalError::VersionTooOld(..)
+    ));
 }
 
 #[test]
 fn a_stored_response_is_no_larger_than_what_nats_is_known_to_accept() {
     let bytes_max = |store, bytes| {
-        let config =
-            Config { store, websocket_message_bytes_max: bytes, http_body_bytes_max: 0, ..without_ids() };
+        let config = Config {
+            store,
+            websocket_message_bytes_max: bytes,
+            http_body_bytes_max: 0,
+            ..without_ids()
+        };
         shard_config(&config, &hub_name()).response_bytes_max
     };
     let (disk, nats) = (crate::config::Store::Disk, crate::config::Store::Nats);
     assert_eq!(
-        [bytes_max(disk, 1000), bytes_max(nats, 1000), bytes_max(nats, 2 << 20)],
+        [
+            bytes_max(disk, 1000),
+            bytes_max(nats, 1000),
+            bytes_max(nats, 2 << 20)
+        ],
         [1 << 20, 1000, 1 << 20]
     );
 }

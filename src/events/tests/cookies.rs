@@ -20,8 +20,16 @@ async fn a_session_sends_only_cookies_set_by_its_own_successful_responses() {
     })
     .await;
     let handlers = application.handlers("");
-    let last_cookie = || application.events().pop().unwrap().header("cookie").map(str::to_owned);
-    let event = async |id: &str, text: &str| drop(handlers.user_event(&hub(), user_event(id, text)).await);
+    let last_cookie = || {
+        application
+            .events()
+            .pop()
+            .unwrap()
+            .header("cookie")
+            .map(str::to_owned)
+    };
+    let event =
+        async |id: &str, text: &str| drop(handlers.user_event(&hub(), user_event(id, text)).await);
     handlers.connect(connect_request("a")).await.unwrap();
     assert_eq!(last_cookie(), None);
     event("a", "fail").await;

@@ -18,7 +18,9 @@ async fn reply(handlers: &Webhooks, event: UserEvent) -> (PayloadKind, Bytes) {
 /// Responds with the request's body and content type.
 fn echo(request: &RecordedRequest) -> Response {
     let mut response = Response::new(Body::from(request.body.clone()));
-    response.headers_mut().insert("content-type", request.headers["content-type"].clone());
+    response
+        .headers_mut()
+        .insert("content-type", request.headers["content-type"].clone());
     response
 }
 
@@ -27,35 +29,61 @@ async fn every_payload_kind_round_trips() {
     let application = FakeApplication::start(echo).await;
     let handlers = application.handlers("");
     for (kind, content_type, bytes) in [
-        (PayloadKind::Text, "text/plain; charset=utf-8", &b"hi \xC3\xA9"[..]),
+        (
+            PayloadKind::Text,
+            "text/plain; charset=utf-8",
+            &b"hi \xC3\xA9"[..],
+        ),
         (PayloadKind::Json, "application/json", b"{\"a\": [1,  2]}"),
         (PayloadKind::Binary, "application/octet-stream", b"\x00\xFF"),
         (PayloadKind::Any, "application/x-protobuf", b"\x0A\x01a"),
     ] {
         let bytes = Bytes::from_static(bytes);
-        let payload = Payload { kind, bytes: bytes.clone() };
-        let event = UserEvent { payload, ..user_event("c", "") };
+        let payload = Payload {
+            kind,
+            bytes: bytes.clone(),
+        };
+        let event = UserEvent {
+            payload,
+            ..user_event("c", "")
+        };
         assert_eq!(reply(&handlers, event).await, (kind, bytes));
-        assert_eq!(application.events().pop().unwrap().header("content-type"), Some(content_type));
+        assert_eq!(
+            application.events().pop().unwrap().header("content-type"),
+            Some(content_type)
+        );
     }
 }
 
 #[tokio::test]
 async fn an_unsupported_response_encoding_fails_without_a_retry() {
     let application = FakeApplication::start(|_| {
-        Response::builder().header("content-encoding", "br").body(Body::from("compressed")).unwrap()
+        Response::builder()
+            .header("content-encoding", "br")
+            .body(Body::from("compressed"))
+            .unwrap()
     })
     .await;
     let handlers = application.handlers("retry_after_seconds = [0, 0]");
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Err(EventError::Failed)
+    );
     assert_eq!(application.events().len(), 1);
     // The content encoding of an empty response is ignored.
     let application = FakeApplication::start(|_| {
-        Response::builder().status(204).header("content-encoding", "br").body(Body::empty()).unwrap()
+        Response::builder()
+            .status(204)
+            .header("content-encoding", "br")
+            .body(Body::empty())
+            .unwrap()
     })
     .await;
     let handlers = application.handlers("");
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(HandlerResponse::default()));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Ok(HandlerResponse::default())
+    );
 }
 
 #[tokio::test]
@@ -72,9 +100,17 @@ async fn a_request_has_the_documented_headers_and_the_templated_url() {
     event.subject.state = Some(HandlerState(Bytes::from_static(b"e30=")));
     event.event = EventName::new("Message").unwrap();
     event.metadata = Metadata::new([("Trace", "a, b")]).unwrap();
-    assert_eq!(handlers.user_event(&hub(), event).await, Ok(HandlerResponse::default()));
-    let [request] = &*application.events() else { panic!("one event") };
-    assert_eq!((&*request.path, &request.body[..]), ("/hooks/chat/Message?code=s3", &b"hi"[..]));
+    assert_eq!(
+        handlers.user_event(&hub(), event).await,
+        Ok(HandlerResponse::default())
+    );
+    let [request] = &*application.events() else {
+        panic!("one event")
+    };
+    assert_eq!(
+        (&*request.path, &request.body[..]),
+        ("/hooks/chat/Message?code=s3", &b"hi"[..])
+    );
     for (name, value) in [
         ("ce-type", "azure.webpubsub.user.Message"),
         ("ce-source", "/hubs/chat/client/conn-1"),
@@ -89,11 +125,21 @@ async fn a_request_has_the_documented_headers_and_the_templated_url() {
         assert_eq!(request.header(name), Some(value), "{name}");
     }
     assert_eq!(request.headers["ce-userId"].as_bytes(), "Zoë".as_bytes());
-    let signature = AccessKeys::new(KEY, None).unwrap().event_signature("conn-1");
+    let signature = AccessKeys::new(KEY, None)
+        .unwrap()
+        .event_signature("conn-1");
     assert_eq!(request.header("ce-signature"), Some(signature.as_str()));
-    let [validation] = &*application.requests_with_method(&Method::OPTIONS) else { panic!("one question") };
+    let [validation] = &*application.requests_with_method(&Method::OPTIONS) else {
+        panic!("one question")
+    };
     assert_eq!(validation.path, "/hooks/chat/validate?code=s3");
-    for name in ["ce-signature", "authorization", "cookie", "ce-id", "content-type"] {
+    for name in [
+        "ce-signature",
+        "authorization",
+        "cookie",
+        "ce-id",
+        "content-type",
+    ] {
         assert_eq!(validation.header(name), None, "{name}");
     }
 }
@@ -113,30 +159,46 @@ async fn connection_state_and_metadata_are_read_from_the_response() {
         response.body(Body::empty()).unwrap()
     })
     .await;
-    let handled = application.handlers("").user_event(&hub(), user_event("c", "hi")).await.unwrap();
-    assert_eq!(handled.state, Some(HandlerState(Bytes::from_static(b"last"))));
+    let handled = application
+        .handlers("")
+        .user_event(&hub(), user_event("c", "hi"))
+        .await
+        .unwrap();
+    assert_eq!(
+        handled.state,
+        Some(HandlerState(Bytes::from_static(b"last")))
+    );
     let reply = handled.reply.unwrap();
-    assert_eq!((reply.payload.kind, reply.payload.bytes.len()), (PayloadKind::Text, 0));
+    assert_eq!(
+        (reply.payload.kind, reply.payload.bytes.len()),
+        (PayloadKind::Text, 0)
+    );
     assert_eq!(reply.metadata.iter().collect::<Vec<_>>(), [("k", "a, b")]);
 }
 
 #[tokio::test]
 async fn a_failed_attempt_is_retried_with_an_identical_request() {
     let count = AtomicUsize::new(0);
-    let application = FakeApplication::start(move |request| match count.fetch_add(1, Ordering::SeqCst) {
-        0 => status(503),
-        1 => status(408),
-        _ => echo(request),
-    })
-    .await;
+    let application =
+        FakeApplication::start(move |request| match count.fetch_add(1, Ordering::SeqCst) {
+            0 => status(503),
+            1 => status(408),
+            _ => echo(request),
+        })
+        .await;
     let handlers = application.handlers("retry_after_seconds = [0, 0, 0]");
     let result = reply(&handlers, user_event("c", "hi")).await;
     assert_eq!(result, (PayloadKind::Text, Bytes::from_static(b"hi")));
     let attempts = application.events();
     assert_eq!(attempts.len(), 3);
     for attempt in &attempts {
-        assert_eq!((&attempt.headers, &attempt.body), (&attempts[0].headers, &attempts[0].body));
-        assert!(attempt.header("ce-id").is_some() && attempt.header("x-ms-client-request-id").is_some());
+        assert_eq!(
+            (&attempt.headers, &attempt.body),
+            (&attempts[0].headers, &attempts[0].body)
+        );
+        assert!(
+            attempt.header("ce-id").is_some() && attempt.header("x-ms-client-request-id").is_some()
+        );
     }
 }
 
@@ -146,7 +208,9 @@ async fn non_retryable_statuses_fail_immediately() {
         let application = FakeApplication::start(move |request| match &*request.path {
             "/message" => {
                 let mut response = status(code);
-                response.headers_mut().insert("location", "/elsewhere".parse().unwrap());
+                response
+                    .headers_mut()
+                    .insert("location", "/elsewhere".parse().unwrap());
                 response
             }
             _ => status(200),
@@ -155,7 +219,11 @@ async fn non_retryable_statuses_fail_immediately() {
         let handlers = application.handlers("retry_after_seconds = [0, 0, 0]");
         let result = handlers.user_event(&hub(), user_event("c", "hi")).await;
         assert_eq!(result, Err(EventError::Failed), "{code}");
-        let paths: Vec<_> = application.events().into_iter().map(|request| request.path).collect();
+        let paths: Vec<_> = application
+            .events()
+            .into_iter()
+            .map(|request| request.path)
+            .collect();
         assert_eq!(paths, ["/message"], "{code}");
         assert_eq!(application.requests_with_method(&Method::GET).len(), 0);
     }
@@ -168,8 +236,14 @@ async fn an_unreachable_handler_fails_after_its_retries() {
     drop(listener);
     let extra_config = "retry_after_seconds = [0, 0]\nabuse_protection = false";
     let handlers = webhooks(&handler_config(address, extra_config));
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
-    assert_eq!(handlers.connect(connect_request("c")).await, Err(ConnectError::Failed));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Err(EventError::Failed)
+    );
+    assert_eq!(
+        handlers.connect(connect_request("c")).await,
+        Err(ConnectError::Failed)
+    );
 }
 
 #[tokio::test]
@@ -178,10 +252,16 @@ async fn an_event_with_an_invalid_header_value_is_not_sent() {
     let handlers = application.handlers("");
     let mut event = user_event("c", "hi");
     event.subject.identity.user_id = Some(UserId::new("ann\r\nce-hub: other"));
-    assert_eq!(handlers.user_event(&hub(), event).await, Err(EventError::Failed));
+    assert_eq!(
+        handlers.user_event(&hub(), event).await,
+        Err(EventError::Failed)
+    );
     let mut event = user_event("c", "hi");
     event.subject.identity.custom_subprotocol = Some("é".to_owned());
-    assert_eq!(handlers.user_event(&hub(), event).await, Err(EventError::Failed));
+    assert_eq!(
+        handlers.user_event(&hub(), event).await,
+        Err(EventError::Failed)
+    );
     let mut notification = disconnected("c");
     notification.subject.identity.custom_subprotocol = Some("é".to_owned());
     handlers.disconnected(&hub(), notification).await;
@@ -203,35 +283,68 @@ async fn each_event_goes_to_the_first_matching_handler() {
     };
     let handlers = webhooks(&format!(
         "{}{}{}",
-        section("first", "user_event_pattern = \"a, b\"\nsystem_events = [\"connect\"]"),
+        section(
+            "first",
+            "user_event_pattern = \"a, b\"\nsystem_events = [\"connect\"]"
+        ),
         section("second", "user_event_pattern = \"B,c\""),
         section("third", "system_events = [\"disconnected\", \"connect\"]"),
     ));
     for (name, path) in [("a", "/first"), ("B", "/first"), ("C", "/second")] {
-        let event = UserEvent { event: EventName::new(name).unwrap(), ..user_event("c", "") };
-        assert_eq!(reply(&handlers, event).await, (PayloadKind::Text, Bytes::from_static(path.as_bytes())));
+        let event = UserEvent {
+            event: EventName::new(name).unwrap(),
+            ..user_event("c", "")
+        };
+        assert_eq!(
+            reply(&handlers, event).await,
+            (PayloadKind::Text, Bytes::from_static(path.as_bytes()))
+        );
     }
-    let event = UserEvent { event: EventName::new("d").unwrap(), ..user_event("c", "") };
-    assert_eq!(handlers.user_event(&hub(), event).await, Err(EventError::NoHandler));
+    let event = UserEvent {
+        event: EventName::new("d").unwrap(),
+        ..user_event("c", "")
+    };
+    assert_eq!(
+        handlers.user_event(&hub(), event).await,
+        Err(EventError::NoHandler)
+    );
     assert!(handlers.has_connect_handler(&hub()) && handlers.has_disconnected_handler(&hub()));
     handlers.disconnected(&hub(), disconnected("c")).await;
     assert_eq!(application.events().pop().unwrap().path, "/third");
     let other = HubName::new("other").unwrap();
     assert!(!handlers.has_connect_handler(&other) && !handlers.has_disconnected_handler(&other));
-    assert_eq!(handlers.user_event(&other, user_event("c", "")).await, Err(EventError::NoHandler));
+    assert_eq!(
+        handlers.user_event(&other, user_event("c", "")).await,
+        Err(EventError::NoHandler)
+    );
     handlers.disconnected(&other, disconnected("c")).await;
-    let unchanged = handlers.connect(ConnectRequest { hub: other, ..connect_request("c") }).await.unwrap();
-    assert_eq!((unchanged.user_id, unchanged.roles), (Some(UserId::new("ann")), connect_request("c").roles));
+    let unchanged = handlers
+        .connect(ConnectRequest {
+            hub: other,
+            ..connect_request("c")
+        })
+        .await
+        .unwrap();
+    assert_eq!(
+        (unchanged.user_id, unchanged.roles),
+        (Some(UserId::new("ann")), connect_request("c").roles)
+    );
 }
 
 #[tokio::test]
 async fn the_connect_response_sets_the_user_roles_and_groups() {
     let application = FakeApplication::start(|_| {
         let body = r#"{"userId":"bob","roles":[],"groups":["g"],"subprotocol":"mine"}"#;
-        Response::builder().header("ce-connectionState", "s").body(Body::from(body)).unwrap()
+        Response::builder()
+            .header("ce-connectionState", "s")
+            .body(Body::from(body))
+            .unwrap()
     })
     .await;
-    let accepted = application.handlers("").connect(connect_request("conn-1")).await;
+    let accepted = application
+        .handlers("")
+        .connect(connect_request("conn-1"))
+        .await;
     let expected = ConnectResponse {
         user_id: Some(UserId::new("bob")),
         roles: Vec::new(),
@@ -240,11 +353,19 @@ async fn the_connect_response_sets_the_user_roles_and_groups() {
         state: Some(HandlerState(Bytes::from_static(b"s"))),
     };
     assert_eq!(accepted, Ok(expected));
-    let [request] = &*application.events() else { panic!("one event") };
-    assert_eq!(request.header("ce-type"), Some("azure.webpubsub.sys.connect"));
+    let [request] = &*application.events() else {
+        panic!("one event")
+    };
+    assert_eq!(
+        request.header("ce-type"),
+        Some("azure.webpubsub.sys.connect")
+    );
     assert_eq!(request.header("ce-id"), Some("0"));
     assert_eq!(request.header("content-type"), Some("application/json"));
-    assert!(request.header("ce-subprotocol").is_none() && request.header("ce-connectionState").is_none());
+    assert!(
+        request.header("ce-subprotocol").is_none()
+            && request.header("ce-connectionState").is_none()
+    );
     let body: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
     assert_eq!(body["claims"], serde_json::json!({"sub": ["ann"]}));
 }
@@ -262,21 +383,38 @@ async fn a_refused_client_gets_the_handlers_status() {
         let application = FakeApplication::start(move |_| status(code)).await;
         let handlers = application.handlers("retry_after_seconds = [0]");
         assert_eq!(handlers.connect(connect_request("c")).await, Err(expected));
-        assert_eq!(application.events().len(), if [408, 503].contains(&code) { 2 } else { 1 }, "{code}");
+        assert_eq!(
+            application.events().len(),
+            if [408, 503].contains(&code) { 2 } else { 1 },
+            "{code}"
+        );
     }
     let application = FakeApplication::start(|_| Response::new(Body::from("{"))).await;
-    assert_eq!(application.handlers("").connect(connect_request("c")).await, Err(ConnectError::Failed));
+    assert_eq!(
+        application.handlers("").connect(connect_request("c")).await,
+        Err(ConnectError::Failed)
+    );
 }
 
 #[tokio::test]
 async fn a_handler_receives_the_connected_event() {
     let application = FakeApplication::start(|_| status(200)).await;
-    let connected = ConnectedEvent { subject: subject("c"), id: EventId::FromCounter(1), time: Time(0) };
+    let connected = ConnectedEvent {
+        subject: subject("c"),
+        id: EventId::FromCounter(1),
+        time: Time(0),
+    };
     application.handlers("").connected(&hub(), connected);
     eventually(|| application.events().len() == 1).await;
     let request = application.events().pop().unwrap();
-    assert_eq!((&*request.path, &request.body[..]), ("/connected", &b"{}"[..]));
-    assert_eq!(request.header("ce-type"), Some("azure.webpubsub.sys.connected"));
+    assert_eq!(
+        (&*request.path, &request.body[..]),
+        ("/connected", &b"{}"[..])
+    );
+    assert_eq!(
+        request.header("ce-type"),
+        Some("azure.webpubsub.sys.connected")
+    );
     assert_eq!(request.header("ce-id"), Some("1"));
     assert_eq!(request.header("content-type"), Some("application/json"));
 }

@@ -9,18 +9,31 @@ use crate::engine::{EventHandlers, HandlerResponse};
 async fn a_retryable_failure_is_retried_with_the_same_id() {
     let count = AtomicUsize::new(0);
     let application = FakeApplication::start(move |_| {
-        status(if count.fetch_add(1, Ordering::SeqCst) < 2 { 503 } else { 200 })
+        status(if count.fetch_add(1, Ordering::SeqCst) < 2 {
+            503
+        } else {
+            200
+        })
     })
     .await;
     let handlers = application.handlers("");
     for is_notified in [false, false, true] {
-        assert_eq!(handlers.disconnected(&hub(), disconnected("c")).await, is_notified);
+        assert_eq!(
+            handlers.disconnected(&hub(), disconnected("c")).await,
+            is_notified
+        );
     }
     let attempts = application.events();
     assert_eq!(attempts.len(), 3);
     for attempt in attempts {
-        assert_eq!((&*attempt.path, attempt.header("ce-id")), ("/disconnected", Some("5")));
-        assert_eq!(attempt.header("ce-type"), Some("azure.webpubsub.sys.disconnected"));
+        assert_eq!(
+            (&*attempt.path, attempt.header("ce-id")),
+            ("/disconnected", Some("5"))
+        );
+        assert_eq!(
+            attempt.header("ce-type"),
+            Some("azure.webpubsub.sys.disconnected")
+        );
         assert_eq!(
             attempt.header("x-ms-client-request-id"),
             application.events()[0].header("x-ms-client-request-id")
@@ -34,7 +47,12 @@ async fn a_retryable_failure_is_retried_with_the_same_id() {
 async fn a_non_retryable_status_completes_the_notification() {
     for code in [204, 302, 400, 404, 429] {
         let application = FakeApplication::start(move |_| status(code)).await;
-        assert!(application.handlers("").disconnected(&hub(), disconnected("c")).await);
+        assert!(
+            application
+                .handlers("")
+                .disconnected(&hub(), disconnected("c"))
+                .await
+        );
         assert_eq!(application.events().len(), 1, "{code}");
     }
 }
@@ -49,14 +67,23 @@ async fn stalled_notifications_do_not_block_other_events() {
     .await;
     let handlers = application.handlers("requests_max = 4");
     let tasks: Vec<_> = (0..1000)
-        .map(|number| tokio::spawn(handlers.disconnected(&hub(), disconnected(&number.to_string()))))
+        .map(|number| {
+            tokio::spawn(handlers.disconnected(&hub(), disconnected(&number.to_string())))
+        })
         .collect();
     eventually(|| application.events().len() == 4).await;
     for _ in 0..10 {
-        assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(HandlerResponse::default()));
+        assert_eq!(
+            handlers.user_event(&hub(), user_event("c", "hi")).await,
+            Ok(HandlerResponse::default())
+        );
     }
     assert!(handlers.connect(connect_request("d")).await.is_ok());
-    let in_flight = application.events().iter().filter(|request| request.path == "/disconnected").count();
+    let in_flight = application
+        .events()
+        .iter()
+        .filter(|request| request.path == "/disconnected")
+        .count();
     assert_eq!(in_flight, 4);
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
@@ -67,9 +94,14 @@ async fn a_failed_notification_goes_to_the_replacement_handler_if_any() {
     let new = FakeApplication::start(|_| status(200)).await;
     let handlers = old.handlers("");
     assert!(!handlers.disconnected(&hub(), disconnected("c")).await);
-    handlers.reload(&config(&handler_config(new.address, ""))).unwrap();
+    handlers
+        .reload(&config(&handler_config(new.address, "")))
+        .unwrap();
     assert!(handlers.disconnected(&hub(), disconnected("c")).await);
     assert_eq!((old.events().len(), new.events().len()), (1, 1));
     assert!(handlers.reload(&config("")).unwrap());
-    assert!(handlers.disconnected(&hub(), disconnected("d")).await, "there is nothing left to deliver");
+    assert!(
+        handlers.disconnected(&hub(), disconnected("d")).await,
+        "there is nothing left to deliver"
+    );
 }

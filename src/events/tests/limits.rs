@@ -23,8 +23,10 @@ async fn the_response_size_limit_applies_with_and_without_content_length() {
                 Body::from(body)
             } else {
                 let chunk = |at: usize| body.slice(at..(at + 1024 * 1024).min(bytes));
-                let chunks: Vec<_> =
-                    (0..bytes).step_by(1024 * 1024).map(|at| Ok::<_, std::io::Error>(chunk(at))).collect();
+                let chunks: Vec<_> = (0..bytes)
+                    .step_by(1024 * 1024)
+                    .map(|at| Ok::<_, std::io::Error>(chunk(at)))
+                    .collect();
                 Body::from_stream(stream::iter(chunks))
             })
         })
@@ -34,7 +36,11 @@ async fn the_response_size_limit_applies_with_and_without_content_length() {
         let reply_bytes = outcome.map(|handled| handled.reply.unwrap().payload.bytes.len());
         assert_eq!(
             reply_bytes,
-            if expected { Ok(bytes) } else { Err(EventError::Failed) },
+            if expected {
+                Ok(bytes)
+            } else {
+                Err(EventError::Failed)
+            },
             "{bytes} {has_content_length}"
         );
         assert_eq!(application.events().len(), 1);
@@ -45,7 +51,10 @@ async fn the_response_size_limit_applies_with_and_without_content_length() {
 async fn response_header_size_is_limited() {
     for (bytes, expected) in [(8 * 1024, true), (8 * 1024 + 1, false), (100 * 1024, false)] {
         let application = FakeApplication::start(move |_| {
-            Response::builder().header("ce-connectionState", "s".repeat(bytes)).body(Body::empty()).unwrap()
+            Response::builder()
+                .header("ce-connectionState", "s".repeat(bytes))
+                .body(Body::empty())
+                .unwrap()
         })
         .await;
         let handlers = application.handlers("retry_after_seconds = []");
@@ -59,12 +68,18 @@ async fn the_timeout_covers_the_whole_call_and_is_not_retried() {
     // The handler sends the response head immediately, and never finishes the body.
     let endless_response = || {
         let first_chunk = stream::once(async { Ok::<_, std::io::Error>(Bytes::from_static(b"x")) });
-        Response::new(Body::from_stream(futures_util::StreamExt::chain(first_chunk, stream::pending())))
+        Response::new(Body::from_stream(futures_util::StreamExt::chain(
+            first_chunk,
+            stream::pending(),
+        )))
     };
     let application = FakeApplication::start(move |_| endless_response()).await;
     let handlers = application.handlers("timeout_seconds = 7");
     let start = tokio::time::Instant::now();
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Err(EventError::Failed)
+    );
     assert_eq!(start.elapsed().as_secs(), 7);
     assert_eq!(application.events().len(), 1);
     let silent = FakeApplication::serve(|request| match request.method {
@@ -73,8 +88,14 @@ async fn the_timeout_covers_the_whole_call_and_is_not_retried() {
     })
     .await;
     let start = tokio::time::Instant::now();
-    let outcome = silent.handlers("timeout_seconds = 9").connect(connect_request("c")).await;
-    assert_eq!((outcome, start.elapsed().as_secs()), (Err(ConnectError::Failed), 9));
+    let outcome = silent
+        .handlers("timeout_seconds = 9")
+        .connect(connect_request("c"))
+        .await;
+    assert_eq!(
+        (outcome, start.elapsed().as_secs()),
+        (Err(ConnectError::Failed), 9)
+    );
     assert_eq!(silent.events().len(), 1);
 }
 
@@ -99,13 +120,22 @@ async fn events_in_flight_are_limited() {
     let handlers = application.handlers("requests_max = 2");
     let first = tokio::spawn(handlers.user_event(&hub(), user_event("a", "hi")));
     let second = tokio::spawn(handlers.connect(connect_request("b")));
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Busy));
-    assert_eq!(handlers.connect(connect_request("c")).await, Err(ConnectError::Busy));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Err(EventError::Busy)
+    );
+    assert_eq!(
+        handlers.connect(connect_request("c")).await,
+        Err(ConnectError::Busy)
+    );
     response_permits.add_permits(2);
     assert_eq!(first.await.unwrap(), Ok(HandlerResponse::default()));
     assert!(second.await.unwrap().is_ok());
     response_permits.add_permits(1);
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(HandlerResponse::default()));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Ok(HandlerResponse::default())
+    );
 }
 
 #[tokio::test]
@@ -118,11 +148,17 @@ async fn a_response_may_arrive_before_the_request_body_is_read() {
         while !head.ends_with(b"\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap());
         }
-        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok")
+            .await
+            .unwrap();
         let mut body = vec![0; 1024 * 1024];
         stream.read_exact(&mut body).await.unwrap();
     });
-    let handlers = webhooks(&handler_config(address, "abuse_protection = false\nretry_after_seconds = []"));
+    let handlers = webhooks(&handler_config(
+        address,
+        "abuse_protection = false\nretry_after_seconds = []",
+    ));
     let large = user_event("c", &"x".repeat(1024 * 1024));
     let handled = handlers.user_event(&hub(), large).await.unwrap();
     assert_eq!(handled.reply.unwrap().payload.bytes, "ok");
@@ -139,14 +175,22 @@ async fn a_lost_connection_is_retried() {
             let mut buffer = [0; 1024];
             let _ = stream.read(&mut buffer).await.unwrap();
             if attempt == 2 {
-                stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+                stream
+                    .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                    .await
+                    .unwrap();
                 std::future::pending::<()>().await;
             }
         }
     });
-    let handlers =
-        webhooks(&handler_config(address, "abuse_protection = false\nretry_after_seconds = [0, 0]"));
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(HandlerResponse::default()));
+    let handlers = webhooks(&handler_config(
+        address,
+        "abuse_protection = false\nretry_after_seconds = [0, 0]",
+    ));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Ok(HandlerResponse::default())
+    );
 }
 
 #[tokio::test]
@@ -154,7 +198,16 @@ async fn an_invalid_body_of_a_2xx_shows_that_an_invocation_was_executed() {
     let html = || axum::response::IntoResponse::into_response(axum::response::Html("ok"));
     let application = FakeApplication::start(move |_| html()).await;
     let handlers = application.handlers("");
-    let invocation = UserEvent { id: EventId::FromInvocation(1), ..user_event("c", "hi") };
-    assert_eq!(handlers.user_event(&hub(), invocation).await, Err(EventError::UnusableResponse));
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
+    let invocation = UserEvent {
+        id: EventId::FromInvocation(1),
+        ..user_event("c", "hi")
+    };
+    assert_eq!(
+        handlers.user_event(&hub(), invocation).await,
+        Err(EventError::UnusableResponse)
+    );
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Err(EventError::Failed)
+    );
 }

@@ -23,7 +23,8 @@ use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::hub::UserEvent;
 use oncewire_protocol::log::{Disconnected, EventId, EventSubject, SessionIdentity, Time};
 use oncewire_protocol::wire::{
-    ConnectionId, EventName, GroupName, HubName, Metadata, Payload, PayloadKind, Subprotocol, UserId,
+    ConnectionId, EventName, GroupName, HubName, Metadata, Payload, PayloadKind, Subprotocol,
+    UserId,
 };
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -91,7 +92,12 @@ impl FakeApplication {
     }
 
     fn requests_with_method(&self, method: &Method) -> Vec<RecordedRequest> {
-        self.requests.lock().iter().filter(|request| request.method == *method).cloned().collect()
+        self.requests
+            .lock()
+            .iter()
+            .filter(|request| request.method == *method)
+            .cloned()
+            .collect()
     }
 
     /// Returns webhooks that send all events to this server, with `extra_config` appended to the
@@ -141,7 +147,9 @@ fn config(text: &str) -> Config {
 }
 
 fn webhooks(text: &str) -> Webhooks {
-    let config = config(&format!("public_urls = [\"https://gateway.example.net:8443/wps\"]\n{text}"));
+    let config = config(&format!(
+        "public_urls = [\"https://gateway.example.net:8443/wps\"]\n{text}"
+    ));
     Webhooks::new(&config, AccessKeys::new(KEY, None).unwrap(), Arc::default()).unwrap()
 }
 
@@ -167,13 +175,21 @@ fn user_event(id: &str, text: &str) -> UserEvent {
         id: EventId::FromAckId(1),
         time: Time(0),
         event: EventName::new("message").unwrap(),
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::copy_from_slice(text.as_bytes()),
+        },
         metadata: Metadata::default(),
     }
 }
 
 fn disconnected(id: &str) -> Disconnected {
-    Disconnected { subject: subject(id), number: 5, time: Time(0), reason: "gone \"home\"".to_owned() }
+    Disconnected {
+        subject: subject(id),
+        number: 5,
+        time: Time(0),
+        reason: "gone \"home\"".to_owned(),
+    }
 }
 
 fn connect_request(id: &str) -> ConnectRequest {
@@ -199,9 +215,14 @@ async fn eventually(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the condition never became true");
+    tokio::time::timeout(TEST_TIMEOUT, wait)
+        .await
+        .expect("the condition never became true");
 }
 
 fn status(code: u16) -> Response {
-    Response::builder().status(StatusCode::from_u16(code).unwrap()).body(Body::empty()).unwrap()
+    Response::builder()
+        .status(StatusCode::from_u16(code).unwrap())
+        .body(Body::empty())
+        .unwrap()
 }

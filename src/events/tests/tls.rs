@@ -29,23 +29,32 @@ impl TlsApplication {
         let certified_key = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("ca.pem"), certified_key.cert.pem()).unwrap();
-        let certificate = CertificateDer::from_pem_slice(certified_key.cert.pem().as_bytes()).unwrap();
+        let certificate =
+            CertificateDer::from_pem_slice(certified_key.cert.pem().as_bytes()).unwrap();
         let key =
-            PrivateKeyDer::from_pem_slice(certified_key.signing_key.serialize_pem().as_bytes()).unwrap();
+            PrivateKeyDer::from_pem_slice(certified_key.signing_key.serialize_pem().as_bytes())
+                .unwrap();
         let mut tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key)
             .unwrap();
-        tls.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+        tls.alpn_protocols = protocols
+            .iter()
+            .map(|protocol| protocol.as_bytes().to_vec())
+            .collect();
         let acceptor = TlsAcceptor::from(Arc::new(tls));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let requests = Arc::<Mutex<Vec<RecordedRequest>>>::default();
         let router = router(Arc::clone(&requests), |request| {
             let is_validation = request.method == Method::OPTIONS;
-            let response = if is_validation { allow_any_origin().into_response() } else { status(204) };
+            let response = if is_validation {
+                allow_any_origin().into_response()
+            } else {
+                status(204)
+            };
             std::future::ready(response).boxed()
         });
         tokio::spawn(async move {
@@ -53,19 +62,30 @@ impl TlsApplication {
                 let (stream, _) = listener.accept().await.unwrap();
                 let (acceptor, router) = (acceptor.clone(), router.clone());
                 tokio::spawn(async move {
-                    let Ok(stream) = acceptor.accept(stream).await else { return };
+                    let Ok(stream) = acceptor.accept(stream).await else {
+                        return;
+                    };
                     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                     let (io, service) = (TokioIo::new(stream), TowerToHyperService::new(router));
                     if is_http2 {
-                        let _ = http2::Builder::new(TokioExecutor::new()).serve_connection(io, service).await;
+                        let _ = http2::Builder::new(TokioExecutor::new())
+                            .serve_connection(io, service)
+                            .await;
                     } else {
                         let mut server = http1::Builder::new();
-                        let _ = server.timer(TokioTimer::new()).serve_connection(io, service).await;
+                        let _ = server
+                            .timer(TokioTimer::new())
+                            .serve_connection(io, service)
+                            .await;
                     }
                 });
             }
         });
-        Self { port, requests, directory }
+        Self {
+            port,
+            requests,
+            directory,
+        }
     }
 
     fn handlers(&self, extra_config: &str) -> Webhooks {
@@ -77,7 +97,10 @@ impl TlsApplication {
     }
 
     fn ca_config(&self) -> String {
-        format!("tls_ca = \"{}\"", self.directory.path().join("ca.pem").display())
+        format!(
+            "tls_ca = \"{}\"",
+            self.directory.path().join("ca.pem").display()
+        )
     }
 
     /// Returns the HTTP version of each event received.
@@ -113,8 +136,14 @@ async fn http_2_is_used_if_offered_and_http_1_1_otherwise() {
 
 #[tokio::test]
 async fn a_handler_with_an_untrusted_certificate_gets_no_request() {
-    let (application, other) = (TlsApplication::start(&[]).await, TlsApplication::start(&[]).await);
+    let (application, other) = (
+        TlsApplication::start(&[]).await,
+        TlsApplication::start(&[]).await,
+    );
     let handlers = application.handlers(&other.ca_config());
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
+    assert_eq!(
+        handlers.user_event(&hub(), user_event("c", "hi")).await,
+        Err(EventError::Failed)
+    );
     assert_eq!(application.requests.lock().len(), 0);
 }

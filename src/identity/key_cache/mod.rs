@@ -74,7 +74,11 @@ impl KeyCache {
     /// Creates an empty cache. Up to `waiters_max` requests may wait for a fetch at a time. The status starts
     /// as `Pending`, so early requests wait for the first fetch.
     pub(super) fn new(settings: &Oidc, waiters_max: usize) -> Self {
-        let state = State { keys: None, fetch_status: FetchStatus::Pending, triggered_at: None };
+        let state = State {
+            keys: None,
+            fetch_status: FetchStatus::Pending,
+            triggered_at: None,
+        };
         Self {
             issuer: settings.issuer.clone(),
             refresh_interval: Duration::from_secs(settings.keys_refresh_seconds),
@@ -85,26 +89,40 @@ impl KeyCache {
     }
 
     /// Returns the key that `select` picks from the key set, waiting for a fetch if necessary.
-    pub(super) async fn find<K>(&self, select: impl Fn(&PublicKeys) -> Option<K>) -> Result<K, TokenError> {
+    pub(super) async fn find<K>(
+        &self,
+        select: impl Fn(&PublicKeys) -> Option<K>,
+    ) -> Result<K, TokenError> {
         if let Some(key) = self.state.borrow().usable_keys().and_then(&select) {
             return Ok(key);
         }
         self.state.send_if_modified(|state| {
             let should_fetch = state.fetch_status == FetchStatus::Done
-                && state.triggered_at.is_none_or(|triggered_at| triggered_at.elapsed() >= self.cooldown);
+                && state
+                    .triggered_at
+                    .is_none_or(|triggered_at| triggered_at.elapsed() >= self.cooldown);
             if should_fetch {
-                (state.fetch_status, state.triggered_at) = (FetchStatus::Pending, Some(Instant::now()));
+                (state.fetch_status, state.triggered_at) =
+                    (FetchStatus::Pending, Some(Instant::now()));
             }
             should_fetch
         });
-        let _permit = self.waiter_permits.try_acquire().map_err(|_| TokenError::IssuerUnavailable)?;
+        let _permit = self
+            .waiter_permits
+            .try_acquire()
+            .map_err(|_| TokenError::IssuerUnavailable)?;
         let mut state_receiver = self.state.subscribe();
-        let state = state_receiver.wait_for(|state| state.fetch_status != FetchStatus::Pending).await;
+        let state = state_receiver
+            .wait_for(|state| state.fetch_status != FetchStatus::Pending)
+            .await;
         let state = state.map_err(|_| TokenError::IssuerUnavailable)?;
-        state.usable_keys().and_then(&select).ok_or(match state.fetch_status {
-            FetchStatus::Done => TokenError::NotSignedByIssuer,
-            FetchStatus::Pending | FetchStatus::Failed => TokenError::IssuerUnavailable,
-        })
+        state
+            .usable_keys()
+            .and_then(&select)
+            .ok_or(match state.fetch_status {
+                FetchStatus::Done => TokenError::NotSignedByIssuer,
+                FetchStatus::Pending | FetchStatus::Failed => TokenError::IssuerUnavailable,
+            })
     }
 
     /// Runs the fetch loop until the future is dropped. `fetch` must enforce its own timeout.
@@ -123,7 +141,8 @@ impl KeyCache {
                     counters.issuer_key_fetches.inc(KeyFetchResult::Success);
                     retry_delay = INITIAL_RETRY_DELAY;
                     // Fetch again after the refresh interval, or earlier if a request needs it.
-                    let trigger = state_receiver.wait_for(|state| state.fetch_status == FetchStatus::Pending);
+                    let trigger =
+                        state_receiver.wait_for(|state| state.fetch_status == FetchStatus::Pending);
                     let _ = timeout(self.refresh_interval, trigger).await;
                 }
                 Err(error) => {
@@ -142,8 +161,12 @@ impl KeyCache {
     fn store_keys(&self, keys: PublicKeys, previous_status: FetchStatus) {
         let (issuer, ids) = (&self.issuer, keys.ids());
         let count = ids.len();
-        let is_unchanged =
-            self.state.borrow().keys.as_ref().is_some_and(|(old_keys, _)| old_keys.ids() == ids);
+        let is_unchanged = self
+            .state
+            .borrow()
+            .keys
+            .as_ref()
+            .is_some_and(|(old_keys, _)| old_keys.ids() == ids);
         self.state.send_modify(|state| {
             state.keys = Some((keys, Instant::now()));
             // If the status changed during this fetch, a request has set it to `Pending`. That request may
@@ -166,7 +189,8 @@ impl KeyCache {
     /// Sets the status to `Failed`, which fails the waiting requests, and logs the error. Only the first of
     /// consecutive failures is logged as a warning. `previous_status` is the status from before the fetch.
     fn record_failure(&self, error: &dyn Display, previous_status: FetchStatus) {
-        self.state.send_modify(|state| state.fetch_status = FetchStatus::Failed);
+        self.state
+            .send_modify(|state| state.fetch_status = FetchStatus::Failed);
         let issuer = &self.issuer;
         if previous_status == FetchStatus::Failed {
             tracing::debug!(issuer, %error, "can't fetch the keys of an issuer");

@@ -22,10 +22,17 @@ struct Fixture {
 impl Fixture {
     fn start(key: Option<&'static str>) -> Arc<Self> {
         let cache = KeyCache::new(&Oidc::default(), WAITERS_MAX);
-        let fixture = Arc::new(Self { cache, key: Mutex::new(key), fetches: Mutex::default() });
+        let fixture = Arc::new(Self {
+            cache,
+            key: Mutex::new(key),
+            fetches: Mutex::default(),
+        });
         let (task_fixture, started_at) = (Arc::clone(&fixture), Instant::now());
         tokio::spawn(async move {
-            task_fixture.cache.refresh_loop(|| task_fixture.fetch(started_at), &Counters::default()).await
+            task_fixture
+                .cache
+                .refresh_loop(|| task_fixture.fetch(started_at), &Counters::default())
+                .await
         });
         fixture
     }
@@ -40,7 +47,9 @@ impl Fixture {
     }
 
     async fn find(&self, id: &str) -> Result<(), TokenError> {
-        self.cache.find(|keys| keys.ids().contains(&id).then_some(())).await
+        self.cache
+            .find(|keys| keys.ids().contains(&id).then_some(()))
+            .await
     }
 
     fn find_without_waiting(&self, id: &str) -> Result<(), TokenError> {
@@ -64,10 +73,25 @@ async fn requests_share_a_fetch_and_fail_fast_above_the_waiter_limit() {
     let fixture = Fixture::start(Some("a"));
     fixture.find("a").await.unwrap();
     *fixture.key.lock() = Some("b");
-    assert!(fixture.find("b").now_or_never().is_none(), "the request that triggered the fetch is dropped");
+    assert!(
+        fixture.find("b").now_or_never().is_none(),
+        "the request that triggered the fetch is dropped"
+    );
     let results = join_all(["b", "b", "b", "b", "a"].map(|id| fixture.find(id))).await;
-    assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(TokenError::IssuerUnavailable), Ok(())]);
-    assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::NotSignedByIssuer));
+    assert_eq!(
+        results,
+        [
+            Ok(()),
+            Ok(()),
+            Ok(()),
+            Err(TokenError::IssuerUnavailable),
+            Ok(())
+        ]
+    );
+    assert_eq!(
+        fixture.find_without_waiting("a"),
+        Err(TokenError::NotSignedByIssuer)
+    );
     assert_eq!(*fixture.fetches.lock(), [0, 2]);
 }
 
@@ -85,7 +109,10 @@ async fn fetches_from_a_failing_issuer_back_off_exponentially() {
     let fixture = Fixture::start(None);
     assert_eq!(fixture.find("a").await, Err(TokenError::IssuerUnavailable));
     for _ in 0..110 {
-        assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::IssuerUnavailable));
+        assert_eq!(
+            fixture.find_without_waiting("a"),
+            Err(TokenError::IssuerUnavailable)
+        );
         sleep(SECOND).await;
     }
     assert_eq!(*fixture.fetches.lock(), [0, 3, 7, 13, 23, 41, 73, 105]);
@@ -99,7 +126,10 @@ async fn keys_outlast_an_outage_for_a_day() {
     sleep(KEYS_AGE_MAX - SECOND).await;
     assert_eq!(fixture.find_without_waiting("a"), Ok(()));
     sleep(2 * SECOND).await;
-    assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::IssuerUnavailable));
+    assert_eq!(
+        fixture.find_without_waiting("a"),
+        Err(TokenError::IssuerUnavailable)
+    );
     *fixture.key.lock() = Some("a");
     sleep(35 * SECOND).await;
     assert_eq!(fixture.find_without_waiting("a"), Ok(()));

@@ -106,7 +106,10 @@ impl Backup<'_> {
                 Ok(Some(records)) => on_hub_done(&hub, HubBackupOutcome::Complete(records)),
                 Ok(None) => {}
                 Err(error)
-                    if matches!(error.cause, Damaged { .. } | HistoryLost { .. } | UnknownVersion { .. }) =>
+                    if matches!(
+                        error.cause,
+                        Damaged { .. } | HistoryLost { .. } | UnknownVersion { .. }
+                    ) =>
                 {
                     let path = self.target_hub_path(&hub);
                     if path.exists() {
@@ -126,7 +129,9 @@ impl Backup<'_> {
         finish_backup(self.disk, self.target)?;
         // Make the target's entry in its parent directory durable. This comes last, because losing an
         // incomplete backup does no harm.
-        self.target.parent().map_or(Ok(()), |parent| self.sync_directory(parent))
+        self.target
+            .parent()
+            .map_or(Ok(()), |parent| self.sync_directory(parent))
     }
 
     /// Copies a hub whose log is open. Returns the number of records copied.
@@ -178,16 +183,27 @@ impl Backup<'_> {
             && !meta.is_backup()?
         {
             let checksum_at = |offset| last_segment.contents().checksum_at(offset);
-            mark.check(self.source, hub, LogState { epoch: meta.epoch()?, end, checksum_at })?;
+            mark.check(
+                self.source,
+                hub,
+                LogState {
+                    epoch: meta.epoch()?,
+                    end,
+                    checksum_at,
+                },
+            )?;
         }
         let (mut open_base, mut open_segment) = (last_base, last_segment);
         let read_batches = |base, from, until| {
             if base != open_base {
                 (open_base, open_segment) = (base, open(base)?);
             }
-            open_segment.contents().encoded_batches(from, until, READ_BYTES_MAX)
+            open_segment
+                .contents()
+                .encoded_batches(from, until, READ_BYTES_MAX)
         };
-        self.copy_segments(&directory, &bases, end, read_batches).map(Some)
+        self.copy_segments(&directory, &bases, end, read_batches)
+            .map(Some)
     }
 
     /// Copies the log's records before `end` to `directory`, the hub's directory in the backup. Then syncs
@@ -215,7 +231,10 @@ impl Backup<'_> {
                     next = verify_batch(directory, next, *first, encoded)?;
                 }
                 if batches.is_empty() && next != until {
-                    let detail = format!("the segment ends at offset {} instead of {}", next.0, until.0);
+                    let detail = format!(
+                        "the segment ends at offset {} instead of {}",
+                        next.0, until.0
+                    );
                     return Err(damaged(&path, detail));
                 }
                 Ok(batches)
@@ -255,7 +274,11 @@ impl Backup<'_> {
 
     fn check_not_cancelled(&self) -> Result<()> {
         let is_cancelled = self.is_cancelled.load(Ordering::Relaxed);
-        if is_cancelled { Err(definite(StoreErrorCause::BackupCancelled)) } else { Ok(()) }
+        if is_cancelled {
+            Err(definite(StoreErrorCause::BackupCancelled))
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that the target is missing or empty, and outside the source directory. Creates the target if it
@@ -267,11 +290,16 @@ impl Backup<'_> {
         };
         let unusable_error = |error: io::Error| bad_target_error(&error.to_string());
         let source = fs::canonicalize(self.source.path()).map_err(unusable_error)?;
-        if real_path(self.target).map_err(unusable_error)?.starts_with(source) {
+        if real_path(self.target)
+            .map_err(unusable_error)?
+            .starts_with(source)
+        {
             return Err(bad_target_error("it is inside the data directory"));
         }
         let is_new = match fs::metadata(self.target) {
-            Ok(metadata) if !metadata.is_dir() => return Err(bad_target_error("it is not a directory")),
+            Ok(metadata) if !metadata.is_dir() => {
+                return Err(bad_target_error("it is not a directory"));
+            }
             Ok(_) if !list_entries(self.target)?.is_empty() => {
                 return Err(bad_target_error("it is not empty"));
             }
@@ -286,27 +314,38 @@ impl Backup<'_> {
 
 /// Verifies the record batch `encoded`, and that its first offset, `first`, equals `expected`. Returns the
 /// offset after its last record. `directory` is used only in errors.
-fn verify_batch(directory: &Path, expected: Offset, first: Offset, encoded: &[u8]) -> Result<Offset> {
-    let batch_error =
-        |detail: &str| damaged(directory, format!("record batch at offset {}: {detail}", first.0));
+fn verify_batch(
+    directory: &Path,
+    expected: Offset,
+    first: Offset,
+    encoded: &[u8],
+) -> Result<Offset> {
+    let batch_error = |detail: &str| {
+        damaged(
+            directory,
+            format!("record batch at offset {}: {detail}", first.0),
+        )
+    };
     if first != expected {
         return Err(batch_error("it does not follow the previous one"));
     }
-    let count =
-        record_batch::record_count(first, encoded).map_err(|error| batch_error(&error.to_string()))?;
+    let count = record_batch::record_count(first, encoded)
+        .map_err(|error| batch_error(&error.to_string()))?;
     Ok(Offset(first.0 + count))
 }
 
 /// Canonicalizes a path that may not exist yet.
 fn real_path(path: &Path) -> io::Result<PathBuf> {
     match fs::canonicalize(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => match (path.parent(), path.file_name()) {
-            (Some(parent), Some(name)) if parent.as_os_str().is_empty() => {
-                Ok(fs::canonicalize(".")?.join(name))
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            match (path.parent(), path.file_name()) {
+                (Some(parent), Some(name)) if parent.as_os_str().is_empty() => {
+                    Ok(fs::canonicalize(".")?.join(name))
+                }
+                (Some(parent), Some(name)) => Ok(real_path(parent)?.join(name)),
+                _ => Err(error),
             }
-            (Some(parent), Some(name)) => Ok(real_path(parent)?.join(name)),
-            _ => Err(error),
-        },
+        }
         result => result,
     }
 }

@@ -13,8 +13,13 @@ pub fn kernel_boot_id() -> Option<String> {
 fn read() -> Option<String> {
     if cfg!(target_os = "macos") {
         // Run the `sysctl` program, because calling `sysctlbyname` directly would need unsafe code.
-        let output = Command::new("/usr/sbin/sysctl").args(["-n", "kern.bootsessionuuid"]).output().ok()?;
-        String::from_utf8(output.stdout).ok().filter(|_| output.status.success())
+        let output = Command::new("/usr/sbin/sysctl")
+            .args(["-n", "kern.bootsessionuuid"])
+            .output()
+            .ok()?;
+        String::from_utf8(output.stdout)
+            .ok()
+            .filter(|_| output.status.success())
     } else {
         std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
     }

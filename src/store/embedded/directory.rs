@@ -75,15 +75,27 @@ impl DataDirectory {
             })
         })?;
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        options
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600);
         let lock = lock(path, options.open(path.join(LOCK_FILE)).with_path(path)?)?;
-        let directory = Self { path: path.to_owned(), disk, lock };
+        let directory = Self {
+            path: path.to_owned(),
+            disk,
+            lock,
+        };
         directory.check_format(true)?;
         create_directory(&path.join(HUBS_DIRECTORY)).with_path(path)?;
         // Remove only the store's own temporary files. The directory may contain others.
         let temp_files =
             [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| temp_path(&path.join(file)));
-        for leftover in temp_files.into_iter().chain([path.join(BACKUP_MARKER_FILE)]) {
+        for leftover in temp_files
+            .into_iter()
+            .chain([path.join(BACKUP_MARKER_FILE)])
+        {
             if leftover.exists() {
                 directory.disk.remove(&leftover).with_path(path)?;
             }
@@ -101,14 +113,20 @@ impl DataDirectory {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
                 let location = path.display().to_string();
                 definite(match fs::metadata(path) {
-                    Ok(metadata) if metadata.is_dir() => StoreErrorCause::NotDataDirectory(location),
+                    Ok(metadata) if metadata.is_dir() => {
+                        StoreErrorCause::NotDataDirectory(location)
+                    }
                     Ok(_) => StoreErrorCause::DirectoryIsFile(location),
                     Err(_) => StoreErrorCause::NoDirectory(location),
                 })
             }
             _ => io_error(&lock_path, &error),
         })?;
-        let directory = Self { path: path.to_owned(), disk, lock: lock(path, file)? };
+        let directory = Self {
+            path: path.to_owned(),
+            disk,
+            lock: lock(path, file)?,
+        };
         directory.check_format(false)?;
         Ok(directory)
     }
@@ -119,7 +137,9 @@ impl DataDirectory {
     fn check_format(&self, may_create: bool) -> Result<()> {
         let path = self.path.join(FORMAT_FILE);
         if !path.exists() && self.path.join(BACKUP_MARKER_FILE).exists() {
-            return Err(definite(StoreErrorCause::IncompleteBackup(self.path.display().to_string())));
+            return Err(definite(StoreErrorCause::IncompleteBackup(
+                self.path.display().to_string(),
+            )));
         }
         match fs::read_to_string(&path).map(|text| text.trim().parse()) {
             Ok(Ok(DIRECTORY_VERSION)) => Ok(()),
@@ -165,8 +185,7 @@ impl DataDirectory {
     }
 
     fn read_or_create_secret(&self) -> Result<[u8; SECRET_BYTES]> {
-        const BAD_LENGTH: &str =
-            "the secret is not 32 bytes long: restore the file, or delete it, which ends all sessions";
+        const BAD_LENGTH: &str = "the secret is not 32 bytes long: restore the file, or delete it, which ends all sessions";
         let path = self.path.join(SECRET_FILE);
         match fs::read(&path) {
             Ok(bytes) => bytes.try_into().map_err(|_| damaged(&path, BAD_LENGTH)),
@@ -189,7 +208,11 @@ impl DataDirectory {
             }
         }
         let high_water_dir = self.path.join(HIGH_WATER_DIRECTORY);
-        let mark_files = if high_water_dir.is_dir() { list_entries(&high_water_dir)? } else { Vec::new() };
+        let mark_files = if high_water_dir.is_dir() {
+            list_entries(&high_water_dir)?
+        } else {
+            Vec::new()
+        };
         for (name, _) in mark_files {
             if let Some(Ok(hub)) = name.strip_suffix(HIGH_WATER_SUFFIX).map(HubName::new)
                 && self.has_high_water_mark(&hub)
@@ -207,12 +230,17 @@ impl DataDirectory {
     /// # Errors
     /// Fails if the named hub does not exist or the directory cannot be read.
     pub fn select_hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>> {
-        let Some(hub_filter) = hub_filter else { return self.hubs() };
+        let Some(hub_filter) = hub_filter else {
+            return self.hubs();
+        };
         if self.has_hub(hub_filter)? {
             return Ok(vec![hub_filter.clone()]);
         }
         let directory = self.path.display().to_string();
-        Err(definite(StoreErrorCause::NoSuchHub { hub: hub_filter.to_string(), directory }))
+        Err(definite(StoreErrorCause::NoSuchHub {
+            hub: hub_filter.to_string(),
+            directory,
+        }))
     }
 
     /// Logs a warning for each file that is not part of the store. An operator may have put it there by
@@ -238,7 +266,9 @@ impl DataDirectory {
         }
         for (name, path) in self.hub_entries()? {
             let is_being_removed = path.join(REMOVED_FILE).exists();
-            if parse_hub_entry(&name, &path).is_none() || !is_being_removed && !is_hub_directory(&path)? {
+            if parse_hub_entry(&name, &path).is_none()
+                || !is_being_removed && !is_hub_directory(&path)?
+            {
                 warn(&path);
                 continue;
             }
@@ -272,7 +302,11 @@ impl DataDirectory {
     /// Returns the names and paths of the entries of `hubs/`.
     fn hub_entries(&self) -> Result<Vec<(String, PathBuf)>> {
         let path = self.path.join(HUBS_DIRECTORY);
-        if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
+        if path.exists() {
+            list_entries(&path)
+        } else {
+            Ok(Vec::new())
+        }
     }
 
     /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged.
@@ -299,7 +333,9 @@ impl DataDirectory {
             }
             result => result,
         };
-        result.and_then(|()| self.disk.sync_directory(&path)).with_path(&path)?;
+        result
+            .and_then(|()| self.disk.sync_directory(&path))
+            .with_path(&path)?;
         self.finish_removal(hub)
     }
 
@@ -330,7 +366,9 @@ impl DataDirectory {
     /// Returns the file of a hub's high-water mark. It is outside the hub's directory, so that it survives
     /// the loss of that directory.
     pub fn high_water_path(&self, hub: &HubName) -> PathBuf {
-        self.path.join(HIGH_WATER_DIRECTORY).join(format!("{}{HIGH_WATER_SUFFIX}", hub.as_str()))
+        self.path
+            .join(HIGH_WATER_DIRECTORY)
+            .join(format!("{}{HIGH_WATER_SUFFIX}", hub.as_str()))
     }
 
     /// Removes a hub's high-water mark durably, if it has one.
@@ -340,7 +378,9 @@ impl DataDirectory {
             return Ok(());
         }
         self.disk.remove(&path).with_path(&path)?;
-        self.disk.sync_directory(&self.path.join(HIGH_WATER_DIRECTORY)).with_path(&path)
+        self.disk
+            .sync_directory(&self.path.join(HIGH_WATER_DIRECTORY))
+            .with_path(&path)
     }
 
     /// Deletes the files of a hub that counts as removed. `removed.redb` goes last, so that an interrupted
@@ -381,7 +421,9 @@ impl DataDirectory {
             self.finish_removal(hub)?;
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        create_directory(&path).and_then(|()| self.disk.sync_directory(&hubs)).with_path(&path)?;
+        create_directory(&path)
+            .and_then(|()| self.disk.sync_directory(&hubs))
+            .with_path(&path)?;
         Ok(path)
     }
 }
@@ -406,11 +448,17 @@ pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
 /// Marks a backup as complete. All of its files must already be synced.
 pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     write_format(disk, path)?;
-    disk.remove(&path.join(BACKUP_MARKER_FILE)).and_then(|()| disk.sync_directory(path)).with_path(path)
+    disk.remove(&path.join(BACKUP_MARKER_FILE))
+        .and_then(|()| disk.sync_directory(path))
+        .with_path(path)
 }
 
 fn write_format(disk: &dyn Disk, directory: &Path) -> Result<()> {
-    write_atomically(disk, &directory.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
+    write_atomically(
+        disk,
+        &directory.join(FORMAT_FILE),
+        format!("{DIRECTORY_VERSION}\n").as_bytes(),
+    )
 }
 
 /// Removes the contents of an unfinished backup, but not the directory `path` itself. The `copying` marker is
@@ -428,7 +476,9 @@ pub fn abort_backup(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 
 /// Returns the hub name for an entry of `hubs/`, if the entry is a directory with a canonical hub name.
 fn parse_hub_entry(name: &str, path: &Path) -> Option<HubName> {
-    HubName::new(name).ok().filter(|hub| hub.as_str() == name && path.is_dir())
+    HubName::new(name)
+        .ok()
+        .filter(|hub| hub.as_str() == name && path.is_dir())
 }
 
 /// Returns true if a directory has hub files, even damaged ones, and the hub is not being removed.
@@ -469,24 +519,33 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
 
 /// Returns the name and path of each entry of a directory.
 pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let name_and_path =
-        |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
+    let name_and_path = |entry: fs::DirEntry| {
+        (
+            entry.file_name().to_string_lossy().into_owned(),
+            entry.path(),
+        )
+    };
     let entries = fs::read_dir(directory).with_path(directory)?;
-    entries.map(|entry| entry.map(name_and_path).with_path(directory)).collect()
+    entries
+        .map(|entry| entry.map(name_and_path).with_path(directory))
+        .collect()
 }
 
 /// Creates a directory and its missing parents, accessible only to the Unix user that creates them.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
 }
 
 /// Takes the exclusive lock on `file`, the lock file of `directory`, without waiting.
 fn lock(directory: &Path, file: File) -> Result<File> {
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(definite(StoreErrorCause::Locked(directory.display().to_string())))
-        }
+        Err(TryLockError::WouldBlock) => Err(definite(StoreErrorCause::Locked(
+            directory.display().to_string(),
+        ))),
         Err(TryLockError::Error(error)) => Err(io_error(directory, &error)),
     }
 }

@@ -8,7 +8,10 @@ use crate::store::{StoreError, StoreErrorCause};
 
 /// Returns the error for corrupt or missing data at `path`.
 pub fn damaged(path: &Path, detail: impl ToString) -> StoreError {
-    definite(StoreErrorCause::Damaged { location: path.display().to_string(), detail: detail.to_string() })
+    definite(StoreErrorCause::Damaged {
+        location: path.display().to_string(),
+        detail: detail.to_string(),
+    })
 }
 
 /// Returns the error for a failure that left the stored state unknown, after which the process must exit.

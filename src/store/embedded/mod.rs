@@ -226,7 +226,13 @@ impl EmbeddedStore {
         };
         let Environment { disk, boot_id, .. } = &self.environment;
         let (source, boot_id) = (&*self.directory, boot_id.as_deref());
-        let backup = Backup { disk: &**disk, source, target, is_cancelled, boot_id };
+        let backup = Backup {
+            disk: &**disk,
+            source,
+            target,
+            is_cancelled,
+            boot_id,
+        };
         let copy_hub = |hub: &HubName| {
             let slot = self.slot(hub);
             // Keep the hub from being opened, closed or removed during its backup.
@@ -251,10 +257,12 @@ impl EmbeddedStore {
     /// Returns the open logs that are on disk.
     fn open_logs(&self) -> Vec<Arc<EmbeddedLog>> {
         let slots: Vec<_> = self.slots.lock().values().cloned().collect();
-        let logs = slots.into_iter().filter_map(|slot| match &*slot.log.lock() {
-            Some(OpenLog::Disk(log)) => Some(Arc::clone(log)),
-            _ => None,
-        });
+        let logs = slots
+            .into_iter()
+            .filter_map(|slot| match &*slot.log.lock() {
+                Some(OpenLog::Disk(log)) => Some(Arc::clone(log)),
+                _ => None,
+            });
         logs.collect()
     }
 
@@ -275,7 +283,10 @@ impl EmbeddedStore {
         work: impl FnOnce(&Slot) -> Result<()> + Send + 'static,
     ) -> Result<()> {
         let slot = self.slot(&hub);
-        let (guard, task_slot) = (Arc::clone(&slot.lifecycle_lock).lock_owned().await, Arc::clone(&slot));
+        let (guard, task_slot) = (
+            Arc::clone(&slot.lifecycle_lock).lock_owned().await,
+            Arc::clone(&slot),
+        );
         let locked_work = move || {
             let _guard = guard;
             work(&task_slot)
@@ -297,14 +308,22 @@ impl EmbeddedStore {
         let directory = Arc::clone(&self.directory);
         let (environment, space) = (self.environment.clone(), Arc::clone(&self.space));
         let is_closed = Arc::clone(&self.is_closed);
-        let memory_log =
-            if durability == Durability::Memory { Some(self.memory.open(hub).await?) } else { None };
+        let memory_log = if durability == Durability::Memory {
+            Some(self.memory.open(hub).await?)
+        } else {
+            None
+        };
         let hub = hub.clone();
         let open = move || {
             if is_closed.load(Ordering::SeqCst) {
                 return Err(definite(StoreErrorCause::Closed));
             }
-            let Environment { boot_id, limits, thread_idle_timeout, .. } = environment;
+            let Environment {
+                boot_id,
+                limits,
+                thread_idle_timeout,
+                ..
+            } = environment;
             let log = match memory_log {
                 Some(log) => {
                     if directory.has_hub(&hub)? {
@@ -314,7 +333,13 @@ impl EmbeddedStore {
                 }
                 None => {
                     let sync_enabled = durability == Durability::Sync;
-                    let options = LogOptions { sync_enabled, limits, thread_idle_timeout, boot_id, space };
+                    let options = LogOptions {
+                        sync_enabled,
+                        limits,
+                        thread_idle_timeout,
+                        boot_id,
+                        space,
+                    };
                     OpenLog::Disk(Arc::new(EmbeddedLog::open(directory, &hub, options)?))
                 }
             };
@@ -336,8 +361,15 @@ impl EmbeddedStore {
 impl Slot {
     /// Closes the log, if it is open and on disk. See [`EmbeddedLog::close`].
     fn close(&self, empty_since: Option<Time>) -> Result<()> {
-        let log = self.log.lock().take_if(|log| matches!(log, OpenLog::Disk(_)));
-        if let Some(OpenLog::Disk(log)) = log { log.close(empty_since) } else { Ok(()) }
+        let log = self
+            .log
+            .lock()
+            .take_if(|log| matches!(log, OpenLog::Disk(_)));
+        if let Some(OpenLog::Disk(log)) = log {
+            log.close(empty_since)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -357,13 +389,17 @@ impl Store for EmbeddedStore {
     }
 
     fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<()>> {
-        self.with_slot(hub.clone(), move |slot| slot.close(Some(empty_since))).boxed()
+        self.with_slot(hub.clone(), move |slot| slot.close(Some(empty_since)))
+            .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
         let (directory, hub) = (Arc::clone(&self.directory), hub.clone());
-        async move { Ok(self.memory.exists(&hub).await? || run_blocking(move || directory.has_hub(&hub)).await?) }
-            .boxed()
+        async move {
+            Ok(self.memory.exists(&hub).await?
+                || run_blocking(move || directory.has_hub(&hub)).await?)
+        }
+        .boxed()
     }
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
@@ -372,7 +408,11 @@ impl Store for EmbeddedStore {
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
-        let (memory, directory, name) = (Arc::clone(&self.memory), Arc::clone(&self.directory), hub.clone());
+        let (memory, directory, name) = (
+            Arc::clone(&self.memory),
+            Arc::clone(&self.directory),
+            hub.clone(),
+        );
         let remove = move |slot: &Slot| {
             memory.remove_log(&name);
             slot.close(None)?;
@@ -390,9 +430,13 @@ impl Store for EmbeddedStore {
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         let space = Arc::clone(&self.space);
         async move {
-            let pressure = run_blocking(move || Ok(space.check())).await.unwrap_or_default();
+            let pressure = run_blocking(move || Ok(space.check()))
+                .await
+                .unwrap_or_default();
             if pressure != StoragePressure::Normal {
-                self.open_logs().iter().for_each(|log| log.release_trimmed());
+                self.open_logs()
+                    .iter()
+                    .for_each(|log| log.release_trimmed());
             }
             pressure
         }
@@ -406,14 +450,22 @@ impl Store for EmbeddedStore {
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();
-        run_blocking(move || logs.iter().map(|log| log.close(None)).fold(Ok(()), Result::and)).boxed()
+        run_blocking(move || {
+            logs.iter()
+                .map(|log| log.close(None))
+                .fold(Ok(()), Result::and)
+        })
+        .boxed()
     }
 }
 
 /// Runs blocking disk I/O on tokio's blocking thread pool.
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     let join_result = tokio::task::spawn_blocking(work).await;
-    join_result.map_err(|error| definite(StoreErrorCause::Io(format!("a disk task failed: {error}"))))?
+    join_result
+        .map_err(|error| definite(StoreErrorCause::Io(format!("a disk task failed: {error}"))))?
 }
 
 #[cfg(test)]

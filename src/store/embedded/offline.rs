@@ -36,10 +36,18 @@ use crate::store::{Checkpoint, StoreErrorCause};
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 /// Some hubs may already have been processed. It is safe to retry.
-pub fn new_epoch(path: &Path, hub_filter: Option<&HubName>, keep_data: bool) -> Result<Vec<HubName>> {
+pub fn new_epoch(
+    path: &Path,
+    hub_filter: Option<&HubName>,
+    keep_data: bool,
+) -> Result<Vec<HubName>> {
     let directory = open_for_writing(path)?;
     let hubs = directory.select_hubs(hub_filter)?;
-    let renew_hub = if keep_data { flag_as_backup } else { discard_hub };
+    let renew_hub = if keep_data {
+        flag_as_backup
+    } else {
+        discard_hub
+    };
     let space = SpaceTracker::new(Arc::new(SystemDisk), path);
     for hub in &hubs {
         let _claim = space.claim(Priority::Essential, OPEN_WRITE_BYTES_MAX)?;
@@ -156,9 +164,20 @@ impl OfflineStore {
     ///
     /// # Errors
     /// Fails on an I/O error or an unsuitable target. The partial backup is removed.
-    pub fn back_up(&self, target: &Path, on_hub_done: impl FnMut(&HubName, HubBackupOutcome)) -> Result<()> {
-        let (source, is_cancelled, boot_id) = (&self.directory, &AtomicBool::new(false), kernel_boot_id());
-        let backup = Backup { disk: &SystemDisk, source, target, is_cancelled, boot_id: boot_id.as_deref() };
+    pub fn back_up(
+        &self,
+        target: &Path,
+        on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
+    ) -> Result<()> {
+        let (source, is_cancelled, boot_id) =
+            (&self.directory, &AtomicBool::new(false), kernel_boot_id());
+        let backup = Backup {
+            disk: &SystemDisk,
+            source,
+            target,
+            is_cancelled,
+            boot_id: boot_id.as_deref(),
+        };
         backup.run(|hub| backup.copy_closed_hub(hub), on_hub_done)
     }
 
@@ -168,7 +187,9 @@ impl OfflineStore {
     /// Fails if the hub's directory cannot be read.
     pub fn file_bytes(&self, hub: &HubName) -> Result<u64> {
         let path = self.directory.hub_path(hub);
-        let segments = segment_bases(&path)?.into_iter().map(|base| file_bytes(&segment::path(&path, base)));
+        let segments = segment_bases(&path)?
+            .into_iter()
+            .map(|base| file_bytes(&segment::path(&path, base)));
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
     }
 
@@ -193,12 +214,18 @@ impl OfflineStore {
         let path = self.directory.hub_path(hub);
         report.meta_file_bytes = file_bytes(&path.join(META_FILE));
         if !path.exists() && self.directory.high_water_path(hub).exists() {
-            return Err(history_lost(&self.directory, hub, "all files of the hub are missing"));
+            return Err(history_lost(
+                &self.directory,
+                hub,
+                "all files of the hub are missing",
+            ));
         }
-        let requirements = self.read_meta(&path, report, visit).unwrap_or_else(|error| {
-            report.problems.push(error.cause);
-            LogRequirements::default()
-        });
+        let requirements = self
+            .read_meta(&path, report, visit)
+            .unwrap_or_else(|error| {
+                report.problems.push(error.cause);
+                LogRequirements::default()
+            });
         visit(ScanItem::Progress(report.meta_file_bytes));
         let bases = segment_bases(&path)?;
         if bases.is_empty() && requirements.has_segments {
@@ -208,7 +235,9 @@ impl OfflineStore {
         for base in bases {
             if previous_end.is_some_and(|end| end != base) {
                 let detail = "the segment does not start where the previous one ends";
-                report.problems.push(damaged(&segment::path(&path, base), detail).cause);
+                report
+                    .problems
+                    .push(damaged(&segment::path(&path, base), detail).cause);
             }
             let result = self.read_segment(&path, base, &mut report.problems, visit);
             previous_end = result.as_ref().ok().map(|segment| segment.end);
@@ -225,15 +254,29 @@ impl OfflineStore {
 
     /// Fails if the scanned log does not match its high-water mark, which means that history was lost.
     fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<()> {
-        let (Some(mark), Some(epoch)) = (HighWaterMark::read(&self.directory, hub)?, report.epoch) else {
+        let (Some(mark), Some(epoch)) = (HighWaterMark::read(&self.directory, hub)?, report.epoch)
+        else {
             return Ok(());
         };
-        let (base, end) = report.segments.last().map(|last| (last.first, last.end)).unwrap_or_default();
+        let (base, end) = report
+            .segments
+            .last()
+            .map(|last| (last.first, last.end))
+            .unwrap_or_default();
         let checksum_at = |offset| {
-            let segment = SealedSegment::open(&SystemDisk, &self.directory.hub_path(hub), base, false)?;
+            let segment =
+                SealedSegment::open(&SystemDisk, &self.directory.hub_path(hub), base, false)?;
             segment.contents().checksum_at(offset)
         };
-        mark.check(&self.directory, hub, LogState { epoch, end, checksum_at })
+        mark.check(
+            &self.directory,
+            hub,
+            LogState {
+                epoch,
+                end,
+                checksum_at,
+            },
+        )
     }
 
     /// Verifies `meta.redb`, adds its contents to `report`, and passes its checkpoint entries to `visit`.
@@ -259,7 +302,8 @@ impl OfflineStore {
             }
             Ok(true)
         })?;
-        let starts_empty = unsynced_kernel_boot.is_some() && unsynced_kernel_boot != kernel_boot_id();
+        let starts_empty =
+            unsynced_kernel_boot.is_some() && unsynced_kernel_boot != kernel_boot_id();
         Ok(LogRequirements {
             has_segments: contents.has_segments()?,
             must_reach_high_water: !report.is_backup && !starts_empty,
@@ -279,12 +323,20 @@ impl OfflineStore {
         let file_bytes = file_bytes(&file);
         let segment = SealedSegment::open(&SystemDisk, directory, base, true)?;
 
-        let mut report =
-            SegmentReport { file, first: base, end: base, batches: 0, record_bytes: 0, file_bytes };
+        let mut report = SegmentReport {
+            file,
+            first: base,
+            end: base,
+            batches: 0,
+            record_bytes: 0,
+            file_bytes,
+        };
         segment.contents().visit_batches(base, |first, encoded| {
             if first != report.end {
-                let detail =
-                    format!("record batch at offset {}: it does not follow the previous one", first.0);
+                let detail = format!(
+                    "record batch at offset {}: it does not follow the previous one",
+                    first.0
+                );
                 problems.push(damaged(&report.file, detail).cause);
             }
             report.batches += 1;
@@ -299,7 +351,9 @@ impl OfflineStore {
             for bytes in records {
                 match record_batch::decode_record(offset, bytes) {
                     Ok(record) => visit(ScanItem::Record(offset, Box::new(record))),
-                    Err(error) => problems.push(segment::batch_error(&report.file, first, &error).cause),
+                    Err(error) => {
+                        problems.push(segment::batch_error(&report.file, first, &error).cause)
+                    }
                 }
                 report.record_bytes += bytes.len() as u64;
                 offset.0 += 1;
@@ -308,7 +362,9 @@ impl OfflineStore {
             visit(ScanItem::Progress(encoded.len() as u64));
             Ok(true)
         })?;
-        visit(ScanItem::Progress(file_bytes.saturating_sub(report.record_bytes)));
+        visit(ScanItem::Progress(
+            file_bytes.saturating_sub(report.record_bytes),
+        ));
         Ok(report)
     }
 }

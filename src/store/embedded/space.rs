@@ -136,7 +136,13 @@ impl SpaceTracker {
             ballast_lost_at: None,
         };
         let (is_low, reserve_bytes) = Default::default();
-        let space = Self { disk, path: path.to_owned(), state: Mutex::new(state), is_low, reserve_bytes };
+        let space = Self {
+            disk,
+            path: path.to_owned(),
+            state: Mutex::new(state),
+            is_low,
+            reserve_bytes,
+        };
         space.measure_capacity();
         space
     }
@@ -148,7 +154,9 @@ impl SpaceTracker {
         // Claim twice the size, because redb rounds the space for a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
         let mut state = self.state.lock();
-        if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX || !state.fits(Priority::Publish, bytes) {
+        if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX
+            || !state.fits(Priority::Publish, bytes)
+        {
             self.measure(&mut state);
         }
         if priority >= Priority::Checkpoint && !state.fits(Priority::Checkpoint, bytes) {
@@ -225,7 +233,8 @@ impl SpaceTracker {
             drop(state);
             let used_bytes = disk_usage(&self.path);
             state = self.state.lock();
-            (state.capacity, state.scanned_at) = (state.volume.available + used_bytes, Some(Instant::now()));
+            (state.capacity, state.scanned_at) =
+                (state.volume.available + used_bytes, Some(Instant::now()));
             self.measure(&mut state);
         }
     }
@@ -238,13 +247,19 @@ impl SpaceTracker {
         let is_low = !state.fits(Priority::Publish, 2 * state.reserve_bytes())
             || is_within(state.write_failed_at, LOW_SPACE_PERIOD);
         self.is_low.store(is_low, Ordering::Relaxed);
-        self.reserve_bytes.store(state.reserve_bytes(), Ordering::Relaxed);
+        self.reserve_bytes
+            .store(state.reserve_bytes(), Ordering::Relaxed);
     }
 
     fn create_ballast(&self, state: &mut State) {
         let (path, bytes) = (self.path.join(BALLAST_FILE), state.target_ballast_bytes());
         let allocate = || -> io::Result<()> {
-            Ok(rustix::fs::fallocate(File::create(&path)?, FallocateFlags::empty(), 0, bytes)?)
+            Ok(rustix::fs::fallocate(
+                File::create(&path)?,
+                FallocateFlags::empty(),
+                0,
+                bytes,
+            )?)
         };
         match allocate() {
             Ok(()) => state.ballast_bytes = bytes,
@@ -291,7 +306,8 @@ impl State {
     }
 
     fn missing_ballast_bytes(&self) -> u64 {
-        self.target_ballast_bytes().saturating_sub(self.ballast_bytes)
+        self.target_ballast_bytes()
+            .saturating_sub(self.ballast_bytes)
     }
 }
 
@@ -311,14 +327,20 @@ pub fn disk_usage(data_dir: &Path) -> u64 {
 
 /// Returns the bytes allocated to the files in a directory and `depth - 1` levels below it.
 pub fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
-    let Some(remaining_depth) = depth.checked_sub(1) else { return 0 };
-    let sizes = fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|entry| {
-        let metadata = entry.metadata().ok()?;
-        Some(if metadata.is_dir() {
-            allocated_bytes_under(&entry.path(), remaining_depth)
-        } else {
-            allocated_bytes(&metadata)
-        })
-    });
+    let Some(remaining_depth) = depth.checked_sub(1) else {
+        return 0;
+    };
+    let sizes = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| {
+            let metadata = entry.metadata().ok()?;
+            Some(if metadata.is_dir() {
+                allocated_bytes_under(&entry.path(), remaining_depth)
+            } else {
+                allocated_bytes(&metadata)
+            })
+        });
     sizes.sum()
 }

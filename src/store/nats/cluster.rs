@@ -22,7 +22,8 @@ use super::losses::LossTracker;
 use super::{placement, validation};
 use crate::store::error::Result;
 use crate::store::{
-    Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
+    Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause,
+    StreamReport,
 };
 
 /// The timeout of a probe.
@@ -52,8 +53,14 @@ impl NatsCluster {
     }
 
     async fn answer_probes_on(&self, client: &Client, boot: BootId) -> Result<()> {
-        let own_probes = client.subscribe(self.probe_subject(Some(boot))).await.map_err(transient)?;
-        let broadcast_probes = client.subscribe(self.probe_subject(None)).await.map_err(transient)?;
+        let own_probes = client
+            .subscribe(self.probe_subject(Some(boot)))
+            .await
+            .map_err(transient)?;
+        let broadcast_probes = client
+            .subscribe(self.probe_subject(None))
+            .await
+            .map_err(transient)?;
         let (client, fetcher) = (client.clone(), Arc::clone(&self.heartbeats.fetcher));
         let mut probes = stream::select(own_probes, broadcast_probes)
             .take_until(async move { fetcher.stopped().await }.boxed());
@@ -112,8 +119,11 @@ impl Cluster for NatsCluster {
         async move {
             let (report, loss_problems) = tokio::join!(report(connection), losses.problems());
             let mut report = report?;
-            let unreadable_problem = |error| vec![format!("the record of lost hubs can't be read: {error}")];
-            report.problems.extend(loss_problems.unwrap_or_else(unreadable_problem));
+            let unreadable_problem =
+                |error| vec![format!("the record of lost hubs can't be read: {error}")];
+            report
+                .problems
+                .extend(loss_problems.unwrap_or_else(unreadable_problem));
             Ok(report)
         }
         .boxed()
@@ -130,37 +140,68 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
         StoreErrorCause::Unreachable(detail) => detail,
         other => other.to_string(),
     };
-    let problems = validation::find_problems(&connection).await.into_iter().map(describe).collect();
-    connection.space.measure_all().await;
-    let full_reason = connection.space.check(Priority::Publish, 0).err().map(|error| match error.cause {
-        StoreErrorCause::Full(detail) => detail,
-        other => other.to_string(),
-    });
-    let (server, version) = (server.server_name, server.version);
-    let mut report = ClusterReport { server, version, streams: Vec::new(), full_reason, problems };
-    if !connection.settings.gateway_sets.is_empty() {
-        let checks = Vec::from_iter(hubs.iter().map(|hub| placement::check_only_copy(&connection, hub)));
-        let outcomes = stream::iter(checks).buffered(REPORT_CONCURRENCY).collect::<Vec<_>>().await;
-        report.problems.extend(outcomes.into_iter().filter_map(Result::err).map(describe));
-    }
-    let kinds: Vec<_> = [StreamKind::Heartbeats, StreamKind::Keys, StreamKind::Checkpoints]
+    let problems = validation::find_problems(&connection)
+        .await
         .into_iter()
-        .chain(hubs.into_iter().map(StreamKind::Hub))
+        .map(describe)
         .collect();
+    connection.space.measure_all().await;
+    let full_reason = connection
+        .space
+        .check(Priority::Publish, 0)
+        .err()
+        .map(|error| match error.cause {
+            StoreErrorCause::Full(detail) => detail,
+            other => other.to_string(),
+        });
+    let (server, version) = (server.server_name, server.version);
+    let mut report = ClusterReport {
+        server,
+        version,
+        streams: Vec::new(),
+        full_reason,
+        problems,
+    };
+    if !connection.settings.gateway_sets.is_empty() {
+        let checks = Vec::from_iter(
+            hubs.iter()
+                .map(|hub| placement::check_only_copy(&connection, hub)),
+        );
+        let outcomes = stream::iter(checks)
+            .buffered(REPORT_CONCURRENCY)
+            .collect::<Vec<_>>()
+            .await;
+        report
+            .problems
+            .extend(outcomes.into_iter().filter_map(Result::err).map(describe));
+    }
+    let kinds: Vec<_> = [
+        StreamKind::Heartbeats,
+        StreamKind::Keys,
+        StreamKind::Checkpoints,
+    ]
+    .into_iter()
+    .chain(hubs.into_iter().map(StreamKind::Hub))
+    .collect();
     let queries = stream::iter(kinds).map(|kind| {
         let stream = kind.stream(&connection);
         async move { (kind, stream.info_from_any_replica().await, stream) }
     });
-    for (kind, info, stream) in queries.buffered(REPORT_CONCURRENCY).collect::<Vec<_>>().await {
+    for (kind, info, stream) in queries
+        .buffered(REPORT_CONCURRENCY)
+        .collect::<Vec<_>>()
+        .await
+    {
         match info {
             Ok(Some(info)) => add_stream(&mut report, &stream, kind, info),
             Ok(None) => report.problems.push(format!(
                 "stream {} is gone: restart one gateway, then run `oncewire log verify`",
                 stream.name
             )),
-            Err(error) => {
-                report.problems.push(format!("stream {}: {error}; check the NATS servers", stream.name))
-            }
+            Err(error) => report.problems.push(format!(
+                "stream {}: {error}; check the NATS servers",
+                stream.name
+            )),
         }
     }
     Ok(report)
@@ -174,7 +215,11 @@ fn add_stream(
     info: StreamInfo,
 ) {
     let problems = &mut report.problems;
-    problems.extend(kind.check_settings(&connection.settings, &info).err().map(|error| error.to_string()));
+    problems.extend(
+        kind.check_settings(&connection.settings, &info)
+            .err()
+            .map(|error| error.to_string()),
+    );
     let has_leader = info.is_from_leader();
     // A server that is out of space stops replicating, which looks as if it were down. So while storage is
     // exhausted, don't report a missing leader or a silent replica as a server that is down.
@@ -185,7 +230,13 @@ fn add_stream(
         ));
     }
     let is_down = |replica: &&PeerInfo| replica.offline || !(is_active(replica) || is_out_of_space);
-    for replica in info.cluster.replicas.iter().filter(is_down).filter(|_| has_leader) {
+    for replica in info
+        .cluster
+        .replicas
+        .iter()
+        .filter(is_down)
+        .filter(|_| has_leader)
+    {
         let problem = format!(
             "NATS server {} does not answer: bring it back, and stop no other until then",
             replica.name
@@ -200,15 +251,23 @@ fn add_stream(
     if bytes_max.is_some_and(|bytes_max| info.state.bytes >= bytes_max) {
         problems.push(format!("stream {name} is full: raise hub_log_bytes_max and any max_bytes of the stream, or look for failed checkpoints in the leader's log"));
     }
-    let replicas = info.cluster.replicas.into_iter().map(|replica| ReplicaReport {
-        is_current: replica.current,
-        is_offline: replica.offline || !is_active(&replica),
-        lag: replica.lag.unwrap_or(0),
-        name: replica.name,
-    });
+    let replicas = info
+        .cluster
+        .replicas
+        .into_iter()
+        .map(|replica| ReplicaReport {
+            is_current: replica.current,
+            is_offline: replica.offline || !is_active(&replica),
+            lag: replica.lag.unwrap_or(0),
+            name: replica.name,
+        });
     report.streams.push(StreamReport {
         name: name.clone(),
-        hub: if let StreamKind::Hub(hub) = kind { Some(hub) } else { None },
+        hub: if let StreamKind::Hub(hub) = kind {
+            Some(hub)
+        } else {
+            None
+        },
         leader: has_leader.then(|| info.cluster.leader.unwrap_or_else(|| report.server.clone())),
         replicas: replicas.collect(),
         messages: info.state.messages,

@@ -43,15 +43,24 @@ impl KeyValueStore {
 
     /// Returns the key-value stream of the gateways whose `nats_prefix` is `prefix`.
     pub fn of_set(connection: &Arc<Connection>, prefix: &str) -> Self {
-        let stream = Stream { connection: Arc::clone(connection), name: key_stream_of(prefix) };
-        Self { stream, prefix: prefix.to_owned() }
+        let stream = Stream {
+            connection: Arc::clone(connection),
+            name: key_stream_of(prefix),
+        };
+        Self {
+            stream,
+            prefix: prefix.to_owned(),
+        }
     }
 
     /// Returns true if `hub` has a high-water mark or is marked as lost. Returns false if this stream does not
     /// exist. Does not retry.
     pub async fn remembers(&self, hub: &HubName) -> Result<bool> {
         Ok(self.stream.info_from_any_replica().await?.is_some()
-            && (self.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_some()
+            && (self
+                .high_water_mark(&StreamKind::Hub(hub.clone()))
+                .await?
+                .is_some()
                 || self.get(&lost_key(hub)).await?.is_some()))
     }
 
@@ -64,8 +73,12 @@ impl KeyValueStore {
     pub async fn secret(&self) -> Result<[u8; 32]> {
         let subject = self.subject("reconnection");
         let mut message = self.stream.last_message(&subject).await?;
-        let may_be_lost =
-            message.is_none() && self.stream.info().await?.is_some_and(|info| info.state.last_seq > 0);
+        let may_be_lost = message.is_none()
+            && self
+                .stream
+                .info()
+                .await?
+                .is_some_and(|info| info.state.last_seq > 0);
         if may_be_lost {
             // The stream has been written to, so the secret should exist. Another gateway may have just
             // created it, or it may be missing from the current leader's replica but present on others.
@@ -79,7 +92,8 @@ impl KeyValueStore {
         }
         if let Some(message) = message {
             let secret = message.bytes[..].try_into();
-            return secret.map_err(|_| damaged(&self.stream.name, "the secret is not 32 bytes long"));
+            return secret
+                .map_err(|_| damaged(&self.stream.name, "the secret is not 32 bytes long"));
         }
         if may_be_lost {
             tracing::warn!(
@@ -90,7 +104,10 @@ impl KeyValueStore {
         let (secret, mut create_only_headers) = (rand::random::<[u8; 32]>(), HeaderMap::new());
         create_only_headers.insert(header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, "0");
         let bytes = Bytes::copy_from_slice(&secret);
-        self.stream.connection.publish(&subject, Some(create_only_headers), bytes, REQUEST_TIMEOUT).await?;
+        self.stream
+            .connection
+            .publish(&subject, Some(create_only_headers), bytes, REQUEST_TIMEOUT)
+            .await?;
         Ok(secret)
     }
 
@@ -102,12 +119,19 @@ impl KeyValueStore {
     /// Returns the hubs that have a key `<parent>.<hub>`.
     pub async fn hubs_under(&self, parent: &str) -> Result<Vec<HubName>> {
         let tokens = self.stream.tokens_under(&self.subject(parent)).await?;
-        Ok(tokens.iter().filter_map(|(token, _)| hub_of_token(token)).collect())
+        Ok(tokens
+            .iter()
+            .filter_map(|(token, _)| hub_of_token(token))
+            .collect())
     }
 
     /// Reads a value from the stream's leader, without retrying.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
-        Ok(self.stream.last_message(&self.subject(key)).await?.map(|message| message.bytes))
+        Ok(self
+            .stream
+            .last_message(&self.subject(key))
+            .await?
+            .map(|message| message.bytes))
     }
 
     /// Stores a value, without retrying.
@@ -127,26 +151,44 @@ impl KeyValueStore {
     /// reached.
     pub async fn high_water_mark(&self, kind: &StreamKind) -> Result<Option<(LogEpoch, u64)>> {
         let key = high_water_key(kind);
-        let Some(mut bytes) = self.get(&key).await? else { return Ok(None) };
-        let mark = bytes.try_get_u128_le().map(LogEpoch).ok().zip(bytes.try_get_u64_le().ok());
-        mark.map(Some)
-            .ok_or_else(|| damaged(&self.stream.name, format!("the high-water mark {key} is too short")))
+        let Some(mut bytes) = self.get(&key).await? else {
+            return Ok(None);
+        };
+        let mark = bytes
+            .try_get_u128_le()
+            .map(LogEpoch)
+            .ok()
+            .zip(bytes.try_get_u64_le().ok());
+        mark.map(Some).ok_or_else(|| {
+            damaged(
+                &self.stream.name,
+                format!("the high-water mark {key} is too short"),
+            )
+        })
     }
 
     /// Sets a log's high-water mark to the last sequence that `fetcher` has read. A *fetcher* is the task
     /// that reads a log's stream. Does not retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
-        let mark = [&fetcher.source.epoch.0.to_le_bytes()[..], &last_sequence.to_le_bytes()].concat();
+        let mark = [
+            &fetcher.source.epoch.0.to_le_bytes()[..],
+            &last_sequence.to_le_bytes(),
+        ]
+        .concat();
         self.put(&high_water_key(kind), mark).await
     }
 
     /// Updates a log's high-water mark periodically until its fetcher stops.
     pub async fn maintain_high_water_mark(self, kind: StreamKind, fetcher: Arc<Fetcher>) {
         let mut written_sequence = 0;
-        while tokio::time::timeout(HIGH_WATER_INTERVAL, fetcher.stopped()).await.is_err() {
+        while tokio::time::timeout(HIGH_WATER_INTERVAL, fetcher.stopped())
+            .await
+            .is_err()
+        {
             let last_sequence = fetcher.state.lock().last_sequence;
-            if last_sequence > written_sequence && self.refresh_high_water_mark(&kind, &fetcher).await.is_ok()
+            if last_sequence > written_sequence
+                && self.refresh_high_water_mark(&kind, &fetcher).await.is_ok()
             {
                 written_sequence = last_sequence;
             }
@@ -155,7 +197,11 @@ impl KeyValueStore {
 
     /// Updates a log's high-water mark. Checks with the stream's leader first that the log still exists, so
     /// that a gateway that was paused does not recreate the high-water mark of a removed hub.
-    pub async fn refresh_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
+    pub async fn refresh_high_water_mark(
+        &self,
+        kind: &StreamKind,
+        fetcher: &Fetcher,
+    ) -> Result<()> {
         fetcher.query_leader().await??;
         self.write_high_water_mark(kind, fetcher).await
     }
@@ -175,5 +221,9 @@ pub fn lost_key(hub: &HubName) -> String {
 }
 
 fn high_water_key(kind: &StreamKind) -> String {
-    if let StreamKind::Hub(hub) = kind { format!("hub.{}", hub_token(hub)) } else { "cluster".to_owned() }
+    if let StreamKind::Hub(hub) = kind {
+        format!("hub.{}", hub_token(hub))
+    } else {
+        "cluster".to_owned()
+    }
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::stream::{Config, DiscardPolicy, Republish, RetentionPolicy, StorageType};
+use async_nats::jetstream::stream::{
+    Config, DiscardPolicy, Republish, RetentionPolicy, StorageType,
+};
 use oncewire_protocol::log::{Body, LogEpoch, ReserveClass};
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
@@ -55,7 +57,10 @@ impl LogLimit {
     /// The limit and the reserve together stay below `max_bytes`. The rest is for other gateways' writes in
     /// flight, which this gateway can't see, and for `ReserveClass::Unconditional` records.
     pub fn new(hub_log_bytes_max: u64, max_bytes: i64) -> Self {
-        let max_bytes = u64::try_from(max_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+        let max_bytes = u64::try_from(max_bytes)
+            .ok()
+            .filter(|bytes| *bytes > 0)
+            .unwrap_or(u64::MAX);
         let headroom = (2 * RESERVE_BYTES).min(max_bytes / 2);
         Self {
             bytes_max: hub_log_bytes_max.min(max_bytes - headroom),
@@ -103,7 +108,10 @@ pub enum StreamKind {
 
 impl StreamKind {
     pub fn stream(&self, connection: &Arc<Connection>) -> Stream {
-        Stream { connection: Arc::clone(connection), name: self.name(&connection.settings) }
+        Stream {
+            connection: Arc::clone(connection),
+            name: self.name(&connection.settings),
+        }
     }
 
     pub fn name(&self, settings: &NatsSettings) -> String {
@@ -131,18 +139,33 @@ impl StreamKind {
     fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Config {
         let subject = self.subject(settings, epoch);
         let destination = live_subject(settings, epoch);
-        let republish = Republish { source: subject.clone(), destination, headers_only: false };
-        let metadata = [("format", NATS_LAYOUT_VERSION.to_string()), ("epoch", format!("{:032x}", epoch.0))];
+        let republish = Republish {
+            source: subject.clone(),
+            destination,
+            headers_only: false,
+        };
+        let metadata = [
+            ("format", NATS_LAYOUT_VERSION.to_string()),
+            ("epoch", format!("{:032x}", epoch.0)),
+        ];
         Config {
             name: self.name(settings),
             subjects: vec![subject],
             num_replicas: settings.replicas.into(),
             storage: StorageType::File,
             retention: RetentionPolicy::Limits,
-            max_age: if matches!(self, Self::Heartbeats) { HEARTBEAT_RETENTION } else { Duration::ZERO },
+            max_age: if matches!(self, Self::Heartbeats) {
+                HEARTBEAT_RETENTION
+            } else {
+                Duration::ZERO
+            },
             max_bytes: UNLIMITED,
             max_messages: UNLIMITED,
-            max_messages_per_subject: if matches!(self, Self::Keys) { 1 } else { UNLIMITED },
+            max_messages_per_subject: if matches!(self, Self::Keys) {
+                1
+            } else {
+                UNLIMITED
+            },
             max_message_size: UNLIMITED as i32,
             allow_direct: true,
             deny_delete: true,
@@ -155,7 +178,11 @@ impl StreamKind {
     /// Returns the subject prefix of the checkpoints of this stream's log. The prefix ends with the hub's
     /// name, or with `_` for the heartbeat log. The two can't collide, because no hub name starts with `_`.
     pub fn checkpoint_subject(&self, settings: &NatsSettings) -> String {
-        let token = if let Self::Hub(hub) = self { hub_token(hub) } else { "_".to_owned() };
+        let token = if let Self::Hub(hub) = self {
+            hub_token(hub)
+        } else {
+            "_".to_owned()
+        };
         settings.subject(&format!("cp.{token}"))
     }
 
@@ -185,11 +212,15 @@ impl StreamKind {
             None => {
                 let mut config = self.config(&connection.settings, LogEpoch(rand::random()));
                 if generation > 0 {
-                    config.metadata.insert("generation".to_owned(), generation.to_string());
+                    config
+                        .metadata
+                        .insert("generation".to_owned(), generation.to_string());
                 }
                 if let Self::Hub(hub) = self {
                     let subjects = connection.settings.set_subjects();
-                    config.subjects.extend(subjects.map(|subject| format!("{subject}.{}", hub_token(hub))));
+                    config
+                        .subjects
+                        .extend(subjects.map(|subject| format!("{subject}.{}", hub_token(hub))));
                 }
                 self.create(&stream, config).await?
             }
@@ -199,14 +230,20 @@ impl StreamKind {
 
     /// Creates the stream, with a `max_bytes` if the account requires one.
     async fn create(&self, stream: &Stream, mut config: Config) -> Result<StreamInfo> {
-        let Connection { space, settings, .. } = &*stream.connection;
+        let Connection {
+            space, settings, ..
+        } = &*stream.connection;
         space.measure_account().await;
-        let Some(budget) = space.stream_budget() else { return stream.create(config).await };
+        let Some(budget) = space.stream_budget() else {
+            return stream.create(config).await;
+        };
         config.max_bytes = match self {
             Self::Hub(_) => hub_stream_size(settings, budget),
             Self::Heartbeats => storage_fraction(budget, 16, 2 * MIB, 256 * MIB),
             // A quarter of the assumed capacity could be all that a server has, and leave none for the hubs.
-            Self::Checkpoints if budget.capacity.is_none() => storage_fraction(budget, 4, 4 * MIB, 256 * MIB),
+            Self::Checkpoints if budget.capacity.is_none() => {
+                storage_fraction(budget, 4, 4 * MIB, 256 * MIB)
+            }
             Self::Checkpoints => storage_fraction(budget, 4, 4 * MIB, 16_384 * MIB),
             Self::Keys => storage_fraction(budget, 256, MIB, 16 * MIB),
         };
@@ -229,7 +266,11 @@ impl StreamKind {
     /// values. Also checks that it has at least the configured number of replicas.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
-        let (name, actual, expected) = (self.name(settings), info.config.num_replicas, settings.replicas);
+        let (name, actual, expected) = (
+            self.name(settings),
+            info.config.num_replicas,
+            settings.replicas,
+        );
         if actual < usize::from(expected) {
             return Err(misconfigured(format!(
                 "NATS stream {name} has num_replicas = {actual}: run `nats stream edit {name} --replicas {expected}`, or lower \
@@ -241,9 +282,12 @@ impl StreamKind {
 
     /// Like `check`, but ignores the number of replicas.
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
-        let (mut config, mut actual_config) = (self.config(settings, epoch_of(info)?), info.config.clone());
+        let (mut config, mut actual_config) =
+            (self.config(settings, epoch_of(info)?), info.config.clone());
         // The subjects that name other gateway sets vary (see `placement.rs`).
-        actual_config.subjects.retain(|subject| !subject.starts_with(&set_subject(&settings.prefix, "")));
+        actual_config
+            .subjects
+            .retain(|subject| !subject.starts_with(&set_subject(&settings.prefix, "")));
         let actual_settings = fixed_settings(&actual_config);
         // Accept any `max_bytes` if the full stream refuses new messages instead of deleting old ones. The
         // heartbeat stream may do either, because old heartbeats are not needed.
@@ -268,13 +312,22 @@ impl StreamKind {
 /// and `bytes_max`, and no more than the NATS account allows for one stream.
 fn storage_fraction(budget: StreamBudget, divisor: u64, bytes_min: u64, bytes_max: u64) -> i64 {
     let bytes = budget.capacity.unwrap_or(ASSUMED_CAPACITY_BYTES) / divisor;
-    bytes.max(bytes_min).min(bytes_max).min(budget.stream_bytes_max).cast_signed()
+    bytes
+        .max(bytes_min)
+        .min(bytes_max)
+        .min(budget.stream_bytes_max)
+        .cast_signed()
 }
 
 /// Returns the `max_bytes` of a new hub's stream, the size limit that NATS enforces.
 fn hub_stream_size(settings: &NatsSettings, budget: StreamBudget) -> i64 {
     let log_bytes = settings.hub_log_bytes_max;
-    storage_fraction(budget, 32, 8 * MIB, log_bytes + log_bytes.min(2 * RESERVE_BYTES))
+    storage_fraction(
+        budget,
+        32,
+        8 * MIB,
+        log_bytes + log_bytes.min(2 * RESERVE_BYTES),
+    )
 }
 
 /// Returns the settings that operators must not change, under their names in the JetStream API.
@@ -306,14 +359,21 @@ pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> Strin
 /// Returns the cluster's generation when the stream was created. A value below the current generation means
 /// that the stream may have been rolled back.
 pub fn generation_of(info: &StreamInfo) -> u64 {
-    info.config.metadata.get("generation").and_then(|text| text.parse().ok()).unwrap_or(0)
+    info.config
+        .metadata
+        .get("generation")
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.
 pub fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
     let location = format!("NATS stream {}", info.config.name);
     let entry = |key: &str| info.config.metadata.get(key).map_or("", String::as_str);
-    match (entry("format").parse(), u128::from_str_radix(entry("epoch"), 16)) {
+    match (
+        entry("format").parse(),
+        u128::from_str_radix(entry("epoch"), 16),
+    ) {
         (Ok(NATS_LAYOUT_VERSION), Ok(epoch)) => Ok(LogEpoch(epoch)),
         (Ok(version), _) if version != NATS_LAYOUT_VERSION => {
             Err(unknown_version(location, version, NATS_LAYOUT_VERSION))

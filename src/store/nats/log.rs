@@ -24,7 +24,9 @@ use super::records::record_batch::{offset_of, sequence_of};
 use super::records::source::LogSource;
 use super::records::tail::Reader;
 use crate::store::error::{Result, definite, in_doubt};
-use crate::store::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreErrorCause, Tail};
+use crate::store::{
+    Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreErrorCause, Tail,
+};
 
 /// The maximum number of checkpoint parts that `load_checkpoints` yields at once.
 const PAGE_CHECKPOINTS_MAX: usize = 256;
@@ -56,16 +58,28 @@ impl NatsLog {
         if let StreamKind::Hub(hub) = kind {
             losses.register_fetcher(hub, &fetcher, info);
         }
-        let fetcher_task = run_fetcher(Arc::clone(&fetcher), subscription, kind.clone(), Arc::clone(losses));
+        let fetcher_task = run_fetcher(
+            Arc::clone(&fetcher),
+            subscription,
+            kind.clone(),
+            Arc::clone(losses),
+        );
         // Run the fetcher and the batcher in one task. The batcher sends a batch only after the fetcher has
         // seen the previous one, at which point the fetcher wakes both the batcher and the shards. In a task
         // of its own, the batcher might be scheduled after the shards. In the fetcher's task, it sends at
         // once.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
         let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
-        let checkpoint_sets =
-            Arc::new(CheckpointSets::new(StreamKind::Checkpoints.stream(connection), checkpoint_subject));
-        Ok(Arc::new(Self { fetcher, batcher, checkpoint_sets, last_end_query: Arc::default() }))
+        let checkpoint_sets = Arc::new(CheckpointSets::new(
+            StreamKind::Checkpoints.stream(connection),
+            checkpoint_subject,
+        ));
+        Ok(Arc::new(Self {
+            fetcher,
+            batcher,
+            checkpoint_sets,
+            last_end_query: Arc::default(),
+        }))
     }
 
     /// Returns the size in bytes of the largest delivery to a worker that the log always has room for.
@@ -84,7 +98,9 @@ impl NatsLog {
         let time_limit = self.fetcher.connection().timeouts.operation;
         let result = timeout(time_limit, self.fetcher.stopped()).await;
         self.abort();
-        result.map(drop).map_err(|_| in_doubt(transient("the last append was not acknowledged")))
+        result
+            .map(drop)
+            .map_err(|_| in_doubt(transient("the last append was not acknowledged")))
     }
 }
 
@@ -109,7 +125,10 @@ async fn run_fetcher(
 async fn last_sequence(fetcher: &Fetcher) -> Result<u64> {
     // Treat a response that suggests lost history as a transient error here. The fetcher's own check decides
     // if history was really lost.
-    fetcher.connection().with_retries(|| async { fetcher.query_leader().await?.map_err(transient) }).await
+    fetcher
+        .connection()
+        .with_retries(|| async { fetcher.query_leader().await?.map_err(transient) })
+        .await
 }
 
 impl Drop for NatsLog {
@@ -121,8 +140,12 @@ impl Drop for NatsLog {
 impl Log for NatsLog {
     fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>> {
         let receiver = self.batcher.push(records);
-        async move { receiver?.await.unwrap_or_else(|_| Err(in_doubt(definite(StoreErrorCause::Closed)))) }
-            .boxed()
+        async move {
+            receiver?
+                .await
+                .unwrap_or_else(|_| Err(in_doubt(definite(StoreErrorCause::Closed))))
+        }
+        .boxed()
     }
 
     fn tail(&self, from: Offset) -> Tail {
@@ -137,14 +160,24 @@ impl Log for NatsLog {
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
         let state = self.fetcher.state.lock();
-        let first =
-            if state.first_sequence > 1 { offset_of(state.first_sequence).min(state.end) } else { Offset(0) };
-        ready(Ok(Bounds { first, end: state.end })).boxed()
+        let first = if state.first_sequence > 1 {
+            offset_of(state.first_sequence).min(state.end)
+        } else {
+            Offset(0)
+        };
+        ready(Ok(Bounds {
+            first,
+            end: state.end,
+        }))
+        .boxed()
     }
 
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
-        let (fetcher, last_end_query, called_at) =
-            (Arc::clone(&self.fetcher), Arc::clone(&self.last_end_query), Instant::now());
+        let (fetcher, last_end_query, called_at) = (
+            Arc::clone(&self.fetcher),
+            Arc::clone(&self.last_end_query),
+            Instant::now(),
+        );
         let time_limit = fetcher.connection().timeouts.operation;
         // Spawn a task, so that a caller that stops polling does not hold the lock and block other callers.
         let task = tokio::spawn(timeout(time_limit, async move {
@@ -153,14 +186,21 @@ impl Log for NatsLog {
                 // Another call may have asked the leader while this one waited for the lock. If it sent its
                 // request after this call started, the response is recent enough to reuse.
                 Some((requested_at, sequence)) if requested_at > called_at => sequence,
-                _ => last_end_query.insert((Instant::now(), last_sequence(&fetcher).await?)).1,
+                _ => {
+                    last_end_query
+                        .insert((Instant::now(), last_sequence(&fetcher).await?))
+                        .1
+                }
             };
             drop(last_end_query);
             // The end offset depends on the number of records in the last batch, so wait for that batch.
-            fetcher.wait_for(|state| (state.last_sequence >= sequence).then_some(state.end)).await
+            fetcher
+                .wait_for(|state| (state.last_sequence >= sequence).then_some(state.end))
+                .await
         }));
         let space = Arc::clone(&self.fetcher.connection().space);
-        let no_leader_error = transient("no leader reported the end of the log: are most of the servers up?");
+        let no_leader_error =
+            transient("no leader reported the end of the log: are most of the servers up?");
         let timeout_error = move |_| space.explain_error(no_leader_error);
         async move { task.await.map_err(transient)?.map_err(timeout_error)? }.boxed()
     }
@@ -170,7 +210,9 @@ impl Log for NatsLog {
     }
 
     fn bytes_max(&self) -> u64 {
-        self.batcher.limit().map_or(u64::MAX, |limit| limit.bytes_max)
+        self.batcher
+            .limit()
+            .map_or(u64::MAX, |limit| limit.bytes_max)
     }
 
     fn health(&self) -> watch::Receiver<LogHealth> {
@@ -192,7 +234,11 @@ impl Log for NatsLog {
         .boxed()
     }
 
-    fn checkpoint(&self, term: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
+    fn checkpoint(
+        &self,
+        term: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<()>> {
         if let Some(failure) = self.fetcher.state.lock().failure.clone() {
             return ready(Err(failure)).boxed();
         }
@@ -213,7 +259,9 @@ impl Log for NatsLog {
         let load = async move {
             let mut parts = checkpoint_sets.load_newest().await?;
             parts.retain(|key, _| key.starts_with(&prefix));
-            Ok(futures_util::stream::iter(parts).chunks(PAGE_CHECKPOINTS_MAX).map(Ok))
+            Ok(futures_util::stream::iter(parts)
+                .chunks(PAGE_CHECKPOINTS_MAX)
+                .map(Ok))
         };
         load.try_flatten_stream().boxed()
     }
@@ -221,7 +269,12 @@ impl Log for NatsLog {
     fn switch_replicas(&self) -> BoxFuture<'static, ()> {
         let log = self.fetcher.source.stream.clone();
         let checkpoints = StreamKind::Checkpoints.stream(&log.connection);
-        async move { join(log.step_down(), checkpoints.step_down()).map(drop).await }.boxed()
+        async move {
+            join(log.step_down(), checkpoints.step_down())
+                .map(drop)
+                .await
+        }
+        .boxed()
     }
 
     fn is_persistent(&self) -> bool {

@@ -40,7 +40,8 @@ use crate::store::{StoreError, StoreErrorCause};
 /// The interval at which a gateway synchronizes its known losses with those in NATS.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 const GENERATION_KEY: &str = "generation";
-const CLUSTER_ROLLBACK_EVIDENCE: &str = "the cluster stream went back in time, so this log may have too";
+const CLUSTER_ROLLBACK_EVIDENCE: &str =
+    "the cluster stream went back in time, so this log may have too";
 
 /// Detects, records and shares the losses of history in one cluster.
 pub struct LossTracker {
@@ -106,7 +107,8 @@ impl LossTracker {
             tracing::error!(%error, "every hub may have lost history");
             self.raise_generation(generation).await?;
         }
-        self.intact_generation.store(self.generation.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.intact_generation
+            .store(self.generation.load(Ordering::Relaxed), Ordering::Relaxed);
         Ok(())
     }
 
@@ -135,7 +137,8 @@ impl LossTracker {
                 tracing::debug!(%error, "the recorded losses could not be read");
             }
             if heartbeats.is_verified() {
-                self.intact_generation.store(self.generation.load(Ordering::Relaxed), Ordering::Relaxed);
+                self.intact_generation
+                    .store(self.generation.load(Ordering::Relaxed), Ordering::Relaxed);
             }
         }
     }
@@ -144,9 +147,13 @@ impl LossTracker {
     /// process has seen, a gateway also writes the higher one back.
     pub async fn generation(&self) -> Result<u64> {
         let stored_generation = self.stored_generation().await?;
-        let known_generation = self.generation.fetch_max(stored_generation, Ordering::Relaxed);
+        let known_generation = self
+            .generation
+            .fetch_max(stored_generation, Ordering::Relaxed);
         if known_generation > stored_generation && self.is_gateway {
-            self.keys.put(GENERATION_KEY, known_generation.to_le_bytes().to_vec()).await?;
+            self.keys
+                .put(GENERATION_KEY, known_generation.to_le_bytes().to_vec())
+                .await?;
         }
         Ok(known_generation.max(stored_generation))
     }
@@ -154,7 +161,13 @@ impl LossTracker {
     /// Returns the hubs that have a recorded loss.
     pub async fn hubs(&self) -> Result<BTreeSet<HubName>> {
         let stored_hubs = self.keys.hubs_under("lost").await?;
-        Ok(self.known_losses.lock().keys().cloned().chain(stored_hubs).collect())
+        Ok(self
+            .known_losses
+            .lock()
+            .keys()
+            .cloned()
+            .chain(stored_hubs)
+            .collect())
     }
 
     /// Returns a description of each hub that has lost history, or may have.
@@ -172,7 +185,10 @@ impl LossTracker {
         for hub in self.hubs().await? {
             losses.extend(self.sync_hub(&hub).await?.map(|loss| (hub, loss)));
         }
-        Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
+        Ok(losses
+            .iter()
+            .map(|(hub, loss)| format!("hub {hub}: {loss}"))
+            .collect())
     }
 
     /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, so that the hub
@@ -182,12 +198,20 @@ impl LossTracker {
     /// This keeps a gateway that still remembers the old log from treating the hub as lost.
     pub async fn retire(&self, hub: &HubName, deleted_epoch: Option<LogEpoch>) -> Result<()> {
         let kind = StreamKind::Hub(hub.clone());
-        let mark_epoch = self.keys.high_water_mark(&kind).await?.map(|(epoch, _)| epoch);
+        let mark_epoch = self
+            .keys
+            .high_water_mark(&kind)
+            .await?
+            .map(|(epoch, _)| epoch);
         let stored_epoch = self.read_loss(hub).await?.map(|loss| loss.epoch);
         let known_epoch = self.known_losses.lock().get(hub).map(|loss| loss.epoch);
-        let epochs = [deleted_epoch, mark_epoch, stored_epoch, known_epoch].into_iter().flatten();
+        let epochs = [deleted_epoch, mark_epoch, stored_epoch, known_epoch]
+            .into_iter()
+            .flatten();
         for epoch in BTreeSet::from_iter(epochs.map(|epoch| epoch.0)) {
-            self.keys.put(&retired_key(LogEpoch(epoch)), Vec::new()).await?;
+            self.keys
+                .put(&retired_key(LogEpoch(epoch)), Vec::new())
+                .await?;
         }
         self.keys.delete_high_water_mark(&kind).await?;
         self.keys.delete(&lost_key(hub)).await?;
@@ -207,16 +231,24 @@ impl LossTracker {
         for (loss, is_stored) in [(stored_loss, true), (known_loss, false)] {
             let Some(loss) = loss else { continue };
             if self.is_retired(loss.epoch).await? {
-                self.known_losses.lock().retain(|other, known| other != hub || known.epoch != loss.epoch);
+                self.known_losses
+                    .lock()
+                    .retain(|other, known| other != hub || known.epoch != loss.epoch);
                 continue;
             }
             if is_stored {
-                self.known_losses.lock().entry(hub.clone()).or_insert_with(|| loss.clone());
+                self.known_losses
+                    .lock()
+                    .entry(hub.clone())
+                    .or_insert_with(|| loss.clone());
             } else if self.is_gateway {
                 let bytes = [&loss.epoch.0.to_le_bytes(), loss.evidence.as_bytes()].concat();
                 self.keys.put(&lost_key(hub), bytes).await?;
             }
-            return Ok(Some(history_lost(&self.stream_of(hub).name, &loss.evidence)));
+            return Ok(Some(history_lost(
+                &self.stream_of(hub).name,
+                &loss.evidence,
+            )));
         }
         Ok(None)
     }
@@ -234,7 +266,11 @@ impl LossTracker {
         for hub in self.hubs().await? {
             // Get the fetcher before reading the loss. In between, an operator may clear the loss, and the
             // hub may be opened with a new log. The fetcher of that log must not be stopped for the old loss.
-            let fetcher = self.open_fetchers.lock().get(&hub).and_then(|(fetcher, _)| fetcher.upgrade());
+            let fetcher = self
+                .open_fetchers
+                .lock()
+                .get(&hub)
+                .and_then(|(fetcher, _)| fetcher.upgrade());
             if let Some((loss, fetcher)) = self.sync_hub(&hub).await?.zip(fetcher) {
                 fetcher.report_loss(loss);
             }
@@ -274,9 +310,16 @@ impl LossTracker {
     /// Records a hub's loss in `known_losses` and in NATS. If NATS does not accept the entry now, the next
     /// call of `sync` stores it. Does nothing unless `error` is `HistoryLost`.
     async fn record_hub(&self, hub: &HubName, epoch: LogEpoch, error: &StoreError) {
-        let StoreErrorCause::HistoryLost { detail: evidence, .. } = &error.cause else { return };
+        let StoreErrorCause::HistoryLost {
+            detail: evidence, ..
+        } = &error.cause
+        else {
+            return;
+        };
         let evidence = strip_loss_advice(evidence).to_owned();
-        self.known_losses.lock().insert(hub.clone(), Loss { epoch, evidence });
+        self.known_losses
+            .lock()
+            .insert(hub.clone(), Loss { epoch, evidence });
         if let Err(error) = self.connection.with_retries(|| self.sync_hub(hub)).await {
             tracing::warn!(%hub, %error, "a loss is not recorded in NATS yet: keep this gateway running");
         }
@@ -287,11 +330,18 @@ impl LossTracker {
     /// gateway exits afterwards.
     async fn record_cluster(&self, error: &StoreError) {
         tracing::error!(%error, "every hub may have lost history");
-        let (generation, fetchers) = (self.intact_generation.load(Ordering::Relaxed), self.live_fetchers());
+        let (generation, fetchers) = (
+            self.intact_generation.load(Ordering::Relaxed),
+            self.live_fetchers(),
+        );
         for (hub, fetcher, _) in &fetchers {
             fetcher.report_loss(self.cluster_rollback_error(hub));
         }
-        while let Err(error) = self.connection.with_retries(|| self.raise_generation(generation)).await {
+        while let Err(error) = self
+            .connection
+            .with_retries(|| self.raise_generation(generation))
+            .await
+        {
             tracing::warn!(%error, "a loss is not recorded in NATS yet: keep this gateway running");
             sleep(SYNC_INTERVAL).await;
         }
@@ -306,24 +356,45 @@ impl LossTracker {
         if self.stored_generation().await? <= old_generation {
             // Use the Unix time, so that the new generation exceeds earlier ones even if the stored value was
             // lost in the rollback.
-            let new_generation = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().max(old_generation + 1);
-            self.keys.put(GENERATION_KEY, new_generation.to_le_bytes().to_vec()).await?;
+            let new_generation = UNIX_EPOCH
+                .elapsed()
+                .unwrap_or_default()
+                .as_secs()
+                .max(old_generation + 1);
+            self.keys
+                .put(GENERATION_KEY, new_generation.to_le_bytes().to_vec())
+                .await?;
         }
         self.generation().await?;
         // Delete the outdated mark, or the next start would find the same loss again.
-        self.keys.delete_high_water_mark(&StreamKind::Heartbeats).await
+        self.keys
+            .delete_high_water_mark(&StreamKind::Heartbeats)
+            .await
     }
 
     async fn stored_generation(&self) -> Result<u64> {
-        let Some(mut bytes) = self.keys.get(GENERATION_KEY).await? else { return Ok(0) };
-        bytes.try_get_u64_le().map_err(|_| self.too_short_error(GENERATION_KEY))
+        let Some(mut bytes) = self.keys.get(GENERATION_KEY).await? else {
+            return Ok(0);
+        };
+        bytes
+            .try_get_u64_le()
+            .map_err(|_| self.too_short_error(GENERATION_KEY))
     }
 
     async fn read_loss(&self, hub: &HubName) -> Result<Option<Loss>> {
         let key = lost_key(hub);
-        let Some(mut bytes) = self.keys.get(&key).await? else { return Ok(None) };
-        let epoch = LogEpoch(bytes.try_get_u128_le().map_err(|_| self.too_short_error(&key))?);
-        Ok(Some(Loss { epoch, evidence: String::from_utf8_lossy(&bytes).into_owned() }))
+        let Some(mut bytes) = self.keys.get(&key).await? else {
+            return Ok(None);
+        };
+        let epoch = LogEpoch(
+            bytes
+                .try_get_u128_le()
+                .map_err(|_| self.too_short_error(&key))?,
+        );
+        Ok(Some(Loss {
+            epoch,
+            evidence: String::from_utf8_lossy(&bytes).into_owned(),
+        }))
     }
 
     async fn is_retired(&self, epoch: LogEpoch) -> Result<bool> {
@@ -336,7 +407,9 @@ impl LossTracker {
         let open_fetchers = self.open_fetchers.lock();
         open_fetchers
             .iter()
-            .filter_map(|(hub, (fetcher, generation))| Some((hub.clone(), fetcher.upgrade()?, *generation)))
+            .filter_map(|(hub, (fetcher, generation))| {
+                Some((hub.clone(), fetcher.upgrade()?, *generation))
+            })
             .collect()
     }
 
@@ -349,7 +422,10 @@ impl LossTracker {
     }
 
     fn too_short_error(&self, key: &str) -> StoreError {
-        damaged(&StreamKind::Keys.stream(&self.connection).name, format!("the entry {key} is too short"))
+        damaged(
+            &StreamKind::Keys.stream(&self.connection).name,
+            format!("the entry {key} is too short"),
+        )
     }
 }
 

@@ -98,15 +98,29 @@ impl NatsStore {
     /// `Misconfigured` if the login fails or NATS has no heartbeat log under the configured `nats_prefix`.
     pub async fn connect_as_tool(settings: NatsSettings) -> Result<Self, StoreError> {
         let connection = Arc::new(Connection::open(settings, Timeouts::default()).await?);
-        failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
+        failover::spawn(
+            &connection,
+            StreamKind::Heartbeats.name(&connection.settings),
+        );
         let stream = StreamKind::Heartbeats.stream(&connection);
         let name = &stream.name;
         let no_stream_error = || {
-            misconfigured(format!("NATS has no stream {name}: start a gateway first, or check nats_prefix"))
+            misconfigured(format!(
+                "NATS has no stream {name}: start a gateway first, or check nats_prefix"
+            ))
         };
         let open = async {
-            let heartbeats = connection.with_retries(|| stream.info()).await?.ok_or_else(no_stream_error)?;
-            Self::new(Arc::clone(&connection), &heartbeats, LossTracker::new(&connection, false), false).await
+            let heartbeats = connection
+                .with_retries(|| stream.info())
+                .await?
+                .ok_or_else(no_stream_error)?;
+            Self::new(
+                Arc::clone(&connection),
+                &heartbeats,
+                LossTracker::new(&connection, false),
+                false,
+            )
+            .await
         };
         connection.unless_denied(open).await
     }
@@ -123,34 +137,53 @@ impl NatsStore {
         self.connection.with_retries(attempt).await.unwrap_or(true)
     }
 
-    async fn connect_with(settings: NatsSettings, boot: BootId, timeouts: Timeouts) -> Result<Self> {
+    async fn connect_with(
+        settings: NatsSettings,
+        boot: BootId,
+        timeouts: Timeouts,
+    ) -> Result<Self> {
         validation::check_replicas(&settings)?;
         // Both futures are large. Unboxed, they can overflow the stack in a debug build.
         let connection = Arc::new(Box::pin(Connection::open(settings, timeouts)).await?);
-        failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
-        connection.unless_denied(Box::pin(Self::join(Arc::clone(&connection), boot))).await
+        failover::spawn(
+            &connection,
+            StreamKind::Heartbeats.name(&connection.settings),
+        );
+        connection
+            .unless_denied(Box::pin(Self::join(Arc::clone(&connection), boot)))
+            .await
     }
 
     /// Does the part of [`NatsStore::connect`] that follows the login to NATS.
     async fn join(connection: Arc<Connection>, boot: BootId) -> Result<Self> {
-        connection.with_retries(|| validation::check_servers(&connection)).await?;
+        connection
+            .with_retries(|| validation::check_servers(&connection))
+            .await?;
         let (keys, _) = tokio::try_join!(
             connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
             connection.with_retries(|| StreamKind::Checkpoints.ensure(&connection)),
         )?;
-        let registration = connection.with_retries(|| placement::register(&connection, &keys)).await;
-        registration.inspect_err(|_| tracing::error!("NATS did not store the list in gateway_sets"))?;
+        let registration = connection
+            .with_retries(|| placement::register(&connection, &keys))
+            .await;
+        registration
+            .inspect_err(|_| tracing::error!("NATS did not store the list in gateway_sets"))?;
         validation::check_max_payload(&connection)?;
         payload_limit::spawn(&connection);
         let losses = LossTracker::new(&connection, true);
         connection.with_retries(|| losses.check_cluster()).await?;
-        let heartbeats = connection.with_retries(|| StreamKind::Heartbeats.ensure(&connection)).await?;
+        let heartbeats = connection
+            .with_retries(|| StreamKind::Heartbeats.ensure(&connection))
+            .await?;
         let store = Self::new(connection, &heartbeats, Arc::clone(&losses), true).await?;
         let heartbeats = &store.cluster.heartbeats.fetcher;
         let keys = store.keys.clone();
         tokio::spawn(keys.maintain_high_water_mark(StreamKind::Heartbeats, Arc::clone(heartbeats)));
         tokio::spawn(losses.keep_in_sync(Arc::clone(heartbeats)));
-        store.connection.with_retries(|| store.cluster.answer_probes(boot)).await?;
+        store
+            .connection
+            .with_retries(|| store.cluster.answer_probes(boot))
+            .await?;
         Ok(store)
     }
 
@@ -161,10 +194,15 @@ impl NatsStore {
         is_gateway: bool,
     ) -> Result<Self> {
         let heartbeats = connection
-            .with_retries(|| NatsLog::open(&connection, &StreamKind::Heartbeats, heartbeats, &losses))
+            .with_retries(|| {
+                NatsLog::open(&connection, &StreamKind::Heartbeats, heartbeats, &losses)
+            })
             .await?;
-        let cluster =
-            NatsCluster { connection: Arc::clone(&connection), heartbeats, losses: Arc::clone(&losses) };
+        let cluster = NatsCluster {
+            connection: Arc::clone(&connection),
+            heartbeats,
+            losses: Arc::clone(&losses),
+        };
         Ok(Self {
             cluster: Arc::new(cluster),
             losses,
@@ -212,7 +250,11 @@ impl NatsStore {
         if self.is_gateway {
             kind.check(&self.connection.settings, &info)?;
             self.keys.write_high_water_mark(&kind, &log.fetcher).await?;
-            tokio::spawn(self.keys.clone().maintain_high_water_mark(kind, Arc::clone(&log.fetcher)));
+            tokio::spawn(
+                self.keys
+                    .clone()
+                    .maintain_high_water_mark(kind, Arc::clone(&log.fetcher)),
+            );
         }
         Ok(log)
     }
@@ -223,38 +265,57 @@ impl NatsStore {
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
         placement::check_new_hub(&self.connection, hub).await?;
         let _guard = self.create_lock.lock().await;
-        let (hubs, hubs_max) = (Stream::hubs(&self.connection).await?, self.connection.settings.hubs_max);
+        let (hubs, hubs_max) = (
+            Stream::hubs(&self.connection).await?,
+            self.connection.settings.hubs_max,
+        );
         if hubs.len() >= hubs_max && !hubs.contains(hub) {
             return Err(definite(StoreErrorCause::TooManyHubs(hubs_max)));
         }
         let generation = self.losses.generation().await?;
-        StreamKind::Hub(hub.clone()).ensure_with_generation(&self.connection, generation).await
+        StreamKind::Hub(hub.clone())
+            .ensure_with_generation(&self.connection, generation)
+            .await
     }
 
     async fn close_log(&self, hub: &HubName, log: &NatsLog) -> Result<()> {
         log.close().await?;
         if self.is_gateway {
             // Ignore a failure: the previous high-water mark is still a valid lower bound.
-            let _ = self.keys.refresh_high_water_mark(&StreamKind::Hub(hub.clone()), &log.fetcher).await;
+            let _ = self
+                .keys
+                .refresh_high_water_mark(&StreamKind::Hub(hub.clone()), &log.fetcher)
+                .await;
         }
         Ok(())
     }
 
     /// Calls `action` with the open logs. Fails if the store is closed.
-    fn with_logs<T>(&self, action: impl FnOnce(&mut HashMap<HubName, Arc<NatsLog>>) -> T) -> Result<T> {
-        self.logs.lock().as_mut().map(action).ok_or(definite(StoreErrorCause::Closed))
+    fn with_logs<T>(
+        &self,
+        action: impl FnOnce(&mut HashMap<HubName, Arc<NatsLog>>) -> T,
+    ) -> Result<T> {
+        self.logs
+            .lock()
+            .as_mut()
+            .map(action)
+            .ok_or(definite(StoreErrorCause::Closed))
     }
 }
 
 impl Store for NatsStore {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>>> {
-        self.open_log(hub.clone()).map(|log| Ok(log? as Arc<dyn Log>)).boxed()
+        self.open_log(hub.clone())
+            .map(|log| Ok(log? as Arc<dyn Log>))
+            .boxed()
     }
 
     fn close_hub(&self, hub: &HubName, _: Time) -> BoxFuture<'_, Result<()>> {
         let entry = self.with_logs(|logs| logs.remove_entry(hub));
         async move {
-            let Some((hub, log)) = entry? else { return Ok(()) };
+            let Some((hub, log)) = entry? else {
+                return Ok(());
+            };
             self.close_log(&hub, &log).await
         }
         .boxed()
@@ -266,26 +327,41 @@ impl Store for NatsStore {
             self.close_hub(&hub, Time::default()).await?;
             let (connection, kind) = (&self.connection, StreamKind::Hub(hub.clone()));
             let stream = kind.stream(connection);
-            let info = connection.with_retries(|| stream.info_from_any_replica()).await?;
+            let info = connection
+                .with_retries(|| stream.info_from_any_replica())
+                .await?;
             let epoch = info.and_then(|info| layout::epoch_of(&info).ok());
             stream.delete().await?;
-            let checkpoint_subjects = format!("{}.>", kind.checkpoint_subject(&connection.settings));
-            StreamKind::Checkpoints.stream(connection).purge(Some(&checkpoint_subjects), None).await?;
+            let checkpoint_subjects =
+                format!("{}.>", kind.checkpoint_subject(&connection.settings));
+            StreamKind::Checkpoints
+                .stream(connection)
+                .purge(Some(&checkpoint_subjects), None)
+                .await?;
             // As the last step, delete the hub's high-water mark and any record of lost history. While those
             // exist, gateways treat the hub as lost and do not recreate it, even if this removal is
             // interrupted.
-            connection.with_retries(|| self.losses.retire(&hub, epoch)).await
+            connection
+                .with_retries(|| self.losses.retire(&hub, epoch))
+                .await
         }
         .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
-        let (hub, stream) = (hub.clone(), StreamKind::Hub(hub.clone()).stream(&self.connection));
+        let (hub, stream) = (
+            hub.clone(),
+            StreamKind::Hub(hub.clone()).stream(&self.connection),
+        );
         async move {
             let _guard = self.lookup_permits.acquire().await;
             let attempt = || async {
                 Ok(stream.info_from_any_replica().await?.is_some()
-                    || self.keys.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_some()
+                    || self
+                        .keys
+                        .high_water_mark(&StreamKind::Hub(hub.clone()))
+                        .await?
+                        .is_some()
                     || self.losses.sync_hub(&hub).await?.is_some())
             };
             let exists = self.connection.with_retries(attempt).await?;
@@ -299,10 +375,16 @@ impl Store for NatsStore {
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         async move {
-            let (hubs_with_stream, hubs_with_mark, lost_hubs) =
-                tokio::try_join!(Stream::hubs(&self.connection), self.keys.hubs(), self.losses.hubs())?;
-            let hubs: BTreeSet<_> =
-                hubs_with_stream.into_iter().chain(hubs_with_mark).chain(lost_hubs).collect();
+            let (hubs_with_stream, hubs_with_mark, lost_hubs) = tokio::try_join!(
+                Stream::hubs(&self.connection),
+                self.keys.hubs(),
+                self.losses.hubs()
+            )?;
+            let hubs: BTreeSet<_> = hubs_with_stream
+                .into_iter()
+                .chain(hubs_with_mark)
+                .chain(lost_hubs)
+                .collect();
             Ok(Vec::from_iter(hubs))
         }
         .boxed()
@@ -322,10 +404,16 @@ impl Store for NatsStore {
     }
 
     fn message_bytes_max(&self, hub: &HubName) -> usize {
-        let log = self.logs.lock().as_ref().and_then(|logs| logs.get(hub).cloned());
+        let log = self
+            .logs
+            .lock()
+            .as_ref()
+            .and_then(|logs| logs.get(hub).cloned());
         let delivery_bytes_max = log.map_or(usize::MAX, |log| log.delivery_bytes_max());
         let record_bytes_max = self.connection.client.max_payload().min(delivery_bytes_max);
-        record_bytes_max.saturating_sub(RECORD_OVERHEAD_BYTES).max(record_bytes_max / 4)
+        record_bytes_max
+            .saturating_sub(RECORD_OVERHEAD_BYTES)
+            .max(record_bytes_max / 4)
     }
 
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
@@ -337,7 +425,10 @@ impl Store for NatsStore {
         async move {
             let close_logs = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log)));
             let refresh_mark = self.is_gateway.then(|| {
-                self.keys.refresh_high_water_mark(&StreamKind::Heartbeats, &self.cluster.heartbeats.fetcher)
+                self.keys.refresh_high_water_mark(
+                    &StreamKind::Heartbeats,
+                    &self.cluster.heartbeats.fetcher,
+                )
             });
             // Ignore a failed update: the previous high-water mark is still a valid lower bound.
             let (results, _) = tokio::join!(close_logs, OptionFuture::from(refresh_mark));

@@ -39,10 +39,16 @@ use crate::store::error::{Result, definite};
 /// state. Does not retry. Call it periodically, because a concurrent call on another gateway may undo it.
 pub async fn register(connection: &Arc<Connection>, keys: &StreamInfo) -> Result<()> {
     let subjects = Vec::from_iter(connection.settings.set_subjects());
-    if subjects.iter().all(|subject| keys.config.subjects.contains(subject)) {
+    if subjects
+        .iter()
+        .all(|subject| keys.config.subjects.contains(subject))
+    {
         return Ok(());
     }
-    StreamKind::Keys.stream(connection).add_subjects(&subjects).await
+    StreamKind::Keys
+        .stream(connection)
+        .add_subjects(&subjects)
+        .await
 }
 
 /// Checks that this set may create `hub`, for which it has no stream yet. Fails with `OtherSet` if another
@@ -53,7 +59,13 @@ pub async fn check_new_hub(connection: &Arc<Connection>, hub: &HubName) -> Resul
         Some(set) => Some(set),
         None => other_set_with_lost_stream(connection, hub).await?,
     };
-    let configured = || Some(GatewaySet::for_new_hub(&settings.gateway_sets, hub)?.nats_prefix.clone());
+    let configured = || {
+        Some(
+            GatewaySet::for_new_hub(&settings.gateway_sets, hub)?
+                .nats_prefix
+                .clone(),
+        )
+    };
     match owner.or_else(configured) {
         Some(set) if set != settings.prefix => Err(definite(StoreErrorCause::OtherSet(set))),
         _ => Ok(()),
@@ -66,7 +78,12 @@ pub async fn check_only_copy(connection: &Arc<Connection>, hub: &HubName) -> Res
     // A stream without a high-water mark was never used. It may be left from a race that another set won, and
     // must not replace that set's copy if that is lost.
     let keys = KeyValueStore::new(connection);
-    if other.is_none() && keys.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_none() {
+    if other.is_none()
+        && keys
+            .high_water_mark(&StreamKind::Hub(hub.clone()))
+            .await?
+            .is_none()
+    {
         other = other_set_with_lost_stream(connection, hub).await?;
     }
     let Some(other) = other else { return Ok(()) };
@@ -78,7 +95,10 @@ pub async fn check_only_copy(connection: &Arc<Connection>, hub: &HubName) -> Res
 }
 
 /// Returns the prefix of another set that has a stream for `hub`.
-async fn other_set_with_stream(connection: &Arc<Connection>, hub: &HubName) -> Result<Option<String>> {
+async fn other_set_with_stream(
+    connection: &Arc<Connection>,
+    hub: &HubName,
+) -> Result<Option<String>> {
     let (own_prefix, token) = (&connection.settings.prefix, hub_token(hub));
     let stream_of = |prefix: &str| hub_stream_of(prefix, hub);
     let mut prefixes = prefixes_with(connection, &format!("*.log.{token}.*"), stream_of).await?;
@@ -96,7 +116,10 @@ async fn other_set_with_stream(connection: &Arc<Connection>, hub: &HubName) -> R
 
 /// Returns the prefix of another set that remembers `hub` although it has no stream for it. Creating the hub
 /// anew would hide that loss. Only `oncewire log remove` makes a set forget a hub.
-async fn other_set_with_lost_stream(connection: &Arc<Connection>, hub: &HubName) -> Result<Option<String>> {
+async fn other_set_with_lost_stream(
+    connection: &Arc<Connection>,
+    hub: &HubName,
+) -> Result<Option<String>> {
     for prefix in other_sets(connection).await? {
         let keys = KeyValueStore::of_set(connection, &prefix);
         if connection.with_retries(|| keys.remembers(hub)).await? {
@@ -109,7 +132,12 @@ async fn other_set_with_lost_stream(connection: &Arc<Connection>, hub: &HubName)
 /// Returns the prefixes of all sets that are linked to this one by lists, directly or through other sets.
 async fn other_sets(connection: &Arc<Connection>) -> Result<BTreeSet<String>> {
     let settings = &connection.settings;
-    let mut pending = Vec::from_iter(settings.gateway_sets.iter().map(|set| set.nats_prefix.clone()));
+    let mut pending = Vec::from_iter(
+        settings
+            .gateway_sets
+            .iter()
+            .map(|set| set.nats_prefix.clone()),
+    );
     pending.push(settings.prefix.clone());
     let mut sets = BTreeSet::new();
     while let Some(prefix) = pending.pop() {
@@ -119,11 +147,19 @@ async fn other_sets(connection: &Arc<Connection>) -> Result<BTreeSet<String>> {
         // The sets that have listed `prefix`.
         pending.extend(prefixes_with(connection, &set_subject("*", &prefix), key_stream_of).await?);
         // The sets that `prefix` has listed.
-        let keys = Stream { connection: Arc::clone(connection), name: key_stream_of(&prefix) };
-        let info = connection.with_retries(|| keys.info_from_any_replica()).await?;
-        let (subjects, parent) =
-            (info.iter().flat_map(|info| &info.config.subjects), set_subject(&prefix, ""));
-        pending.extend(subjects.filter_map(|subject| Some(subject.strip_prefix(&parent)?.to_owned())));
+        let keys = Stream {
+            connection: Arc::clone(connection),
+            name: key_stream_of(&prefix),
+        };
+        let info = connection
+            .with_retries(|| keys.info_from_any_replica())
+            .await?;
+        let (subjects, parent) = (
+            info.iter().flat_map(|info| &info.config.subjects),
+            set_subject(&prefix, ""),
+        );
+        pending
+            .extend(subjects.filter_map(|subject| Some(subject.strip_prefix(&parent)?.to_owned())));
     }
     sets.remove(&settings.prefix);
     Ok(sets)
@@ -140,5 +176,9 @@ async fn prefixes_with(
         // The streams of other applications may match too.
         (name == stream_of(&prefix)).then_some(prefix)
     };
-    Ok(Stream::names(connection, subjects).await?.into_iter().filter_map(prefix_of).collect())
+    Ok(Stream::names(connection, subjects)
+        .await?
+        .into_iter()
+        .filter_map(prefix_of)
+        .collect())
 }

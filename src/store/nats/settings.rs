@@ -84,7 +84,10 @@ impl NatsSettings {
 
     /// Returns the [`set_subject`] of each other set in `gateway_sets`.
     pub(super) fn set_subjects(&self) -> impl Iterator<Item = String> {
-        let other_sets = self.gateway_sets.iter().filter(|set| set.nats_prefix != self.prefix);
+        let other_sets = self
+            .gateway_sets
+            .iter()
+            .filter(|set| set.nats_prefix != self.prefix);
         other_sets.map(|set| set_subject(&self.prefix, &set.nats_prefix))
     }
 
@@ -96,7 +99,13 @@ impl NatsSettings {
 
 /// Returns a server's URL with only its scheme, host and port, because the rest may hold a password.
 pub fn server_name(url: &str) -> String {
-    let name = |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..Position::AfterPort]);
+    let name = |url: Url| {
+        format!(
+            "{}://{}",
+            url.scheme(),
+            &url[Position::BeforeHost..Position::AfterPort]
+        )
+    };
     Url::parse(url).map(name).unwrap_or_default()
 }
 
@@ -117,13 +126,23 @@ pub fn set_subject(prefix: &str, listed: &str) -> String {
 
 /// Decodes a hub's name. This is the inverse of [`hub_token`].
 pub fn hub_of_token(token: &str) -> Option<HubName> {
-    let decode_char = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
+    let decode_char = |c| {
+        PUNCTUATION
+            .iter()
+            .find(|pair| pair.1 == c)
+            .map_or(c, |pair| pair.0)
+    };
     HubName::new(&token.chars().map(decode_char).collect::<String>()).ok()
 }
 
 /// Encodes a hub's name for use in a subject or a stream name.
 pub fn hub_token(hub: &HubName) -> String {
-    let encode_char = |c| PUNCTUATION.iter().find(|pair| pair.0 == c).map_or(c, |pair| pair.1);
+    let encode_char = |c| {
+        PUNCTUATION
+            .iter()
+            .find(|pair| pair.0 == c)
+            .map_or(c, |pair| pair.1)
+    };
     hub.as_str().chars().map(encode_char).collect()
 }
 
@@ -139,6 +158,9 @@ pub struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { resend: Duration::from_secs(1), operation: Duration::from_secs(15) }
+        Self {
+            resend: Duration::from_secs(1),
+            operation: Duration::from_secs(15),
+        }
     }
 }

@@ -31,7 +31,8 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;
     let permanent_problem = problems.iter().find(|problem| !problem.is_transient());
-    if let Some(problem) = permanent_problem.or(problems.first().filter(|_| problems.len() == monitor_count))
+    if let Some(problem) =
+        permanent_problem.or(problems.first().filter(|_| problems.len() == monitor_count))
     {
         return Err(problem.clone());
     }
@@ -51,8 +52,13 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
 /// monitoring port that does not respond is a transient problem, and a wrong setting a permanent one.
 pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
-    let monitored_results =
-        join_all(settings.monitor_urls.iter().map(|url| check_monitored_server(connection, url))).await;
+    let monitored_results = join_all(
+        settings
+            .monitor_urls
+            .iter()
+            .map(|url| check_monitored_server(connection, url)),
+    )
+    .await;
     // The `max_payload` (message size limit) of this connection may be the NATS account's rather than the
     // server's. So pass `usize::MAX` to skip the check whose error would blame the server, and check the
     // limit separately.
@@ -60,18 +66,25 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
         .and_then(|()| check_max_payload(connection));
     // The connected server usually has a monitoring URL too. To avoid reporting its problem twice, leave out
     // `connected_result` if any monitored server has a wrong setting.
-    let is_reported =
-        monitored_results.iter().any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_transient()));
+    let is_reported = monitored_results
+        .iter()
+        .any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_transient()));
     let connected_result = Some(connected_result).filter(|_| !is_reported);
-    connected_result.into_iter().chain(monitored_results).filter_map(Result::err).collect()
+    connected_result
+        .into_iter()
+        .chain(monitored_results)
+        .filter_map(Result::err)
+        .collect()
 }
 
 /// Checks that the largest record fits the connection's `max_payload`, which may be set for the NATS server,
 /// account or user. NATS sends that limit after the login, so it is certain to be known only once a request
 /// has been answered.
 pub fn check_max_payload(connection: &Connection) -> Result<()> {
-    let (max_payload, required_bytes) =
-        (connection.client.max_payload(), connection.settings.max_payload_min());
+    let (max_payload, required_bytes) = (
+        connection.client.max_payload(),
+        connection.settings.max_payload_min(),
+    );
     if max_payload < required_bytes {
         return Err(misconfigured(format!(
             "the NATS server, account or user has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, \
@@ -83,8 +96,17 @@ pub fn check_max_payload(connection: &Connection) -> Result<()> {
 }
 
 /// Checks a server's version, and that the largest record fits its `max_payload`.
-pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payload: usize) -> Result<()> {
-    if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(NATS_VERSION_MIN) {
+pub fn check_server(
+    settings: &NatsSettings,
+    name: &str,
+    version: &str,
+    max_payload: usize,
+) -> Result<()> {
+    if version
+        .split('.')
+        .map_while(|number| number.parse::<u32>().ok())
+        .lt(NATS_VERSION_MIN)
+    {
         let [major, minor] = NATS_VERSION_MIN;
         return Err(misconfigured(format!(
             "NATS server {name} has version {version}: upgrade it to {major}.{minor} or later"
@@ -103,14 +125,30 @@ pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payl
 /// Checks a server through its monitoring port, which also shows whether it syncs every write.
 async fn check_monitored_server(connection: &Connection, url: &str) -> Result<()> {
     const ADVICE: &str = "start that server, or correct nats_monitor_urls";
-    let no_response_error = || transient(format!("{url} does not respond as a monitoring port: {ADVICE}"));
-    let server = connection.monitor.fetch_page(url, "varz").await.ok_or_else(no_response_error)?;
-    let name = server["server_name"].as_str().ok_or_else(no_response_error)?;
+    let no_response_error = || {
+        transient(format!(
+            "{url} does not respond as a monitoring port: {ADVICE}"
+        ))
+    };
+    let server = connection
+        .monitor
+        .fetch_page(url, "varz")
+        .await
+        .ok_or_else(no_response_error)?;
+    let name = server["server_name"]
+        .as_str()
+        .ok_or_else(no_response_error)?;
     let version = server["version"].as_str().ok_or_else(no_response_error)?;
-    let max_payload = server["max_payload"].as_u64().ok_or_else(no_response_error)?;
+    let max_payload = server["max_payload"]
+        .as_u64()
+        .ok_or_else(no_response_error)?;
     check_server(&connection.settings, name, version, max_payload as usize)?;
     // A server that is still starting does not report its JetStream settings yet.
-    if server["jetstream"].get("config").ok_or_else(no_response_error)?["sync_always"] != true {
+    if server["jetstream"]
+        .get("config")
+        .ok_or_else(no_response_error)?["sync_always"]
+        != true
+    {
         return Err(misconfigured(format!(
             "NATS server {name} acknowledges messages before they are on its disk: set `sync_interval: always` in its \
              jetstream block"

@@ -46,7 +46,11 @@ pub(crate) enum AckOutcome {
 impl AckIdState {
     /// Creates the state for an ack id that `first_request` is about to use on `socket`.
     pub(crate) fn new(first_request: u32, socket: Option<u32>) -> Self {
-        Self { first_request, socket, ..Default::default() }
+        Self {
+            first_request,
+            socket,
+            ..Default::default()
+        }
     }
 
     /// Returns true if every attempt so far is known to have had no effect.
@@ -57,7 +61,10 @@ impl AckIdState {
     /// Records an attempt on `socket`.
     pub(crate) fn record_attempt(&mut self, socket: u32) {
         if self.on_last_socket.socket != socket {
-            self.on_last_socket = SocketAttempts { socket, ..Default::default() };
+            self.on_last_socket = SocketAttempts {
+                socket,
+                ..Default::default()
+            };
         }
         self.on_last_socket.tries += 1;
     }

@@ -23,7 +23,11 @@ impl Causality {
         let count = findings.history.recorder_count();
         let mut signalled: HashMap<Name, Vec<u32>> = HashMap::new();
         let mut walkers: Vec<Walker> = (0..count)
-            .map(|recorder| Walker { recorder, next: 0, before: vec![0; count as usize] })
+            .map(|recorder| Walker {
+                recorder,
+                next: 0,
+                before: vec![0; count as usize],
+            })
             .collect();
         let mut steps: Vec<Vec<Step>> = (0..count).map(|_| Vec::new()).collect();
         let mut moved = true;
@@ -81,11 +85,16 @@ impl Walker {
                     }
                 }
                 Event::Awaited(signal) => {
-                    let Some(before) = signalled.get(&signal.name) else { break };
+                    let Some(before) = signalled.get(&signal.name) else {
+                        break;
+                    };
                     for (mine, theirs) in self.before.iter_mut().zip(before) {
                         *mine = (*mine).max(*theirs);
                     }
-                    steps.push(Step { from: self.next, before: self.before.clone() });
+                    steps.push(Step {
+                        from: self.next,
+                        before: self.before.clone(),
+                    });
                 }
                 _ => {}
             }
@@ -95,6 +104,9 @@ impl Walker {
     }
 
     fn position(&self) -> Position {
-        Position { recorder: self.recorder, index: self.next }
+        Position {
+            recorder: self.recorder,
+            index: self.next,
+        }
     }
 }

@@ -65,7 +65,12 @@ enum Cause {
 }
 
 impl Checker<'_> {
-    fn check_session(&mut self, findings: &mut Findings<'_>, id: u32, publishes: &HashMap<Name, Vec<u32>>) {
+    fn check_session(
+        &mut self,
+        findings: &mut Findings<'_>,
+        id: u32,
+        publishes: &HashMap<Name, Vec<u32>>,
+    ) {
         let session = &self.ledger.sessions[id as usize];
         let events = findings.history.events(session.recorder);
         let messages: Vec<(u32, &Message<Name>)> = session
@@ -97,7 +102,13 @@ impl Checker<'_> {
     }
 
     /// Checks that a request accounts for this delivery, and that each copy has a request of its own.
-    fn check_delivery(&mut self, findings: &mut Findings<'_>, id: u32, index: u32, e: &Message<Name>) {
+    fn check_delivery(
+        &mut self,
+        findings: &mut Findings<'_>,
+        id: u32,
+        index: u32,
+        e: &Message<Name>,
+    ) {
         if self.ledger.replies.contains(&e.message) {
             return;
         }
@@ -116,19 +127,32 @@ impl Checker<'_> {
                 Cause::Impossible(kind) => nearest = (kind, Some(request)),
             }
         }
-        let kind = if possible == 0 { nearest.0 } else { ViolationKind::Duplicated };
+        let kind = if possible == 0 {
+            nearest.0
+        } else {
+            ViolationKind::Duplicated
+        };
         if copies <= possible {
             return;
         }
         let at = self.ledger.position(id, index);
-        let first = (copies > 1).then(|| self.ledger.position(id, self.receipts[e.message.0 as usize].first));
-        let request = nearest.1.or_else(|| self.ledger.requests_of(e.message).next());
-        let published = request.map(|r| self.publish_position(&self.ledger.requests[r as usize]));
-        findings.violation(kind, published.into_iter().chain(first).chain([at]), |history| {
-            let [connection, group, message] =
-                [e.connection, e.group, e.message].map(|name| history.text(name));
-            format!("{connection} got {message} in {group}, copy {copies} of {possible}")
+        let first = (copies > 1).then(|| {
+            self.ledger
+                .position(id, self.receipts[e.message.0 as usize].first)
         });
+        let request = nearest
+            .1
+            .or_else(|| self.ledger.requests_of(e.message).next());
+        let published = request.map(|r| self.publish_position(&self.ledger.requests[r as usize]));
+        findings.violation(
+            kind,
+            published.into_iter().chain(first).chain([at]),
+            |history| {
+                let [connection, group, message] =
+                    [e.connection, e.group, e.message].map(|name| history.text(name));
+                format!("{connection} got {message} in {group}, copy {copies} of {possible}")
+            },
+        );
     }
 
     fn cause(&self, id: u32, index: u32, e: &Message<Name>, request: &Request) -> Cause {
@@ -137,7 +161,8 @@ impl Checker<'_> {
         let published = self.publish_position(request);
         let kind = if self.ledger.sessions[request.session as usize].hub != session.hub {
             ViolationKind::HubCrossed
-        } else if request.content.group != e.group || self.causality.happened_before(at, published) {
+        } else if request.content.group != e.group || self.causality.happened_before(at, published)
+        {
             ViolationKind::Phantom
         } else if request.refused {
             ViolationKind::RefusedDelivered
@@ -176,7 +201,9 @@ impl Checker<'_> {
     fn span_before(&self, id: u32, spans: &[Span], request: &Request) -> Option<Span> {
         let published = self.publish_position(request);
         let begun = spans.partition_point(|span| match span.from {
-            Some(from) => self.causality.happened_before(self.ledger.position(id, from), published),
+            Some(from) => self
+                .causality
+                .happened_before(self.ledger.position(id, from), published),
             None => true,
         });
         begun.checked_sub(1).map(|last| spans[last])
@@ -184,12 +211,18 @@ impl Checker<'_> {
 
     /// Returns true if the request was certainly executed before the span ended.
     fn executed_before_span_end(&self, id: u32, span: Span, request: &Request) -> bool {
-        span.to.is_none_or(|to| self.executed_before(request, self.ledger.position(id, to)))
+        span.to
+            .is_none_or(|to| self.executed_before(request, self.ledger.position(id, to)))
     }
 
     fn executed_before(&self, request: &Request, place: Position) -> bool {
-        let acked = request.acked.map(|index| self.ledger.position(request.session, index));
-        acked.into_iter().chain(request.delivered).any(|at| self.causality.happened_before(at, place))
+        let acked = request
+            .acked
+            .map(|index| self.ledger.position(request.session, index));
+        acked
+            .into_iter()
+            .chain(request.delivered)
+            .any(|at| self.causality.happened_before(at, place))
     }
 
     fn publish_position(&self, request: &Request) -> Position {
@@ -197,19 +230,36 @@ impl Checker<'_> {
     }
 
     /// Checks that each publisher's messages arrived in order.
-    fn check_order(&mut self, findings: &mut Findings<'_>, id: u32, messages: &[(u32, &Message<Name>)]) {
+    fn check_order(
+        &mut self,
+        findings: &mut Findings<'_>,
+        id: u32,
+        messages: &[(u32, &Message<Name>)],
+    ) {
         let session = &self.ledger.sessions[id as usize];
         if !session.unordered_callbacks {
-            messages.iter().for_each(|(index, e)| self.check_delivery_order(findings, id, *index, e));
+            messages
+                .iter()
+                .for_each(|(index, e)| self.check_delivery_order(findings, id, *index, e));
         } else if session.reliable {
             let mut sorted = messages.to_vec();
             sorted.sort_by_key(|(_, e)| e.sequence_id);
-            sorted.iter().for_each(|(index, e)| self.check_delivery_order(findings, id, *index, e));
+            sorted
+                .iter()
+                .for_each(|(index, e)| self.check_delivery_order(findings, id, *index, e));
         }
     }
 
-    fn check_delivery_order(&mut self, findings: &mut Findings<'_>, id: u32, index: u32, e: &Message<Name>) {
-        let Some(request) = self.ledger.only_request_of(e.message) else { return };
+    fn check_delivery_order(
+        &mut self,
+        findings: &mut Findings<'_>,
+        id: u32,
+        index: u32,
+        e: &Message<Name>,
+    ) {
+        let Some(request) = self.ledger.only_request_of(e.message) else {
+            return;
+        };
         let request = &self.ledger.requests[request as usize];
         if request.content.group != e.group || self.receipts[e.message.0 as usize].copies > 1 {
             return;
@@ -225,13 +275,19 @@ impl Checker<'_> {
                     self.ledger.position(id, index),
                 ];
                 findings.violation(ViolationKind::OutOfOrder, evidence, |history| {
-                    let [connection, message] = [e.connection, e.message].map(|name| history.text(name));
-                    format!("{connection} got {message} after a later message of the same publisher")
+                    let [connection, message] =
+                        [e.connection, e.message].map(|name| history.text(name));
+                    format!(
+                        "{connection} got {message} after a later message of the same publisher"
+                    )
                 });
             }
         }
         if newest.is_none_or(|before| before.first_try < request.first_try) {
-            *newest = Some(NewestDelivery { first_try: request.first_try, delivered: index });
+            *newest = Some(NewestDelivery {
+                first_try: request.first_try,
+                delivered: index,
+            });
         }
     }
 
@@ -239,12 +295,19 @@ impl Checker<'_> {
     fn check_required_delivery(&mut self, findings: &mut Findings<'_>, id: u32, request_id: u32) {
         let request = &self.ledger.requests[request_id as usize];
         let session = &self.ledger.sessions[id as usize];
-        let Action::Publish(message) = request.content.action else { return };
+        let Action::Publish(message) = request.content.action else {
+            return;
+        };
         let executed = request.acked.is_some() || request.delivered.is_some();
-        if request.refused || !executed || self.ledger.sessions[request.session as usize].hub != session.hub {
+        if request.refused
+            || !executed
+            || self.ledger.sessions[request.session as usize].hub != session.hub
+        {
             return;
         }
-        let Some(membership) = self.memberships.get(id, request.content.group) else { return };
+        let Some(membership) = self.memberships.get(id, request.content.group) else {
+            return;
+        };
         let inside = self
             .span_before(id, &membership.inside, request)
             .filter(|span| self.executed_before_span_end(id, *span, request));
@@ -278,19 +341,30 @@ impl Checker<'_> {
         }
         self.missing.push(message);
         let joined = inside.from.map(|index| self.ledger.position(id, index));
-        let acked = request.acked.map(|index| self.ledger.position(request.session, index));
-        let until = live.or(precedes).map(|index| self.ledger.position(id, index));
+        let acked = request
+            .acked
+            .map(|index| self.ledger.position(request.session, index));
+        let until = live
+            .or(precedes)
+            .map(|index| self.ledger.position(id, index));
         let proof = joined.into_iter().chain([self.publish_position(request)]);
         let proof = proof.chain(acked.or(request.delivered)).chain(until);
         findings.violation(ViolationKind::Lost, proof, |history| {
-            let names = [session.name, request.content.group, message].map(|name| history.text(name));
+            let names =
+                [session.name, request.content.group, message].map(|name| history.text(name));
             format!("{} never got {} in {}", names[0], names[2], names[1])
         });
     }
 
     /// Checks that a publisher that is a member receives its own message before the ack, if both use one
     /// socket.
-    fn check_echo_before_ack(&self, findings: &mut Findings<'_>, id: u32, request: &Request, message: Name) {
+    fn check_echo_before_ack(
+        &self,
+        findings: &mut Findings<'_>,
+        id: u32,
+        request: &Request,
+        message: Name,
+    ) {
         let session = &self.ledger.sessions[id as usize];
         let receipts = self.receipts[message.0 as usize];
         // A message with a TTL can be skipped as expired, and still arrive after the ack if the gateway's
@@ -301,7 +375,9 @@ impl Checker<'_> {
             && session.observes_sockets
             && !session.unordered_callbacks
             && self.ledger.only_request_of(message).is_some();
-        let (true, Some(acked), 1..) = (comparable, request.acked, receipts.copies) else { return };
+        let (true, Some(acked), 1..) = (comparable, request.acked, receipts.copies) else {
+            return;
+        };
         findings.statistics.own_before_ack_judged += 1;
         if receipts.first > acked {
             let evidence = [
@@ -311,7 +387,10 @@ impl Checker<'_> {
             ];
             findings.violation(ViolationKind::AckBeforeOwnMessage, evidence, |history| {
                 let names = [session.name, message].map(|name| history.text(name));
-                format!("{} got the ack of {} before the message", names[0], names[1])
+                format!(
+                    "{} got the ack of {} before the message",
+                    names[0], names[1]
+                )
             });
         }
     }
@@ -325,7 +404,9 @@ impl Checker<'_> {
 
     /// Returns true if the request was executed early enough to be required by the `quiesced` at `place`.
     fn is_due_at_quiesce(&self, request: &Request, place: Position) -> bool {
-        let acked = request.acked.map(|index| self.ledger.position(request.session, index));
+        let acked = request
+            .acked
+            .map(|index| self.ledger.position(request.session, index));
         acked.into_iter().chain(request.delivered).any(|at| {
             let elsewhere =
                 at.recorder != place.recorder && at.index < self.ledger.first_quiesced(at.recorder);
@@ -344,7 +425,8 @@ impl Checker<'_> {
             return false;
         }
         let Some(index) = live else { return true };
-        let Event::Quiesced(quiesced) = &findings.history.events(session.recorder)[index as usize] else {
+        let Event::Quiesced(quiesced) = &findings.history.events(session.recorder)[index as usize]
+        else {
             return true;
         };
         match (request.at_ms, quiesced.at_ms) {

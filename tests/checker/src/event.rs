@@ -288,8 +288,12 @@ impl<T> Event<T> {
                 observes_sockets: e.observes_sockets,
                 unordered_callbacks: e.unordered_callbacks,
             }),
-            Self::Dropped(e) => Event::Dropped(Socket { connection: f(&e.connection) }),
-            Self::Resumed(e) => Event::Resumed(Socket { connection: f(&e.connection) }),
+            Self::Dropped(e) => Event::Dropped(Socket {
+                connection: f(&e.connection),
+            }),
+            Self::Resumed(e) => Event::Resumed(Socket {
+                connection: f(&e.connection),
+            }),
             Self::Closed(e) => Event::Closed(Closed {
                 connection: f(&e.connection),
                 code: e.code,
@@ -341,11 +345,15 @@ impl<T> Event<T> {
             }),
             Self::Received(e) => Event::Received(e.map(f)),
             Self::Delivered(e) => Event::Delivered(e.map(f)),
-            Self::SequenceAck(e) => {
-                Event::SequenceAck(SequenceAck { connection: f(&e.connection), sequence_id: e.sequence_id })
-            }
+            Self::SequenceAck(e) => Event::SequenceAck(SequenceAck {
+                connection: f(&e.connection),
+                sequence_id: e.sequence_id,
+            }),
             Self::Quiesced(e) => Event::Quiesced(Quiesced {
-                connections: e.connections.as_ref().map(|all| all.iter().map(f).collect()),
+                connections: e
+                    .connections
+                    .as_ref()
+                    .map(|all| all.iter().map(f).collect()),
                 at_ms: e.at_ms,
             }),
             Self::Signal(e) => Event::Signal(Signal { name: f(&e.name) }),
@@ -357,7 +365,11 @@ impl<T> Event<T> {
 
 impl<T> Membership<T> {
     fn map<U>(&self, f: &mut impl FnMut(&T) -> U) -> Membership<U> {
-        Membership { connection: f(&self.connection), group: f(&self.group), ack_id: self.ack_id }
+        Membership {
+            connection: f(&self.connection),
+            group: f(&self.group),
+            ack_id: self.ack_id,
+        }
     }
 }
 

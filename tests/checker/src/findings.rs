@@ -13,7 +13,11 @@ pub(crate) struct Findings<'a> {
 
 impl<'a> Findings<'a> {
     pub(crate) fn new(history: &'a History) -> Self {
-        Self { history, statistics: Statistics::default(), verdict: Verdict::default() }
+        Self {
+            history,
+            statistics: Statistics::default(),
+            verdict: Verdict::default(),
+        }
     }
 
     pub(crate) fn violation(
@@ -26,7 +30,11 @@ impl<'a> Findings<'a> {
         *count += 1;
         if *count <= KEPT_PER_KIND_MAX as u64 {
             let evidence = evidence.into_iter().map(|at| self.quote(at)).collect();
-            self.verdict.violations.push(Violation { kind, message: message(self.history), evidence });
+            self.verdict.violations.push(Violation {
+                kind,
+                message: message(self.history),
+                evidence,
+            });
         }
     }
 
@@ -34,16 +42,26 @@ impl<'a> Findings<'a> {
         self.verdict.malformed_count += 1;
         if self.verdict.malformed_count <= KEPT_PER_KIND_MAX as u64 {
             let at = self.quote(at);
-            self.verdict.malformed.push(Malformed { at, message: message.to_string() });
+            self.verdict.malformed.push(Malformed {
+                at,
+                message: message.to_string(),
+            });
         }
     }
 
     pub(crate) fn into_verdict(self) -> Verdict {
-        Verdict { statistics: self.statistics, ..self.verdict }
+        Verdict {
+            statistics: self.statistics,
+            ..self.verdict
+        }
     }
 
     fn quote(&self, at: Position) -> Evidence {
         let (recorder, line, event) = self.history.quote(at);
-        Evidence { recorder, line, event }
+        Evidence {
+            recorder,
+            line,
+            event,
+        }
     }
 }

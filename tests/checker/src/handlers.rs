@@ -82,10 +82,14 @@ impl Checker<'_> {
     }
 
     fn on_called(&mut self, findings: &mut Findings<'_>, at: Position, e: &Called<Name>) {
-        let Some(session) = self.ledger.session_anywhere(e.connection) else { return };
+        let Some(session) = self.ledger.session_anywhere(e.connection) else {
+            return;
+        };
         let request = self.request(session, e.message);
         let earlier_request = request.filter(|request| {
-            !self.causality.happened_before(at, self.ledger.position(session, request.first_try))
+            !self
+                .causality
+                .happened_before(at, self.ledger.position(session, request.first_try))
         });
         let Some(request) = earlier_request else {
             return findings.violation(ViolationKind::HandledUnasked, [at], |history| {
@@ -98,25 +102,49 @@ impl Checker<'_> {
         } else {
             EventKey::AckId(request.ack_id)
         };
-        self.event_histories.entry((session, e.message)).or_default().calls.push(at);
+        self.event_histories
+            .entry((session, e.message))
+            .or_default()
+            .calls
+            .push(at);
         self.id(findings, session, at, event_key, e.id);
     }
 
     fn on_handled(&mut self, at: Position, e: &Handled<Name>) {
-        let Some(session) = self.ledger.session_anywhere(e.connection) else { return };
-        let responses = &mut self.event_histories.entry((session, e.message)).or_default().responses;
+        let Some(session) = self.ledger.session_anywhere(e.connection) else {
+            return;
+        };
+        let responses = &mut self
+            .event_histories
+            .entry((session, e.message))
+            .or_default()
+            .responses;
         if let Some(reply) = e.reply {
-            self.reply_of.insert(reply, (session, e.message, responses.len()));
+            self.reply_of
+                .insert(reply, (session, e.message, responses.len()));
         }
-        responses.push(HandlerResponse { at, is_success: e.success, has_reply: e.reply.is_some() });
+        responses.push(HandlerResponse {
+            at,
+            is_success: e.success,
+            has_reply: e.reply.is_some(),
+        });
     }
 
     fn on_notified(&mut self, findings: &mut Findings<'_>, at: Position, e: &Notified<Name>) {
-        let Some(session) = self.ledger.session_anywhere(e.connection) else { return };
+        let Some(session) = self.ledger.session_anywhere(e.connection) else {
+            return;
+        };
         self.id(findings, session, at, EventKey::System(e.name), e.id);
     }
 
-    fn id(&mut self, findings: &mut Findings<'_>, session: u32, at: Position, event_key: EventKey, id: Name) {
+    fn id(
+        &mut self,
+        findings: &mut Findings<'_>,
+        session: u32,
+        at: Position,
+        event_key: EventKey,
+        id: Name,
+    ) {
         findings.statistics.event_ids_judged += 1;
         let ids = self.ids.entry(session).or_default();
         let (known, first) = *ids.by_key.entry(event_key).or_insert((id, at));
@@ -130,14 +158,22 @@ impl Checker<'_> {
         };
         findings.violation(kind, [first, at], |history| {
             let [was, is] = [known, id].map(|id| history.text(id));
-            format!("{}: {was}, then {is}", history.text(self.ledger.sessions[session as usize].name))
+            format!(
+                "{}: {was}, then {is}",
+                history.text(self.ledger.sessions[session as usize].name)
+            )
         });
     }
 
     /// Returns the request that sent an event.
     fn request(&self, session: u32, message: Name) -> Option<&Request> {
-        let mut all = self.ledger.requests_of(message).map(|id| &self.ledger.requests[id as usize]);
-        all.find(|request| request.session == session && request.content.action == Action::Event(message))
+        let mut all = self
+            .ledger
+            .requests_of(message)
+            .map(|id| &self.ledger.requests[id as usize]);
+        all.find(|request| {
+            request.session == session && request.content.action == Action::Event(message)
+        })
     }
 
     /// Checks the handler replies that each session received.
@@ -145,7 +181,9 @@ impl Checker<'_> {
         for (id, session) in (0..).zip(&self.ledger.sessions) {
             let events = findings.history.events(session.recorder);
             for index in &session.delivered {
-                let Event::Delivered(e) = &events[*index as usize] else { continue };
+                let Event::Delivered(e) = &events[*index as usize] else {
+                    continue;
+                };
                 if self.ledger.replies.contains(&e.message) {
                     findings.statistics.copies_judged += 1;
                     self.check_reply(findings, id, self.ledger.position(id, *index), e);
@@ -154,18 +192,32 @@ impl Checker<'_> {
         }
     }
 
-    fn check_reply(&mut self, findings: &mut Findings<'_>, id: u32, at: Position, e: &Message<Name>) {
-        let given = self.reply_of.get(&e.message).filter(|(session, ..)| *session == id);
-        let event_history =
-            given.and_then(|(session, message, _)| self.event_histories.get_mut(&(*session, *message)));
+    fn check_reply(
+        &mut self,
+        findings: &mut Findings<'_>,
+        id: u32,
+        at: Position,
+        e: &Message<Name>,
+    ) {
+        let given = self
+            .reply_of
+            .get(&e.message)
+            .filter(|(session, ..)| *session == id);
+        let event_history = given
+            .and_then(|(session, message, _)| self.event_histories.get_mut(&(*session, *message)));
         let (Some((.., answer)), Some(event_history)) = (given, event_history) else {
             return findings.violation(ViolationKind::Phantom, [at], |history| {
                 let names = [e.connection, e.message].map(|name| history.text(name));
-                format!("{} got the reply {}, which no handler gave to it", names[0], names[1])
+                format!(
+                    "{} got the reply {}, which no handler gave to it",
+                    names[0], names[1]
+                )
             });
         };
-        let (first, given) =
-            (event_history.deliveries.first().map(|(at, _)| *at), &event_history.responses[*answer]);
+        let (first, given) = (
+            event_history.deliveries.first().map(|(at, _)| *at),
+            &event_history.responses[*answer],
+        );
         event_history.deliveries.push((at, *answer));
         let kind = match first {
             Some(_) => ViolationKind::Duplicated,
@@ -174,10 +226,14 @@ impl Checker<'_> {
             }
             None => return,
         };
-        findings.violation(kind, [given.at].into_iter().chain(first).chain([at]), |history| {
-            let names = [e.connection, e.message].map(|name| history.text(name));
-            format!("{} got the reply {}", names[0], names[1])
-        });
+        findings.violation(
+            kind,
+            [given.at].into_iter().chain(first).chain([at]),
+            |history| {
+                let names = [e.connection, e.message].map(|name| history.text(name));
+                format!("{} got the reply {}", names[0], names[1])
+            },
+        );
     }
 
     /// Checks that each user event was handled before it was executed and not afterwards, and that its reply
@@ -185,8 +241,13 @@ impl Checker<'_> {
     fn check_requests(&self, findings: &mut Findings<'_>) {
         let nothing = EventHistory::default();
         for request in &self.ledger.requests {
-            let Action::Event(message) = request.content.action else { continue };
-            let event_history = self.event_histories.get(&(request.session, message)).unwrap_or(&nothing);
+            let Action::Event(message) = request.content.action else {
+                continue;
+            };
+            let event_history = self
+                .event_histories
+                .get(&(request.session, message))
+                .unwrap_or(&nothing);
             self.check_handler_calls(findings, request, message, event_history);
             self.check_reply_timing(findings, request, message, event_history);
         }
@@ -199,10 +260,16 @@ impl Checker<'_> {
         message: Name,
         event_history: &EventHistory,
     ) {
-        let acked = request.acked.map(|index| self.ledger.position(request.session, index));
+        let acked = request
+            .acked
+            .map(|index| self.ledger.position(request.session, index));
         let text = |history: &crate::History| {
             let name = self.ledger.sessions[request.session as usize].name;
-            format!("{}: the event {}", history.text(name), history.text(message))
+            format!(
+                "{}: the event {}",
+                history.text(name),
+                history.text(message)
+            )
         };
         if let Some(acked) = acked {
             findings.statistics.handlings_judged += 1;
@@ -212,11 +279,18 @@ impl Checker<'_> {
             }
         }
         // Once a success is in the log, the handler must not be called again.
-        let in_log = event_history.deliveries.iter().map(|(_, answer)| event_history.responses[*answer].at);
-        let alone = (request.ack_id == NONE).then(|| event_history.calls.first().copied()).flatten();
+        let in_log = event_history
+            .deliveries
+            .iter()
+            .map(|(_, answer)| event_history.responses[*answer].at);
+        let alone = (request.ack_id == NONE)
+            .then(|| event_history.calls.first().copied())
+            .flatten();
         for executed in in_log.chain(acked).chain(alone) {
-            if let Some(again) =
-                event_history.calls.iter().find(|call| self.causality.happened_before(executed, **call))
+            if let Some(again) = event_history
+                .calls
+                .iter()
+                .find(|call| self.causality.happened_before(executed, **call))
             {
                 return findings.violation(ViolationKind::HandledAgain, [executed, *again], text);
             }
@@ -229,10 +303,9 @@ impl Checker<'_> {
         event_history: &'f EventHistory,
         by: Position,
     ) -> impl Iterator<Item = &'f HandlerResponse> {
-        event_history
-            .responses
-            .iter()
-            .filter(move |answer| answer.is_success && !self.causality.happened_before(by, answer.at))
+        event_history.responses.iter().filter(move |answer| {
+            answer.is_success && !self.causality.happened_before(by, answer.at)
+        })
     }
 
     fn check_reply_timing(
@@ -243,16 +316,26 @@ impl Checker<'_> {
         event_history: &EventHistory,
     ) {
         let session = &self.ledger.sessions[request.session as usize];
-        let Some(acked) = request.acked.map(|index| self.ledger.position(request.session, index)) else {
+        let Some(acked) = request
+            .acked
+            .map(|index| self.ledger.position(request.session, index))
+        else {
             return;
         };
         let mut successes = self.successes(event_history, acked).peekable();
-        if session.acks_ahead || successes.peek().is_none() || !successes.all(|answer| answer.has_reply) {
+        if session.acks_ahead
+            || successes.peek().is_none()
+            || !successes.all(|answer| answer.has_reply)
+        {
             return;
         }
         let first = event_history.deliveries.first().map(|(at, _)| *at);
         let text = |history: &crate::History| {
-            format!("{}: the reply to {}", history.text(session.name), history.text(message))
+            format!(
+                "{}: the reply to {}",
+                history.text(session.name),
+                history.text(message)
+            )
         };
         if request.acked_on_one_socket && session.observes_sockets && !session.unordered_callbacks {
             findings.statistics.reply_before_ack_judged += u64::from(first.is_some());
@@ -260,7 +343,9 @@ impl Checker<'_> {
                 return findings.violation(ViolationKind::AckBeforeReply, [acked, first], text);
             }
         }
-        let live = session.quiesced.map(|index| self.ledger.position(request.session, index));
+        let live = session
+            .quiesced
+            .map(|index| self.ledger.position(request.session, index));
         if let Some(live) = live.filter(|live| self.causality.happened_before(acked, *live)) {
             findings.statistics.replies_demanded += 1;
             if first.is_none() {
@@ -290,20 +375,34 @@ impl Checker<'_> {
     }
 
     fn check_not_overtaken(&self, findings: &mut Findings<'_>, event: Name, request: &Request) {
-        let Some(EventHistory { calls, responses, .. }) = self.event_histories.get(&(request.session, event))
+        let Some(EventHistory {
+            calls, responses, ..
+        }) = self.event_histories.get(&(request.session, event))
         else {
             return;
         };
-        let (Some(called), executed) = (calls.first(), self.execution_positions(request)) else { return };
+        let (Some(called), executed) = (calls.first(), self.execution_positions(request)) else {
+            return;
+        };
         findings.statistics.overtakings_judged += u64::from(!executed.is_empty());
         let is_early = |executed: &&Position| {
-            responses.iter().all(|answer| self.causality.happened_before(**executed, answer.at))
+            responses
+                .iter()
+                .all(|answer| self.causality.happened_before(**executed, answer.at))
         };
         if let Some(executed) = executed.iter().find(is_early) {
-            findings.violation(ViolationKind::EventOvertaken, [*called, *executed], |history| {
-                let name = self.ledger.sessions[request.session as usize].name;
-                format!("{}: the event {} was overtaken", history.text(name), history.text(event))
-            });
+            findings.violation(
+                ViolationKind::EventOvertaken,
+                [*called, *executed],
+                |history| {
+                    let name = self.ledger.sessions[request.session as usize].name;
+                    format!(
+                        "{}: the event {} was overtaken",
+                        history.text(name),
+                        history.text(event)
+                    )
+                },
+            );
         }
     }
 
@@ -316,7 +415,9 @@ impl Checker<'_> {
                 .into_iter()
                 .collect();
         }
-        let acked = request.acked.map(|index| self.ledger.position(request.session, index));
+        let acked = request
+            .acked
+            .map(|index| self.ledger.position(request.session, index));
         request.delivered.into_iter().chain(acked).collect()
     }
 }
@@ -337,7 +438,10 @@ impl HandlerStates {
         let mut acks = HashMap::new();
         for request in &ledger.requests {
             if let (Action::Event(message), Some(index)) = (request.content.action, request.acked) {
-                acks.insert(ledger.position(request.session, index), (request.session, message));
+                acks.insert(
+                    ledger.position(request.session, index),
+                    (request.session, message),
+                );
             }
         }
         let mut all: HashMap<u32, Self> = HashMap::new();
@@ -347,17 +451,28 @@ impl HandlerStates {
                 let (connection, event_key) = match event {
                     Event::Called(e) => (e.connection, StateObservation::Seen(e.state)),
                     Event::Notified(e) => (e.connection, StateObservation::Seen(e.state)),
-                    Event::Handled(Handled { connection, message, success: true, state, .. }) => {
-                        (*connection, StateObservation::Set(*message, *state))
-                    }
+                    Event::Handled(Handled {
+                        connection,
+                        message,
+                        success: true,
+                        state,
+                        ..
+                    }) => (*connection, StateObservation::Set(*message, *state)),
                     Event::Acked(e) => match acks.get(&at) {
                         Some((_, message)) => (e.connection, StateObservation::Acked(*message)),
                         None => continue,
                     },
                     _ => continue,
                 };
-                let Some(session) = ledger.session_anywhere(connection) else { continue };
-                let new = Self { recorder, possible: Vec::new(), last_set: None, last: at };
+                let Some(session) = ledger.session_anywhere(connection) else {
+                    continue;
+                };
+                let new = Self {
+                    recorder,
+                    possible: Vec::new(),
+                    last_set: None,
+                    last: at,
+                };
                 let states = all.entry(session).or_insert(new);
                 if states.recorder == recorder {
                     states.apply(findings, at, connection, event_key);
@@ -366,13 +481,20 @@ impl HandlerStates {
         }
     }
 
-    fn apply(&mut self, findings: &mut Findings<'_>, at: Position, connection: Name, line: StateObservation) {
+    fn apply(
+        &mut self,
+        findings: &mut Findings<'_>,
+        at: Position,
+        connection: Name,
+        line: StateObservation,
+    ) {
         match line {
             StateObservation::Seen(state) => {
                 findings.statistics.states_judged += u64::from(!self.possible.is_empty());
                 if !self.possible.is_empty() && !self.possible.contains(&state) {
                     findings.violation(ViolationKind::StateUnfounded, [self.last, at], |history| {
-                        let text = |state: &Option<Name>| state.map(|name| history.text(name).to_string());
+                        let text =
+                            |state: &Option<Name>| state.map(|name| history.text(name).to_string());
                         let possible: Vec<_> = self.possible.iter().map(text).collect();
                         let connection = history.text(connection);
                         format!("{connection}: {:?} is none of {possible:?}", text(&state))
@@ -389,7 +511,9 @@ impl HandlerStates {
                 }
                 self.last_set = Some((message, state));
             }
-            StateObservation::Set(message, None) => _ = self.last_set.take_if(|(noted, _)| *noted == message),
+            StateObservation::Set(message, None) => {
+                _ = self.last_set.take_if(|(noted, _)| *noted == message)
+            }
             StateObservation::Acked(message) => {
                 if let Some((_, state)) = self.last_set.filter(|(noted, _)| *noted == message) {
                     self.possible = vec![Some(state)];

@@ -62,13 +62,20 @@ impl History {
     /// Adds a recorder; its name (a file's, say) appears in violations.
     pub fn recorder(&mut self, name: &str) -> RecorderId {
         let id = RecorderId(u32::try_from(self.recorders.len()).unwrap_or(u32::MAX));
-        self.recorders.push(Recorder { name: name.to_string(), ..Default::default() });
+        self.recorders.push(Recorder {
+            name: name.to_string(),
+            ..Default::default()
+        });
         id
     }
 
     /// Appends an event to `recorder`. Does nothing if this history has no such recorder.
     pub fn push(&mut self, recorder: RecorderId, event: Event) {
-        let line = self.recorders.get(recorder.0 as usize).map_or(0, |r| r.lines.len()) + 1;
+        let line = self
+            .recorders
+            .get(recorder.0 as usize)
+            .map_or(0, |r| r.lines.len())
+            + 1;
         self.push_line(recorder, u32::try_from(line).unwrap_or(u32::MAX), &event);
     }
 
@@ -82,20 +89,30 @@ impl History {
         let mut text = Vec::new();
         for line in 1.. {
             text.clear();
-            let read = (&mut input).take(LINE_BYTES_MAX as u64 + 2).read_until(b'\n', &mut text);
-            if read.map_err(|source| ReadError::Io { recorder: named(), source })? == 0 {
+            let read = (&mut input)
+                .take(LINE_BYTES_MAX as u64 + 2)
+                .read_until(b'\n', &mut text);
+            if read.map_err(|source| ReadError::Io {
+                recorder: named(),
+                source,
+            })? == 0
+            {
                 break;
             }
             let trimmed = text.trim_ascii();
             if trimmed.len() > LINE_BYTES_MAX {
-                return Err(ReadError::LineTooLong { recorder: named(), line });
-            }
-            if !trimmed.is_empty() {
-                let event = serde_json::from_slice(trimmed).map_err(|source| ReadError::NotAnEvent {
+                return Err(ReadError::LineTooLong {
                     recorder: named(),
                     line,
-                    source,
-                })?;
+                });
+            }
+            if !trimmed.is_empty() {
+                let event =
+                    serde_json::from_slice(trimmed).map_err(|source| ReadError::NotAnEvent {
+                        recorder: named(),
+                        line,
+                        source,
+                    })?;
                 self.push_line(recorder, line, &event);
             }
         }
@@ -107,7 +124,10 @@ impl History {
     /// # Errors
     /// When writing fails.
     pub fn write(&self, recorder: RecorderId, mut output: impl Write) -> io::Result<()> {
-        let events = self.recorders.get(recorder.0 as usize).map_or(&[][..], |r| &r.events);
+        let events = self
+            .recorders
+            .get(recorder.0 as usize)
+            .map_or(&[][..], |r| &r.events);
         for event in events {
             serde_json::to_writer(&mut output, &self.resolve_names(event))?;
             output.write_all(b"\n")?;
@@ -117,7 +137,9 @@ impl History {
 
     /// The recorders in the order in which they were added, with their names.
     pub fn recorders(&self) -> impl Iterator<Item = (RecorderId, &str)> {
-        (0..).map(RecorderId).zip(self.recorders.iter().map(|r| r.name.as_str()))
+        (0..)
+            .map(RecorderId)
+            .zip(self.recorders.iter().map(|r| r.name.as_str()))
     }
 
     /// Returns the number of events.
@@ -156,7 +178,11 @@ impl History {
     pub(crate) fn quote(&self, at: Position) -> (String, u32, Event) {
         let recorder = &self.recorders[at.recorder as usize];
         let index = at.index as usize;
-        (recorder.name.clone(), recorder.lines[index], self.resolve_names(&recorder.events[index]))
+        (
+            recorder.name.clone(),
+            recorder.lines[index],
+            self.resolve_names(&recorder.events[index]),
+        )
     }
 
     fn resolve_names(&self, event: &Event<Name>) -> Event {
@@ -166,7 +192,9 @@ impl History {
     fn push_line(&mut self, recorder: RecorderId, line: u32, event: &Event) {
         let Self { names, recorders } = self;
         if let Some(recorder) = recorders.get_mut(recorder.0 as usize) {
-            recorder.events.push(event.map(&mut |text| names.intern(text)));
+            recorder
+                .events
+                .push(event.map(&mut |text| names.intern(text)));
             recorder.lines.push(line);
         }
     }

@@ -105,7 +105,8 @@ impl Ledger {
         ledger.infer_execution_from_deliveries(findings);
         ledger.rule_out_refused();
         findings.statistics.requests = ledger.requests.len() as u64;
-        let count = |f: fn(&Session) -> bool| ledger.sessions.iter().filter(|s| f(s)).count() as u64;
+        let count =
+            |f: fn(&Session) -> bool| ledger.sessions.iter().filter(|s| f(s)).count() as u64;
         findings.statistics.sessions_live_at_quiesce = count(|s| s.quiesced.is_some());
         findings.statistics.sessions_acking_ahead = count(|s| s.acks_ahead);
         ledger
@@ -140,7 +141,10 @@ impl Ledger {
 
     /// Converts an index in a session's recorder to a position.
     pub(crate) fn position(&self, session: u32, index: u32) -> Position {
-        Position { recorder: self.sessions[session as usize].recorder, index }
+        Position {
+            recorder: self.sessions[session as usize].recorder,
+            index,
+        }
     }
 
     /// Returns the index of a recorder's first `quiesced`, or `u32::MAX` if it has none.
@@ -182,7 +186,8 @@ impl Ledger {
         };
         *counter += 1;
         let Some(id) = self.session(at, connection) else {
-            return findings.malformed(at, "this connection was not opened before in this recorder");
+            return findings
+                .malformed(at, "this connection was not opened before in this recorder");
         };
         let session = &mut self.sessions[id as usize];
         match event {
@@ -200,7 +205,10 @@ impl Ledger {
             Event::Received(e) => {
                 session.sequence_id_seen = session.sequence_id_seen.max(e.sequence_id.unwrap_or(0));
                 if !session.observes_sockets {
-                    findings.malformed(at, "`received` belongs to connections with `observes_sockets`");
+                    findings.malformed(
+                        at,
+                        "`received` belongs to connections with `observes_sockets`",
+                    );
                 }
             }
             Event::Delivered(e) => {
@@ -232,7 +240,10 @@ impl Ledger {
         }
         *slot = self.sessions.len() as u32;
         let hubs = self.hubs.len() as u32;
-        let hub = *self.hubs.entry(findings.history.text(e.hub).to_lowercase()).or_insert(hubs);
+        let hub = *self
+            .hubs
+            .entry(findings.history.text(e.hub).to_lowercase())
+            .or_insert(hubs);
         self.sessions.push(Session::new(at, hub, e));
     }
 
@@ -246,9 +257,10 @@ impl Ledger {
                     Some(id) if self.sessions[id as usize].closed.is_none() => {
                         self.sessions[id as usize].quiesce(findings, at, &self.ack_ids);
                     }
-                    _ => {
-                        findings.malformed(at, "`connections` names one that this recorder doesn't hold open")
-                    }
+                    _ => findings.malformed(
+                        at,
+                        "`connections` names one that this recorder doesn't hold open",
+                    ),
                 }
             }
             return;
@@ -268,26 +280,60 @@ impl Ledger {
         action: Action,
         e: &Membership<Name>,
     ) {
-        let content = Content { action, group: e.group, no_echo: false, ttl_seconds: 0 };
+        let content = Content {
+            action,
+            group: e.group,
+            no_echo: false,
+            ttl_seconds: 0,
+        };
         self.record_attempt(findings, at, session, e.ack_id, content);
     }
 
-    fn publish(&mut self, findings: &mut Findings<'_>, at: Position, session: u32, e: &Publish<Name>) {
+    fn publish(
+        &mut self,
+        findings: &mut Findings<'_>,
+        at: Position,
+        session: u32,
+        e: &Publish<Name>,
+    ) {
         let ttl_seconds = e.ttl_seconds.unwrap_or(0);
-        let content =
-            Content { action: Action::Publish(e.message), group: e.group, no_echo: e.no_echo, ttl_seconds };
-        let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else { return };
+        let content = Content {
+            action: Action::Publish(e.message),
+            group: e.group,
+            no_echo: e.no_echo,
+            ttl_seconds,
+        };
+        let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else {
+            return;
+        };
         let streams = self.streams.len() as u32;
         let request = &mut self.requests[id as usize];
         request.at_ms = e.at_ms;
-        request.stream = *self.streams.entry((session, e.group, e.lane)).or_insert(streams);
-        request.next_with_message = std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
+        request.stream = *self
+            .streams
+            .entry((session, e.group, e.lane))
+            .or_insert(streams);
+        request.next_with_message =
+            std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
     }
 
-    fn user_event(&mut self, findings: &mut Findings<'_>, at: Position, session: u32, e: &UserEvent<Name>) {
+    fn user_event(
+        &mut self,
+        findings: &mut Findings<'_>,
+        at: Position,
+        session: u32,
+        e: &UserEvent<Name>,
+    ) {
         let action = Action::Event(e.message);
-        let content = Content { action, group: e.message, no_echo: false, ttl_seconds: 0 };
-        let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else { return };
+        let content = Content {
+            action,
+            group: e.message,
+            no_echo: false,
+            ttl_seconds: 0,
+        };
+        let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else {
+            return;
+        };
         self.requests[id as usize].next_with_message =
             std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
     }
@@ -367,7 +413,13 @@ impl Ledger {
         Some(new)
     }
 
-    fn on_acked(&mut self, findings: &mut Findings<'_>, at: Position, session: u32, e: &Acked<Name>) {
+    fn on_acked(
+        &mut self,
+        findings: &mut Findings<'_>,
+        at: Position,
+        session: u32,
+        e: &Acked<Name>,
+    ) {
         let error = e.error.map(|name| findings.history.text(name));
         let counts = &mut findings.statistics;
         let (counter, answer) = match (e.success, error) {
@@ -406,7 +458,9 @@ impl Ledger {
                     (next != NONE).then_some(next)
                 };
                 let all = std::iter::successors(Some(slot.first_request), next);
-                all.map(|id| self.requests[id as usize].attempts).max().unwrap_or(0)
+                all.map(|id| self.requests[id as usize].attempts)
+                    .max()
+                    .unwrap_or(0)
             }
         };
         if let Some(kind) = slot.answer(answer, tries_max) {
@@ -418,7 +472,10 @@ impl Ledger {
                     self.ack_ids[slot_id as usize].distinct_requests,
                 );
                 let connection = history.text(e.connection);
-                format!("{connection}, ack id {}: {attempts} tries of {contents} requests", e.ack_id)
+                format!(
+                    "{connection}, ack id {}: {attempts} tries of {contents} requests",
+                    e.ack_id
+                )
             });
         }
         if matches!(answer, AckOutcome::Success | AckOutcome::Duplicate)
@@ -435,13 +492,22 @@ impl Ledger {
         for session in &self.sessions {
             let events = findings.history.events(session.recorder);
             for index in &session.delivered {
-                let Event::Delivered(e) = &events[*index as usize] else { continue };
+                let Event::Delivered(e) = &events[*index as usize] else {
+                    continue;
+                };
                 let id = self.last_request_of[e.message.0 as usize];
-                let Some(request) = self.requests.get_mut(id as usize) else { continue };
+                let Some(request) = self.requests.get_mut(id as usize) else {
+                    continue;
+                };
                 let hub = self.sessions[request.session as usize].hub;
-                if request.next_with_message == NONE && request.content.group == e.group && hub == session.hub
+                if request.next_with_message == NONE
+                    && request.content.group == e.group
+                    && hub == session.hub
                 {
-                    request.delivered.get_or_insert(Position { recorder: session.recorder, index: *index });
+                    request.delivered.get_or_insert(Position {
+                        recorder: session.recorder,
+                        index: *index,
+                    });
                 }
             }
         }
@@ -450,7 +516,8 @@ impl Ledger {
     /// Marks a request as refused if all attempts with its ack id were refused, or if another request with
     /// that ack id was executed.
     fn rule_out_refused(&mut self) {
-        let mut executed: Vec<Option<u32>> = self.ack_ids.iter().map(|slot| slot.executed).collect();
+        let mut executed: Vec<Option<u32>> =
+            self.ack_ids.iter().map(|slot| slot.executed).collect();
         for (id, request) in (0..).zip(&self.requests) {
             if request.delivered.is_some() && request.ack_id != NONE {
                 executed[request.ack_id as usize].get_or_insert(id);
@@ -459,8 +526,8 @@ impl Ledger {
         for (id, request) in (0..).zip(&mut self.requests) {
             if request.ack_id != NONE {
                 let winner = executed[request.ack_id as usize];
-                request.refused =
-                    self.ack_ids[request.ack_id as usize].all_refused() || winner.is_some_and(|w| w != id);
+                request.refused = self.ack_ids[request.ack_id as usize].all_refused()
+                    || winner.is_some_and(|w| w != id);
             }
         }
     }

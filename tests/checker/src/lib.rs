@@ -173,12 +173,14 @@ mod statistics;
 mod verdict;
 
 pub use event::{
-    Acked, Called, Closed, ClosedBy, Event, Handled, Membership, Message, Note, Notified, Opened, Publish,
-    Quiesced, SequenceAck, Signal, Socket, UserEvent,
+    Acked, Called, Closed, ClosedBy, Event, Handled, Membership, Message, Note, Notified, Opened,
+    Publish, Quiesced, SequenceAck, Signal, Socket, UserEvent,
 };
 pub use history::{History, LINE_BYTES_MAX, ReadError, RecorderId};
 pub use statistics::Statistics;
-pub use verdict::{Evidence, KEPT_PER_KIND_MAX, Malformed, SHOWN_MAX, Verdict, Violation, ViolationKind};
+pub use verdict::{
+    Evidence, KEPT_PER_KIND_MAX, Malformed, SHOWN_MAX, Verdict, Violation, ViolationKind,
+};
 
 /// Checks a history against the service's guarantees.
 #[must_use]

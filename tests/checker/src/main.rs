@@ -47,7 +47,10 @@ fn read(files: &[PathBuf]) -> Result<History, ReadError> {
     let mut history = History::new();
     for path in files {
         let name = path.display().to_string();
-        let file = File::open(path).map_err(|source| ReadError::Io { recorder: name.clone(), source })?;
+        let file = File::open(path).map_err(|source| ReadError::Io {
+            recorder: name.clone(),
+            source,
+        })?;
         history.read(&name, BufReader::new(file))?;
     }
     Ok(history)

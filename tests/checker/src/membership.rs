@@ -42,22 +42,37 @@ struct Change {
 
 impl Memberships {
     pub(crate) fn new(ledger: &Ledger) -> Self {
-        let mut all =
-            Self { by_session_and_group: HashMap::new(), groups: vec![Vec::new(); ledger.sessions.len()] };
+        let mut all = Self {
+            by_session_and_group: HashMap::new(),
+            groups: vec![Vec::new(); ledger.sessions.len()],
+        };
         for (id, session) in (0..).zip(&ledger.sessions) {
             for group in &session.initial_groups {
                 let at = session.opened;
                 let membership = all.entry(id, *group);
                 membership.initial = true;
-                membership.joins.push(Change { first_try: at, last_try: at, acked: Some(at) });
+                membership.joins.push(Change {
+                    first_try: at,
+                    last_try: at,
+                    acked: Some(at),
+                });
             }
         }
         for request in ledger.requests.iter().filter(|request| !request.refused) {
-            let change =
-                Change { first_try: request.first_try, last_try: request.last_try, acked: request.acked };
+            let change = Change {
+                first_try: request.first_try,
+                last_try: request.last_try,
+                acked: request.acked,
+            };
             match request.content.action {
-                Action::Join => all.entry(request.session, request.content.group).joins.push(change),
-                Action::Leave => all.entry(request.session, request.content.group).leaves.push(change),
+                Action::Join => all
+                    .entry(request.session, request.content.group)
+                    .joins
+                    .push(change),
+                Action::Leave => all
+                    .entry(request.session, request.content.group)
+                    .leaves
+                    .push(change),
                 Action::Publish(_) | Action::Event(_) => {}
             }
         }
@@ -77,10 +92,12 @@ impl Memberships {
     }
 
     fn entry(&mut self, session: u32, group: Name) -> &mut Membership {
-        self.by_session_and_group.entry((session, group)).or_insert_with(|| {
-            self.groups[session as usize].push(group);
-            Membership::default()
-        })
+        self.by_session_and_group
+            .entry((session, group))
+            .or_insert_with(|| {
+                self.groups[session as usize].push(group);
+                Membership::default()
+            })
     }
 }
 
@@ -90,7 +107,10 @@ impl Membership {
         self.leaves.sort_unstable_by_key(|change| change.first_try);
         self.inside = spans(&self.joins, &self.leaves);
         if !self.initial {
-            self.outside.push(Span { from: None, to: self.joins.first().map(|join| join.first_try) });
+            self.outside.push(Span {
+                from: None,
+                to: self.joins.first().map(|join| join.first_try),
+            });
         }
         self.outside.extend(spans(&self.leaves, &self.joins));
     }
@@ -112,7 +132,10 @@ fn spans(starts: &[Change], ends: &[Change]) -> Vec<Span> {
             let acked = start.acked?;
             let begun = ends.partition_point(|end| end.first_try <= acked);
             let over = begun == 0 || last_tries[begun - 1] < start.first_try;
-            over.then(|| Span { from: Some(acked), to: ends.get(begun).map(|end| end.first_try) })
+            over.then(|| Span {
+                from: Some(acked),
+                to: ends.get(begun).map(|end| end.first_try),
+            })
         })
         .collect();
     spans.sort_unstable_by_key(|span| span.from);

@@ -10,7 +10,11 @@ use crate::verdict::ViolationKind;
 const JS_INTEGER_LIMIT: u64 = 1 << 53;
 
 pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
-    let mut all: Vec<SequenceIds> = ledger.sessions.iter().map(|_| SequenceIds::default()).collect();
+    let mut all: Vec<SequenceIds> = ledger
+        .sessions
+        .iter()
+        .map(|_| SequenceIds::default())
+        .collect();
     for recorder in 0..findings.history.recorder_count() {
         let history = findings.history;
         for (index, event) in (0..).zip(history.events(recorder)) {
@@ -21,7 +25,9 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
                 Event::SequenceAck(e) => e.connection,
                 _ => continue,
             };
-            let Some(session) = ledger.session(at, connection) else { continue };
+            let Some(session) = ledger.session(at, connection) else {
+                continue;
+            };
             let ids = &mut all[session as usize];
             let settings = &ledger.sessions[session as usize];
             match event {
@@ -83,21 +89,29 @@ impl SequenceIds {
             return;
         }
         let here = self.issued.partition_point(|issued| issued.id < id);
-        let owed =
-            self.cursor.unwrap_or_else(|| self.issued.partition_point(|issued| issued.id <= self.acked));
+        let owed = self.cursor.unwrap_or_else(|| {
+            self.issued
+                .partition_point(|issued| issued.id <= self.acked)
+        });
         self.cursor = Some(here + 1);
         let may_expire = |message| {
-            ledger.requests_of(message).any(|r| ledger.requests[r as usize].content.ttl_seconds > 0)
+            ledger
+                .requests_of(message)
+                .any(|r| ledger.requests[r as usize].content.ttl_seconds > 0)
         };
         for issued in &self.issued[owed.min(here)..here] {
             if issued.id > self.acked && !may_expire(issued.message) {
-                findings.violation(ViolationKind::RedeliverySkipped, [issued.at, at], |history| {
-                    format!(
-                        "{}: {id} came again or anew without {} before it",
-                        history.text(e.connection),
-                        issued.id
-                    )
-                });
+                findings.violation(
+                    ViolationKind::RedeliverySkipped,
+                    [issued.at, at],
+                    |history| {
+                        format!(
+                            "{}: {id} came again or anew without {} before it",
+                            history.text(e.connection),
+                            issued.id
+                        )
+                    },
+                );
             }
         }
         match self.issued.get(here) {
@@ -108,12 +122,24 @@ impl SequenceIds {
             Some(issued) if !may_expire(e.message) => {
                 self.cursor = Some(here);
                 findings.violation(ViolationKind::SequenceIdInGap, [issued.at, at], |history| {
-                    format!("{}: {id} is new, but {} came before", history.text(e.connection), issued.id)
+                    format!(
+                        "{}: {id} is new, but {} came before",
+                        history.text(e.connection),
+                        issued.id
+                    )
                 });
             }
             // A message that was skipped as expired can arrive later, for example after a restart with an
             // earlier clock.
-            _ => self.issued.insert(here, IssuedId { id, group: e.group, message: e.message, at }),
+            _ => self.issued.insert(
+                here,
+                IssuedId {
+                    id,
+                    group: e.group,
+                    message: e.message,
+                    at,
+                },
+            ),
         }
     }
 
@@ -139,7 +165,11 @@ impl IssuedId {
         if (self.group, self.message) != (e.group, e.message) {
             findings.violation(ViolationKind::SequenceIdRenamed, [self.at, at], |history| {
                 let (was, is) = (history.text(self.message), history.text(e.message));
-                format!("{}: {} was {was} and is {is}", history.text(e.connection), self.id)
+                format!(
+                    "{}: {} was {was} and is {is}",
+                    history.text(e.connection),
+                    self.id
+                )
             });
         }
     }
@@ -185,7 +215,11 @@ fn check_increasing(
 ) -> bool {
     if let Some((before, place)) = *last {
         if id <= before {
-            let judged = if frame { "on one socket" } else { "at the application" };
+            let judged = if frame {
+                "on one socket"
+            } else {
+                "at the application"
+            };
             findings.violation(ViolationKind::SequenceIdNotIncreasing, [place, at], |_| {
                 format!("{id} after {before} {judged}")
             });

@@ -67,9 +67,15 @@ impl Session {
             return findings.malformed(at, "a session that isn't reliable can't be resumed");
         }
         if let Some((index, Some(ClosedBy::Server))) = self.closed {
-            let closed = Position { recorder: at.recorder, index };
+            let closed = Position {
+                recorder: at.recorder,
+                index,
+            };
             return findings.violation(ViolationKind::ResumedAfterClose, [closed, at], |history| {
-                format!("{} was resumed although the service had ended it", history.text(self.name))
+                format!(
+                    "{} was resumed although the service had ended it",
+                    history.text(self.name)
+                )
             });
         }
         self.detach();
@@ -77,27 +83,52 @@ impl Session {
         self.socket += 1;
     }
 
-    pub(crate) fn check_ack_order(&mut self, findings: &mut Findings<'_>, at: Position, ack_id: u64) {
-        let Some(position) = self.awaiting_ack.iter().position(|(awaited, _)| *awaited == ack_id) else {
+    pub(crate) fn check_ack_order(
+        &mut self,
+        findings: &mut Findings<'_>,
+        at: Position,
+        ack_id: u64,
+    ) {
+        let Some(position) = self
+            .awaiting_ack
+            .iter()
+            .position(|(awaited, _)| *awaited == ack_id)
+        else {
             return;
         };
         findings.statistics.ack_order_judged += 1;
         if position > 0 {
-            let earlier = Position { recorder: at.recorder, index: self.awaiting_ack[0].1 };
-            let requested_at = Position { recorder: at.recorder, index: self.awaiting_ack[position].1 };
-            findings.violation(ViolationKind::AckOutOfOrder, [earlier, requested_at, at], |history| {
-                format!(
-                    "{}: ack id {ack_id} was acked before {}",
-                    history.text(self.name),
-                    self.awaiting_ack[0].0
-                )
-            });
+            let earlier = Position {
+                recorder: at.recorder,
+                index: self.awaiting_ack[0].1,
+            };
+            let requested_at = Position {
+                recorder: at.recorder,
+                index: self.awaiting_ack[position].1,
+            };
+            findings.violation(
+                ViolationKind::AckOutOfOrder,
+                [earlier, requested_at, at],
+                |history| {
+                    format!(
+                        "{}: ack id {ack_id} was acked before {}",
+                        history.text(self.name),
+                        self.awaiting_ack[0].0
+                    )
+                },
+            );
         }
         self.awaiting_ack.remove(position);
     }
 
     /// Records an attempt on the current socket. `is_only_socket` is true if no other socket used its ack id.
-    pub(crate) fn record_attempt(&mut self, slot: u32, ack_id: u64, index: u32, is_only_socket: bool) {
+    pub(crate) fn record_attempt(
+        &mut self,
+        slot: u32,
+        ack_id: u64,
+        index: u32,
+        is_only_socket: bool,
+    ) {
         self.attempts.push((slot, index));
         if is_only_socket {
             self.awaiting_ack.push_back((ack_id, index));
@@ -106,12 +137,20 @@ impl Session {
 
     /// Handles `quiesced`: checks that every attempt was acked, and marks the session for the later check for
     /// loss.
-    pub(crate) fn quiesce(&mut self, findings: &mut Findings<'_>, at: Position, ack_ids: &[AckIdState]) {
+    pub(crate) fn quiesce(
+        &mut self,
+        findings: &mut Findings<'_>,
+        at: Position,
+        ack_ids: &[AckIdState],
+    ) {
         self.quiesced = Some(at.index);
         findings.statistics.answers_demanded += self.attempts.len() as u64;
         for (slot, index) in self.attempts.drain(..) {
             if ack_ids[slot as usize].lacks_ack() {
-                let tried = Position { recorder: at.recorder, index };
+                let tried = Position {
+                    recorder: at.recorder,
+                    index,
+                };
                 findings.violation(ViolationKind::Unanswered, [tried, at], |history| {
                     format!(
                         "{} got too few acks for its tries of a request on one socket",

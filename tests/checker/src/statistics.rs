@@ -116,6 +116,7 @@ statistics! {
 
 impl fmt::Display for Statistics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.rows().try_for_each(|(name, count)| writeln!(f, "{name:32} {count:>12}"))
+        self.rows()
+            .try_for_each(|(name, count)| writeln!(f, "{name:32} {count:>12}"))
     }
 }

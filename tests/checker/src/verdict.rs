@@ -229,7 +229,9 @@ impl fmt::Display for Verdict {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.kind, self.message)?;
-        self.evidence.iter().try_for_each(|evidence| write!(f, "\n    {evidence}"))
+        self.evidence
+            .iter()
+            .try_for_each(|evidence| write!(f, "\n    {evidence}"))
     }
 }
 

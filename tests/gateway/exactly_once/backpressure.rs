@@ -24,16 +24,25 @@ async fn retry(client: &mut Client, request: Value) {
 /// Sends a text to `group` over REST, once every gateway has applied the log.
 async fn send(deployment: &Deployment, group: &str) -> HttpResponse {
     deployment.audits().await;
-    let target = format!("/api/hubs/{}/groups/{group}/:send", deployment.encoding.hub());
+    let target = format!(
+        "/api/hubs/{}/groups/{group}/:send",
+        deployment.encoding.hub()
+    );
     let request = signed_at(deployment.gateways[0].address(), "POST", &target);
-    request.header("content-type", "text/plain").body("by REST").send().await
+    request
+        .header("content-type", "text/plain")
+        .body("by REST")
+        .send()
+        .await
 }
 
 async fn reach_the_message_limit(deployment: &mut Deployment) {
     create(deployment, json!({"backlogMax": 2})).await;
     let mut producer = deployment.open(&worker_token()).await;
     for ack_id in 1..=3 {
-        producer.send(publish("in", ack_id, &ack_id.to_string())).await;
+        producer
+            .send(publish("in", ack_id, &ack_id.to_string()))
+            .await;
     }
     for expected in ["ok", "ok", "TooManyRequests"] {
         assert_eq!(outcome(&producer.response().await), expected);
@@ -43,31 +52,50 @@ async fn reach_the_message_limit(deployment: &mut Deployment) {
 
     let mut producer = deployment.resume(&producer).await;
     producer.expect(publish("in", 2, "2"), "Duplicate").await;
-    producer.expect(publish("in", 3, "3"), "TooManyRequests").await;
+    producer
+        .expect(publish("in", 3, "3"), "TooManyRequests")
+        .await;
     producer.expect(publish("elsewhere", 4, "x"), "ok").await;
     let refused = send(deployment, "in").await;
     assert_eq!((refused.status, refused.header("retry-after")), (429, "1"));
-    assert!(refused.json()["message"].as_str().unwrap().contains("'jobs'"), "{}", refused.json());
+    assert!(
+        refused.json()["message"]
+            .as_str()
+            .unwrap()
+            .contains("'jobs'"),
+        "{}",
+        refused.json()
+    );
 
     // A refused session still settles, and may replace its task with another.
     producer.expect(subscribe(5, 1), "ok").await;
     let first = producer.message().await;
-    producer.send(json!({"type": "sequenceAck", "sequenceId": first["sequenceId"]})).await;
+    producer
+        .send(json!({"type": "sequenceAck", "sequenceId": first["sequenceId"]}))
+        .await;
     producer.expect(commit(6, &first, "in"), "ok").await;
     let second = producer.message().await;
-    producer.expect(publish("in", 3, "3"), "TooManyRequests").await;
+    producer
+        .expect(publish("in", 3, "3"), "TooManyRequests")
+        .await;
     producer.expect(settle(7, &second, "complete"), "ok").await;
     producer.expect(publish("in", 3, "3"), "ok").await;
 }
 
-on_every_store!(a_full_backlog_refuses_publishes_to_its_groups_and_nothing_else, reach_the_message_limit);
+on_every_store!(
+    a_full_backlog_refuses_publishes_to_its_groups_and_nothing_else,
+    reach_the_message_limit
+);
 
 async fn follow_a_slow_worker(deployment: &mut Deployment) {
     let count = scaled_count(20, 500);
     create(deployment, json!({"backlogMax": 3, "outstandingMax": 1})).await;
     let (token, encoding) = (Token::user("producer"), deployment.encoding);
     let strict = |connector: Connector| {
-        connector.token(&token).offer(encoding.reliable()).query("oncewire_order", "strict")
+        connector
+            .token(&token)
+            .offer(encoding.reliable())
+            .query("oncewire_order", "strict")
     };
     let mut producer = Client::open(deployment.try_connect(strict).await.unwrap(), encoding).await;
     let mut worker = deployment.open(&worker_token()).await;
@@ -75,7 +103,9 @@ async fn follow_a_slow_worker(deployment: &mut Deployment) {
         let mut refused = Vec::from_iter(0..count);
         while !refused.is_empty() {
             for number in &refused {
-                producer.send(publish("in", *number, &number.to_string())).await;
+                producer
+                    .send(publish("in", *number, &number.to_string()))
+                    .await;
                 tokio::task::yield_now().await;
             }
             for number in std::mem::take(&mut refused) {
@@ -91,14 +121,19 @@ async fn follow_a_slow_worker(deployment: &mut Deployment) {
         for number in 0..count {
             let message = worker.message().await;
             assert_eq!(message["data"], number.to_string());
-            worker.expect(settle(1 + number, &message, "complete"), "ok").await;
+            worker
+                .expect(settle(1 + number, &message, "complete"), "ok")
+                .await;
         }
     };
     tokio::join!(produce, work);
     wait_for(deployment, "completed", count).await;
 }
 
-on_every_store!(a_producer_with_strict_order_follows_a_slow_worker_in_order, follow_a_slow_worker);
+on_every_store!(
+    a_producer_with_strict_order_follows_a_slow_worker_in_order,
+    follow_a_slow_worker
+);
 
 async fn reach_the_byte_limit(deployment: &mut Deployment) {
     create(deployment, json!({})).await;
@@ -112,7 +147,11 @@ async fn reach_the_byte_limit(deployment: &mut Deployment) {
             ack => break ack,
         }
     };
-    assert_eq!((outcome(&refusal), ack_id), ("InternalServerError", 12), "the limit is 2 MiB");
+    assert_eq!(
+        (outcome(&refusal), ack_id),
+        ("InternalServerError", 12),
+        "the limit is 2 MiB"
+    );
     let refused = send(deployment, "elsewhere").await;
     assert_eq!(refused.status, 503);
     for message in [&refusal["error"]["message"], &refused.json()["message"]] {

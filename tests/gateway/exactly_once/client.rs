@@ -47,19 +47,31 @@ pub struct Client {
 impl Client {
     /// Reads the `connected` message of a new session.
     pub async fn open(socket: Socket, encoding: Encoding) -> Self {
-        let unknown = Identity { connection_id: String::new(), reconnection_token: String::new() };
+        let unknown = Identity {
+            connection_id: String::new(),
+            reconnection_token: String::new(),
+        };
         let mut client = Self::resumed(socket, encoding, unknown);
         let connected = client.read().await;
         client.identity = Identity {
             connection_id: connected["connectionId"].as_str().unwrap().to_owned(),
-            reconnection_token: connected["reconnectionToken"].as_str().unwrap_or_default().to_owned(),
+            reconnection_token: connected["reconnectionToken"]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned(),
         };
         client.connected = connected;
         client
     }
 
     pub fn resumed(socket: Socket, encoding: Encoding, identity: Identity) -> Self {
-        Self { connected: Value::Null, socket, encoding, identity, inbox: VecDeque::new() }
+        Self {
+            connected: Value::Null,
+            socket,
+            encoding,
+            identity,
+            inbox: VecDeque::new(),
+        }
     }
 
     /// Resets the connection, as the death of the client's process would. Returns the session's identity.
@@ -125,13 +137,21 @@ impl Client {
 
     /// Returns the unread messages, including all whose publish has been acknowledged.
     pub async fn messages(&mut self) -> Vec<Value> {
-        self.expect(leave("nowhere", NEXT_DRAIN_ACK_ID.fetch_add(1, Ordering::Relaxed)), "ok").await;
+        self.expect(
+            leave("nowhere", NEXT_DRAIN_ACK_ID.fetch_add(1, Ordering::Relaxed)),
+            "ok",
+        )
+        .await;
         self.inbox.drain(..).collect()
     }
 
     /// Like `messages`, but returns only their texts.
     pub async fn texts(&mut self) -> Vec<String> {
-        self.messages().await.iter().map(|message| message["data"].as_str().unwrap().to_owned()).collect()
+        self.messages()
+            .await
+            .iter()
+            .map(|message| message["data"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     /// Waits for a WebSocket ping and answers it. Returns once the gateway has handled the pong.
@@ -144,7 +164,11 @@ impl Client {
             }
         })
         .await;
-        self.expect(leave("nowhere", NEXT_DRAIN_ACK_ID.fetch_add(1, Ordering::Relaxed)), "ok").await;
+        self.expect(
+            leave("nowhere", NEXT_DRAIN_ACK_ID.fetch_add(1, Ordering::Relaxed)),
+            "ok",
+        )
+        .await;
     }
 
     pub async fn expect_close(self, code: u16) {

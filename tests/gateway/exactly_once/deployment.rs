@@ -67,24 +67,44 @@ impl Deployment {
                 nats.urls(),
                 nats.monitor_urls()
             ),
-            None if store == Store::Disk => format!("data_dir = {:?}", directory.path().join("data")),
+            None if store == Store::Disk => {
+                format!("data_dir = {:?}", directory.path().join("data"))
+            }
             None => "store = 'memory'".to_owned(),
         };
-        let handlers = Encoding::ALL.map(|encoding| handler.configuration(encoding.hub())).concat();
+        let handlers = Encoding::ALL
+            .map(|encoding| handler.configuration(encoding.hub()))
+            .concat();
         let file = directory.path().join("oncewire.toml");
         let common = "session_retention_seconds = 600\nwebsocket_ping_seconds = 120\nmessage_id_metadata = 'message-id'";
-        std::fs::write(&file, format!("{storage}\n{common}\n{settings}\n{handlers}")).unwrap();
+        std::fs::write(
+            &file,
+            format!("{storage}\n{common}\n{settings}\n{handlers}"),
+        )
+        .unwrap();
 
         let start = async |number| {
-            let mut arguments =
-                vec![format!("--config={}", file.display()), format!("--access-key={ACCESS_KEY}")];
+            let mut arguments = vec![
+                format!("--config={}", file.display()),
+                format!("--access-key={ACCESS_KEY}"),
+            ];
             arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
             let binary = env!("CARGO_BIN_EXE_oncewire").into();
-            Gateway::start(GatewayCommand { binary, arguments }).await.unwrap()
+            Gateway::start(GatewayCommand { binary, arguments })
+                .await
+                .unwrap()
         };
         let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
         let (encoding, connections) = (Encoding::Json, Cell::new(0));
-        Self { store, encoding, handler, gateways, connections, _nats: nats, directory }
+        Self {
+            store,
+            encoding,
+            handler,
+            gateways,
+            connections,
+            _nats: nats,
+            directory,
+        }
     }
 
     /// Kills all gateways with SIGKILL and restarts them. Does nothing with the memory store.
@@ -98,7 +118,9 @@ impl Deployment {
     pub async fn wipe(&mut self) {
         self.restart_after(|directory| {
             let file = directory.join("oncewire.toml");
-            let settings = std::fs::read_to_string(&file).unwrap().replace("prefix = 'ow", "prefix = 'owx");
+            let settings = std::fs::read_to_string(&file)
+                .unwrap()
+                .replace("prefix = 'ow", "prefix = 'owx");
             std::fs::write(file, settings).unwrap();
             // Only the disk store has this directory.
             let _ = std::fs::remove_dir_all(directory.join("data"));
@@ -108,10 +130,17 @@ impl Deployment {
 
     /// Backs up the disk store, and returns the backup's path.
     pub fn back_up(&self) -> PathBuf {
-        let (data, backup) = (self.directory.path().join("data"), self.directory.path().join("backup"));
+        let (data, backup) = (
+            self.directory.path().join("data"),
+            self.directory.path().join("backup"),
+        );
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-        let output =
-            command.args(["log", "backup", "--data-dir"]).arg(data).arg("--to").arg(&backup).output();
+        let output = command
+            .args(["log", "backup", "--data-dir"])
+            .arg(data)
+            .arg("--to")
+            .arg(&backup)
+            .output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
         backup
     }
@@ -126,9 +155,19 @@ impl Deployment {
     }
 
     async fn restart_after(&mut self, change_files: impl FnOnce(&Path)) {
-        join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
+        join_all(
+            self.gateways
+                .iter_mut()
+                .map(async |gateway| gateway.kill().await.unwrap()),
+        )
+        .await;
         change_files(self.directory.path());
-        join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
+        join_all(
+            self.gateways
+                .iter_mut()
+                .map(async |gateway| gateway.restart().await.unwrap()),
+        )
+        .await;
     }
 
     /// Opens a reliable session.
@@ -137,7 +176,9 @@ impl Deployment {
     }
 
     pub async fn open_as(&self, subprotocol: &str, token: &Token) -> Client {
-        let socket = self.connect(|connector| connector.token(token).offer(subprotocol)).await;
+        let socket = self
+            .connect(|connector| connector.token(token).offer(subprotocol))
+            .await;
         Client::open(socket, self.encoding).await
     }
 
@@ -147,18 +188,29 @@ impl Deployment {
     }
 
     pub async fn resume(&self, identity: &Identity) -> Client {
-        let socket =
-            self.connect(|connector| connector.recover(identity).offer(self.encoding.reliable())).await;
+        let socket = self
+            .connect(|connector| connector.recover(identity).offer(self.encoding.reliable()))
+            .await;
         Client::resumed(socket, self.encoding, identity.clone())
     }
 
     /// Resumes a session with more query parameters.
-    pub async fn resume_with(&self, identity: &Identity, query: &[(&str, &str)]) -> Result<Client, Refused> {
+    pub async fn resume_with(
+        &self,
+        identity: &Identity,
+        query: &[(&str, &str)],
+    ) -> Result<Client, Refused> {
         let configure = |connector: Connector| {
             let connector = connector.recover(identity).offer(self.encoding.reliable());
-            query.iter().fold(connector, |connector, (name, value)| connector.query(name, value))
+            query.iter().fold(connector, |connector, (name, value)| {
+                connector.query(name, value)
+            })
         };
-        Ok(Client::resumed(self.try_connect(configure).await?, self.encoding, identity.clone()))
+        Ok(Client::resumed(
+            self.try_connect(configure).await?,
+            self.encoding,
+            identity.clone(),
+        ))
     }
 
     /// Resumes a session and returns the texts of its unacknowledged messages.
@@ -204,7 +256,10 @@ impl Deployment {
     }
 
     /// Connects to the next gateway, and retries while the hub is starting there.
-    pub async fn try_connect(&self, configure: impl Fn(Connector) -> Connector) -> Result<Socket, Refused> {
+    pub async fn try_connect(
+        &self,
+        configure: impl Fn(Connector) -> Connector,
+    ) -> Result<Socket, Refused> {
         let connector = configure(Connector::new(self.next_address()).hub(self.encoding.hub()));
         with_timeout(async {
             loop {

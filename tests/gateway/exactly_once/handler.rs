@@ -39,9 +39,14 @@ impl Handler {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let releases = Arc::new(Mutex::new(Arc::new(Semaphore::new(0))));
-        let handler = Self { address: listener.local_addr().unwrap(), calls: Arc::default(), releases };
+        let handler = Self {
+            address: listener.local_addr().unwrap(),
+            calls: Arc::default(),
+            releases,
+        };
         let serving = handler.clone();
-        let router = axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
+        let router =
+            axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
         tokio::spawn(axum::serve(listener, router).into_future());
         handler
     }
@@ -71,7 +76,12 @@ impl Handler {
 
     /// Waits until there have been `total` calls, of which `held` are still open.
     pub async fn wait_for(&self, total: usize, held: usize) {
-        let counts = || (self.calls.lock().len(), Arc::strong_count(&self.releases.lock()) - 1);
+        let counts = || {
+            (
+                self.calls.lock().len(),
+                Arc::strong_count(&self.releases.lock()) - 1,
+            )
+        };
         with_timeout(async {
             while counts() != (total, held) {
                 assert!(counts().0 <= total, "too many calls: {:?}", self.calls());
@@ -82,11 +92,20 @@ impl Handler {
     }
 
     async fn respond(self, headers: HeaderMap, body: String) -> Response {
-        let Some(event) = headers.get("ce-eventname").map(|name| name.to_str().unwrap().to_owned()) else {
+        let Some(event) = headers
+            .get("ce-eventname")
+            .map(|name| name.to_str().unwrap().to_owned())
+        else {
             return [("webhook-allowed-origin", "*")].into_response();
         };
-        self.calls.lock().push(Call { headers, body: body.clone() });
-        let echo = ([("x-webpubsub-metadata-by", "handler")], format!("{body} #{}", self.calls.lock().len()));
+        self.calls.lock().push(Call {
+            headers,
+            body: body.clone(),
+        });
+        let echo = (
+            [("x-webpubsub-metadata-by", "handler")],
+            format!("{body} #{}", self.calls.lock().len()),
+        );
         match event.as_str() {
             "echo" => echo.into_response(),
             "held" => {
@@ -96,7 +115,12 @@ impl Handler {
             }
             "size" => "x".repeat(body.parse().unwrap()).into_response(),
             "empty" => StatusCode::NO_CONTENT.into_response(),
-            _ => (StatusCode::FORBIDDEN, [("x-webpubsub-metadata-by", SECRET)], SECRET).into_response(),
+            _ => (
+                StatusCode::FORBIDDEN,
+                [("x-webpubsub-metadata-by", SECRET)],
+                SECRET,
+            )
+                .into_response(),
         }
     }
 }

@@ -9,14 +9,21 @@ use super::scaled_count;
 use crate::support::*;
 
 fn identified(ack_id: u64, id: &str, text: &str) -> Value {
-    with(publish("tasks", ack_id, text), "metadata", json!({"message-id": id}))
+    with(
+        publish("tasks", ack_id, text),
+        "metadata",
+        json!({"message-id": id}),
+    )
 }
 
 fn task(number: u64) -> Value {
     identified(number, &format!("task-{number}"), &number.to_string())
 }
 
-on_every_store!(a_publisher_that_starts_over_in_new_sessions_publishes_each_id_once, start_over);
+on_every_store!(
+    a_publisher_that_starts_over_in_new_sessions_publishes_each_id_once,
+    start_over
+);
 
 async fn start_over(deployment: &mut Deployment) {
     let (kills, ids) = (scaled_count(10, 100), scaled_count(100, 1_000));
@@ -42,7 +49,12 @@ async fn start_over(deployment: &mut Deployment) {
     for number in 0..ids {
         publisher.expect(task(number), "Duplicate").await;
     }
-    publisher.expect(identified(ids, "task-0", "other content"), "PayloadMismatch").await;
+    publisher
+        .expect(
+            identified(ids, "task-0", "other content"),
+            "PayloadMismatch",
+        )
+        .await;
 
     // Three sessions race for each further id.
     let racers = join_all((0..3).map(async |_| deployment.open(&Token::user("racer")).await)).await;

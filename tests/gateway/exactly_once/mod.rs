@@ -46,5 +46,9 @@ mod workers;
 
 /// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
 pub fn scaled_count(usual: u64, full: u64) -> u64 {
-    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { full } else { usual }
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() {
+        full
+    } else {
+        usual
+    }
 }

@@ -6,8 +6,13 @@ use serde_json::{Value, json};
 
 use crate::support::protobuf::{field, integer};
 
-const SETTLE: &[(u8, &str)] =
-    &[(1, "subscription"), (2, "delivery"), (3, "outcome"), (4, "delaySeconds"), (5, "ackId")];
+const SETTLE: &[(u8, &str)] = &[
+    (1, "subscription"),
+    (2, "delivery"),
+    (3, "outcome"),
+    (4, "delaySeconds"),
+    (5, "ackId"),
+];
 
 /// Encodes a request.
 pub fn encode(request: &Value) -> Vec<u8> {
@@ -29,11 +34,27 @@ pub fn encode(request: &Value) -> Vec<u8> {
         "leaveGroup" => (7, &[(1, "group"), (2, "ackId")]),
         "sequenceAck" => (8, &[(1, "sequenceId")]),
         "ping" => (9, &[]),
-        "invoke" => (10, &[(1, "event"), (2, "invocationId"), (3, "data"), (4, "metadata")]),
+        "invoke" => (
+            10,
+            &[
+                (1, "event"),
+                (2, "invocationId"),
+                (3, "data"),
+                (4, "metadata"),
+            ],
+        ),
         "cancelInvocation" => (11, &[(1, "invocationId")]),
         "streamData" => (13, &[(1, "streamId"), (2, "streamSequenceId"), (3, "data")]),
         "streamEnd" => (14, &[(1, "streamId"), (2, "error")]),
-        "transaction" => (1001, &[(1, "ackId"), (2, "messages"), (3, "sequenceId"), (4, "settle")]),
+        "transaction" => (
+            1001,
+            &[
+                (1, "ackId"),
+                (2, "messages"),
+                (3, "sequenceId"),
+                (4, "settle"),
+            ],
+        ),
         "subscribe" => (1002, &[(1, "subscription"), (2, "ackId"), (3, "credit")]),
         "unsubscribe" => (1003, &[(1, "subscription"), (2, "ackId")]),
         "settle" => (1004, SETTLE),
@@ -48,32 +69,54 @@ pub fn encode(request: &Value) -> Vec<u8> {
 }
 
 fn encode_object(object: &Value, fields: &[(u8, &str)]) -> Vec<u8> {
-    fields.iter().flat_map(|(number, name)| encode_field(*number, name, &object[name])).collect()
+    fields
+        .iter()
+        .flat_map(|(number, name)| encode_field(*number, name, &object[name]))
+        .collect()
 }
 
 fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
-    const ITEM: &[(u8, &str)] =
-        &[(1, "group"), (2, "data"), (3, "metadata"), (4, "noEcho"), (5, "ttlSeconds")];
+    const ITEM: &[(u8, &str)] = &[
+        (1, "group"),
+        (2, "data"),
+        (3, "metadata"),
+        (4, "noEcho"),
+        (5, "ttlSeconds"),
+    ];
     const OUTCOMES: [&str; 5] = ["none", "complete", "abandon", "deadLetter", "renew"];
     match (name, value) {
         (_, Value::Null) => Vec::new(),
         (_, Value::Bool(flag)) => integer(number, u64::from(*flag)),
         (_, Value::Number(value)) => integer(number, value.as_u64().unwrap()),
-        ("outcome", outcome) => {
-            integer(number, OUTCOMES.iter().position(|name| outcome == name).unwrap() as u64)
-        }
-        ("stream", stream) => field(number, &encode_object(stream, &[(1, "streamId"), (2, "idleTimeoutMs")])),
-        ("error", error) => field(number, &encode_object(error, &[(1, "message"), (2, "userErrorCode")])),
+        ("outcome", outcome) => integer(
+            number,
+            OUTCOMES.iter().position(|name| outcome == name).unwrap() as u64,
+        ),
+        ("stream", stream) => field(
+            number,
+            &encode_object(stream, &[(1, "streamId"), (2, "idleTimeoutMs")]),
+        ),
+        ("error", error) => field(
+            number,
+            &encode_object(error, &[(1, "message"), (2, "userErrorCode")]),
+        ),
         ("data", Value::String(text)) => field(number, &field(1, text.as_bytes())),
         (_, Value::String(text)) => field(number, text.as_bytes()),
         (_, Value::Array(items)) => {
             let fields = if name == "settle" { SETTLE } else { ITEM };
-            items.iter().flat_map(|item| field(number, &encode_object(item, fields))).collect()
+            items
+                .iter()
+                .flat_map(|item| field(number, &encode_object(item, fields)))
+                .collect()
         }
         (_, Value::Object(entries)) => {
-            let entries = entries.iter().map(|(key, value)| json!({"key": key, "value": value}));
+            let entries = entries
+                .iter()
+                .map(|(key, value)| json!({"key": key, "value": value}));
             entries
-                .flat_map(|entry| field(number, &encode_object(&entry, &[(1, "key"), (2, "value")])))
+                .flat_map(|entry| {
+                    field(number, &encode_object(&entry, &[(1, "key"), (2, "value")]))
+                })
                 .collect()
         }
     }
@@ -81,18 +124,26 @@ fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
 
 /// Decodes a message from the gateway.
 pub fn decode(bytes: &[u8]) -> Value {
-    let error =
-        |error: Option<Error>| error.map(|Error { name, message }| json!({"name": name, "message": message}));
+    let error = |error: Option<Error>| {
+        error.map(|Error { name, message }| json!({"name": name, "message": message}))
+    };
     let metadata = |entries: Vec<Entry>| {
-        (!entries.is_empty())
-            .then(|| entries.into_iter().map(|entry| (entry.key, entry.value)).collect::<Value>())
+        (!entries.is_empty()).then(|| {
+            entries
+                .into_iter()
+                .map(|entry| (entry.key, entry.value))
+                .collect::<Value>()
+        })
     };
     match Downstream::decode(bytes).unwrap() {
         Downstream { ack: Some(ack), .. } => json!({
             "type": "ack", "ackId": ack.ack_id, "success": ack.success, "error": error(ack.error),
             "position": ack.position, "rewound": ack.rewound, "complete": ack.complete,
         }),
-        Downstream { message: Some(message), .. } => json!({
+        Downstream {
+            message: Some(message),
+            ..
+        } => json!({
             "type": "message", "group": message.group, "sequenceId": message.sequence_id,
             "revision": message.revision,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
@@ -101,23 +152,40 @@ pub fn decode(bytes: &[u8]) -> Value {
                 "id": id, "subscription": subscription, "attempt": attempt, "waitSeconds": wait_seconds,
             })),
         }),
-        Downstream { system: Some(System { connected: Some(connected) }), .. } => json!({
+        Downstream {
+            system: Some(System {
+                connected: Some(connected),
+            }),
+            ..
+        } => json!({
             "connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token,
             "position": connected.position, "rewound": connected.rewound, "complete": connected.complete,
         }),
         Downstream { pong: Some(()), .. } => json!({"type": "pong"}),
-        Downstream { response: Some(response), .. } => json!({
+        Downstream {
+            response: Some(response),
+            ..
+        } => json!({
             "type": "invokeResponse", "invocationId": response.invocation_id, "success": response.success,
             "data": response.data.map(|data| data.text), "error": error(response.error),
             "metadata": metadata(response.metadata), "duplicate": response.duplicate.then_some(true),
         }),
-        Downstream { stream_ack: Some(StreamAck { id, expected }), .. } => {
+        Downstream {
+            stream_ack: Some(StreamAck { id, expected }),
+            ..
+        } => {
             json!({"type": "streamAck", "streamId": id, "expectedSequenceId": expected})
         }
-        Downstream { stream_nack: Some(StreamNack { id, name, expected }), .. } => {
+        Downstream {
+            stream_nack: Some(StreamNack { id, name, expected }),
+            ..
+        } => {
             json!({"type": "streamNack", "streamId": id, "name": name, "expectedSequenceId": expected})
         }
-        Downstream { stream_closed: Some(closed), .. } => {
+        Downstream {
+            stream_closed: Some(closed),
+            ..
+        } => {
             json!({"type": "streamClosed", "streamId": closed.id, "error": error(closed.error)})
         }
         _ => panic!("cannot decode {bytes:02x?}"),
@@ -298,8 +366,9 @@ struct StreamError {
 
 impl StreamInfo {
     fn into_json(self) -> Value {
-        let error =
-            self.error.map(|e| json!({"name": e.name, "message": e.message, "userErrorCode": e.code}));
+        let error = self
+            .error
+            .map(|e| json!({"name": e.name, "message": e.message, "userErrorCode": e.code}));
         json!({"streamId": self.id, "streamSequenceId": self.number, "endOfStream": self.is_end, "error": error})
     }
 }

@@ -14,18 +14,40 @@ async fn resume_with_parameters(deployment: &mut Deployment) {
     let ann = ann.cut();
     deployment.crash().await;
 
-    for invalid in [("oncewire_sequence", "-1"), ("oncewire_received", "1.5"), ("oncewire_guard", "no")] {
-        assert!(matches!(deployment.resume_with(&ann, &[invalid]).await, Err(Refused(400))), "{invalid:?}");
+    for invalid in [
+        ("oncewire_sequence", "-1"),
+        ("oncewire_received", "1.5"),
+        ("oncewire_guard", "no"),
+    ] {
+        assert!(
+            matches!(
+                deployment.resume_with(&ann, &[invalid]).await,
+                Err(Refused(400))
+            ),
+            "{invalid:?}"
+        );
     }
-    let query = [("oncewire_sequence", "2"), ("oncewire_received", "3"), ("oncewire_guard", "off")];
+    let query = [
+        ("oncewire_sequence", "2"),
+        ("oncewire_received", "3"),
+        ("oncewire_guard", "off"),
+    ];
     let mut ann = deployment.resume_with(&ann, &query).await.unwrap();
     assert_eq!(ann.message().await["data"], "c");
     ann.send(publish("g", 4, "c")).await;
     let message = ann.message().await;
-    assert_eq!((message["data"].as_str(), message["sequenceId"].as_u64()), (Some("c"), Some(4)));
+    assert_eq!(
+        (message["data"].as_str(), message["sequenceId"].as_u64()),
+        (Some("c"), Some(4))
+    );
 
     let ann = ann.cut();
-    deployment.resume_with(&ann, &[("oncewire_sequence", "5")]).await.unwrap().expect_close(1008).await;
+    deployment
+        .resume_with(&ann, &[("oncewire_sequence", "5")])
+        .await
+        .unwrap()
+        .expect_close(1008)
+        .await;
 }
 
 on_every_store!(

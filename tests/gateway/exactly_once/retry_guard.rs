@@ -18,7 +18,9 @@ async fn retry_under_new_ack_ids(deployment: &mut Deployment) {
     let event = |ack_id| json!({"type": "event", "event": "echo", "ackId": ack_id, "dataType": "text", "data": "event"});
     let item = json!({"group": "g", "dataType": "text", "data": "item"});
     let transaction = |ack_id| json!({"type": "transaction", "ackId": ack_id, "messages": [item]});
-    publisher.send(with(publish("g", 3, "twice"), "noEcho", true)).await;
+    publisher
+        .send(with(publish("g", 3, "twice"), "noEcho", true))
+        .await;
     publisher.send(publish("g", 4, "twice")).await;
     publisher.send(event(5)).await;
     publisher.send(transaction(6)).await;
@@ -36,7 +38,12 @@ async fn retry_under_new_ack_ids(deployment: &mut Deployment) {
     wait_quiet_period().await;
     let mut publisher = deployment.resume(&lossy.cut()).await;
     let mut responses = Vec::new();
-    let retries = [publish("g", 9, "twice"), publish("g", 10, "twice"), event(11), transaction(12)];
+    let retries = [
+        publish("g", 9, "twice"),
+        publish("g", 10, "twice"),
+        event(11),
+        transaction(12),
+    ];
     for request in retries.into_iter().chain([publish("g", 13, "twice")]) {
         publisher.send(request).await;
     }
@@ -45,7 +52,10 @@ async fn retry_under_new_ack_ids(deployment: &mut Deployment) {
         let ack = publisher.response().await;
         responses.extend((ack["ackId"].as_u64() > Some(8)).then(|| outcome(&ack).to_owned()));
     }
-    assert_eq!(responses, ["Duplicate", "Duplicate", "Duplicate", "Duplicate", "ok"]);
+    assert_eq!(
+        responses,
+        ["Duplicate", "Duplicate", "Duplicate", "Duplicate", "ok"]
+    );
     assert_eq!(publisher.texts().await, ["event #1"]);
     assert_eq!(deployment.handler.calls().len(), 1);
     assert_eq!(
@@ -84,5 +94,8 @@ async fn a_pong_after_the_guard_period_clears_the_suspects() {
 
 #[tokio::test]
 async fn the_guard_is_off_by_default() {
-    Deployment::run(Store::Memory, async |deployment| expect_two_copies(deployment, false).await).await;
+    Deployment::run(Store::Memory, async |deployment| {
+        expect_two_copies(deployment, false).await
+    })
+    .await;
 }

@@ -18,9 +18,19 @@ fn transaction(ack_id: u64, messages: &[Value]) -> Value {
 /// Reads an input and returns its transaction. The outputs name the worker's process, so a second attempt differs.
 async fn transform(worker: &mut Client, process: u64) -> Value {
     let input = worker.message().await;
-    let (sequence_id, text) = (input["sequenceId"].as_u64().unwrap(), input["data"].as_str().unwrap());
-    let outputs = [item("out", text), item("out", &format!("{text} by {process}"))];
-    with(transaction((1 << 52) + sequence_id, &outputs), "sequenceId", sequence_id)
+    let (sequence_id, text) = (
+        input["sequenceId"].as_u64().unwrap(),
+        input["data"].as_str().unwrap(),
+    );
+    let outputs = [
+        item("out", text),
+        item("out", &format!("{text} by {process}")),
+    ];
+    with(
+        transaction((1 << 52) + sequence_id, &outputs),
+        "sequenceId",
+        sequence_id,
+    )
 }
 
 /// Sends a transaction and waits until it is done. Returns its input.
@@ -29,23 +39,38 @@ async fn commit(worker: &mut Client, transaction: Value) -> u64 {
     loop {
         // A resumed socket may also get the acks of the previous process.
         let ack = worker.response().await;
-        assert!(matches!(outcome(&ack), "ok" | "Duplicate" | "PayloadMismatch"), "{ack}");
+        assert!(
+            matches!(outcome(&ack), "ok" | "Duplicate" | "PayloadMismatch"),
+            "{ack}"
+        );
         if ack["ackId"] == transaction["ackId"] {
-            return transaction["messages"][0]["data"].as_str().unwrap().parse().unwrap();
+            return transaction["messages"][0]["data"]
+                .as_str()
+                .unwrap()
+                .parse()
+                .unwrap();
         }
     }
 }
 
-on_every_store!(a_worker_that_is_killed_again_and_again_has_one_output_per_input, kill_the_worker);
+on_every_store!(
+    a_worker_that_is_killed_again_and_again_has_one_output_per_input,
+    kill_the_worker
+);
 
 async fn kill_the_worker(deployment: &mut Deployment) {
     let kills = scaled_count(18, 200);
     // Enough that no process runs out of inputs.
     let inputs = 2 * kills + 1;
-    let (identity, member) = (deployment.absent_member("in").await, deployment.absent_member("out").await);
+    let (identity, member) = (
+        deployment.absent_member("in").await,
+        deployment.absent_member("out").await,
+    );
     let mut source = deployment.open(&Token::user("source")).await;
     for number in 1..=inputs {
-        source.expect(publish("in", number, &number.to_string()), "ok").await;
+        source
+            .expect(publish("in", number, &number.to_string()), "ok")
+            .await;
     }
     for process in 0..kills {
         let mut worker = deployment.resume(&identity).await;
@@ -70,26 +95,45 @@ async fn kill_the_worker(deployment: &mut Deployment) {
     }
 
     let outputs = deployment.texts(&member).await;
-    let outputs: Vec<u64> =
-        outputs.iter().map(|text| text.split(" by ").next().unwrap().parse().unwrap()).collect();
-    assert_eq!(outputs, (1..=inputs).flat_map(|number| [number; 2]).collect::<Vec<_>>());
+    let outputs: Vec<u64> = outputs
+        .iter()
+        .map(|text| text.split(" by ").next().unwrap().parse().unwrap())
+        .collect();
+    assert_eq!(
+        outputs,
+        (1..=inputs)
+            .flat_map(|number| [number; 2])
+            .collect::<Vec<_>>()
+    );
     // The audits wait until every gateway has folded the last transaction.
     for audit in deployment.audits().await {
         assert_eq!(audit["published"], 3 * inputs, "{audit}");
     }
-    assert_eq!(deployment.texts(&worker.cut()).await, [""; 0], "all inputs are acknowledged");
+    assert_eq!(
+        deployment.texts(&worker.cut()).await,
+        [""; 0],
+        "all inputs are acknowledged"
+    );
 }
 
 #[tokio::test]
 async fn a_bad_transaction_gets_its_named_error_and_neither_publishes_nor_acknowledges() {
     Deployment::run(Store::Memory, async |deployment| {
         let member = deployment.absent_member("out").await;
-        let token =
-            Token::bare().role("webpubsub.joinLeaveGroup").role("webpubsub.sendToGroup.out").group("in");
+        let token = Token::bare()
+            .role("webpubsub.joinLeaveGroup")
+            .role("webpubsub.sendToGroup.out")
+            .group("in");
         let mut worker = deployment.open(&token).await;
-        deployment.open(&Token::user("source")).await.expect(publish("in", 1, "input"), "ok").await;
+        deployment
+            .open(&Token::user("source"))
+            .await
+            .expect(publish("in", 1, "input"), "ok")
+            .await;
         worker.message().await;
-        worker.expect(transaction(1, &[item("out", "first")]), "ok").await;
+        worker
+            .expect(transaction(1, &[item("out", "first")]), "ok")
+            .await;
 
         let output = || item("out", "never");
         let acknowledging = |messages: &[Value]| with(transaction(2, messages), "sequenceId", 1);
@@ -102,15 +146,25 @@ async fn a_bad_transaction_gets_its_named_error_and_neither_publishes_nor_acknow
             (with(good(), "sequenceId", 2), "BadRequest"),
             (with(good(), "sequenceId", u64::MAX), "BadRequest"),
             (with(good(), "settle", settle("complete")), "BadRequest"),
-            (acknowledging(&[output(), item("other", "never")]), "Forbidden"),
+            (
+                acknowledging(&[output(), item("other", "never")]),
+                "Forbidden",
+            ),
             (with(good(), "ackId", 1), "PayloadMismatch"),
-            (with(transaction(1, &[item("out", "first")]), "sequenceId", 1), "PayloadMismatch"),
+            (
+                with(transaction(1, &[item("out", "first")]), "sequenceId", 1),
+                "PayloadMismatch",
+            ),
             (transaction(1, &[item("out", "first")]), "Duplicate"),
         ];
         for (request, name) in refused {
             worker.expect(request, name).await;
         }
-        deployment.open_as(deployment.encoding.unreliable(), &token).await.expect(good(), "BadRequest").await;
+        deployment
+            .open_as(deployment.encoding.unreliable(), &token)
+            .await
+            .expect(good(), "BadRequest")
+            .await;
 
         let malformed = [
             transaction(2, &[output(), item("", "never")]),
@@ -137,13 +191,26 @@ async fn a_bad_transaction_gets_its_named_error_and_neither_publishes_nor_acknow
 #[tokio::test]
 async fn each_receiver_gets_its_part_of_a_hundred_messages_contiguous_and_in_order() {
     Deployment::run_with(Store::Memory, "hub_shards = 4", async |deployment| {
-        let member = deployment.open(&Token::user("member").group("even").group("odd")).await.cut();
+        let member = deployment
+            .open(&Token::user("member").group("even").group("odd"))
+            .await
+            .cut();
         let send = async |name: &str| {
             let mut sender = deployment.open(&Token::user(name).group("even")).await;
             let text = |number| format!("{name}{number}");
-            let message =
-                |number: usize| with(item(["even", "odd"][number % 2], &text(number)), "noEcho", number > 0);
-            sender.expect(transaction(1, &(0..100).map(message).collect::<Vec<_>>()), "ok").await;
+            let message = |number: usize| {
+                with(
+                    item(["even", "odd"][number % 2], &text(number)),
+                    "noEcho",
+                    number > 0,
+                )
+            };
+            sender
+                .expect(
+                    transaction(1, &(0..100).map(message).collect::<Vec<_>>()),
+                    "ok",
+                )
+                .await;
             let mut echoes = sender.texts().await;
             echoes.retain(|text| text.starts_with(name));
             assert_eq!(echoes, [text(0)]);
@@ -151,7 +218,10 @@ async fn each_receiver_gets_its_part_of_a_hundred_messages_contiguous_and_in_ord
         };
         let (a, b) = tokio::join!(send("a"), send("b"));
         let texts = deployment.texts(&member).await;
-        assert!(texts == [&a[..], &b].concat() || texts == [b, a].concat(), "{texts:?}");
+        assert!(
+            texts == [&a[..], &b].concat() || texts == [b, a].concat(),
+            "{texts:?}"
+        );
     })
     .await;
 }

@@ -25,15 +25,23 @@ pub fn settle(ack_id: u64, message: &Value, outcome: &str) -> Value {
 /// Returns a transaction that completes `message` and publishes its text to `group`.
 pub fn commit(ack_id: u64, message: &Value, group: &str) -> Value {
     let output = json!({"group": group, "dataType": "text", "data": message["data"]});
-    let settlement =
-        json!({"subscription": "jobs", "delivery": message["delivery"]["id"], "outcome": "complete"});
+    let settlement = json!({"subscription": "jobs", "delivery": message["delivery"]["id"], "outcome": "complete"});
     json!({"type": "transaction", "ackId": ack_id, "messages": [output], "settle": [settlement]})
 }
 
 /// Creates the subscription `jobs` over the group `in`, with leases that no test outlasts.
 pub async fn create(deployment: &Deployment, settings: Value) {
-    let body = with(with(settings, "groups", json!(["in"])), "ackWaitSeconds", 3600).to_string();
-    let put = |request: HttpRequest| request.header("content-type", "application/json").body(body);
+    let body = with(
+        with(settings, "groups", json!(["in"])),
+        "ackWaitSeconds",
+        3600,
+    )
+    .to_string();
+    let put = |request: HttpRequest| {
+        request
+            .header("content-type", "application/json")
+            .body(body)
+    };
     let response = deployment.rest("PUT", "subscriptions/jobs", put).await;
     assert!(matches!(response.status, 200 | 201), "{}", response.json());
 }
@@ -41,7 +49,12 @@ pub async fn create(deployment: &Deployment, settings: Value) {
 /// Waits until a count of the subscription has this value.
 pub async fn wait_for(deployment: &Deployment, name: &str, count: u64) {
     with_timeout(async {
-        while deployment.rest("GET", "subscriptions/jobs", |request| request).await.json()[name] != count {
+        while deployment
+            .rest("GET", "subscriptions/jobs", |request| request)
+            .await
+            .json()[name]
+            != count
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
@@ -65,7 +78,9 @@ async fn work_through_cuts_and_crashes(deployment: &mut Deployment) {
     let results = deployment.absent_member("out").await;
     let mut producer = deployment.open(&Token::user("producer")).await;
     for number in 0..count {
-        producer.expect(publish("in", number, &number.to_string()), "ok").await;
+        producer
+            .expect(publish("in", number, &number.to_string()), "ok")
+            .await;
     }
 
     let mut worker = deployment.open(&worker_token()).await;
@@ -76,7 +91,13 @@ async fn work_through_cuts_and_crashes(deployment: &mut Deployment) {
         let delivery = &message["delivery"];
         assert_eq!(message["group"], "in");
         assert_eq!(delivery["subscription"], "jobs");
-        assert_eq!((delivery["attempt"].as_u64(), delivery["waitSeconds"].as_u64()), (Some(1), Some(3600)));
+        assert_eq!(
+            (
+                delivery["attempt"].as_u64(),
+                delivery["waitSeconds"].as_u64()
+            ),
+            (Some(1), Some(3600))
+        );
 
         // The worker loses its socket before its transaction, while that is in flight, or after its ack.
         let transaction = commit(1_000 + number, &message, "out");
@@ -87,7 +108,10 @@ async fn work_through_cuts_and_crashes(deployment: &mut Deployment) {
                 &["ok", "Duplicate"]
             }
             _ => {
-                assert_eq!(outcome_after_resume(&mut worker, transaction.clone()).await, "ok");
+                assert_eq!(
+                    outcome_after_resume(&mut worker, transaction.clone()).await,
+                    "ok"
+                );
                 &["Duplicate"]
             }
         };
@@ -96,17 +120,35 @@ async fn work_through_cuts_and_crashes(deployment: &mut Deployment) {
             deployment.crash().await;
         }
         let processed = message["sequenceId"].to_string();
-        worker = deployment.resume_with(&identity, &[("oncewire_sequence", &processed)]).await.unwrap();
+        worker = deployment
+            .resume_with(&identity, &[("oncewire_sequence", &processed)])
+            .await
+            .unwrap();
         let retried = outcome_after_resume(&mut worker, transaction).await;
-        assert!(expected.contains(&retried.as_str()), "task {number}: {retried}");
-        assert_eq!(outcome_after_resume(&mut worker, subscribe(1 + number, 2)).await, "ok");
+        assert!(
+            expected.contains(&retried.as_str()),
+            "task {number}: {retried}"
+        );
+        assert_eq!(
+            outcome_after_resume(&mut worker, subscribe(1 + number, 2)).await,
+            "ok"
+        );
     }
     wait_for(deployment, "completed", count).await;
-    let mut results = deployment.resume_with(&results, &[("oncewire_sequence", "0")]).await.unwrap();
-    assert_eq!(results.texts().await, Vec::from_iter((0..count).map(|number| number.to_string())));
+    let mut results = deployment
+        .resume_with(&results, &[("oncewire_sequence", "0")])
+        .await
+        .unwrap();
+    assert_eq!(
+        results.texts().await,
+        Vec::from_iter((0..count).map(|number| number.to_string()))
+    );
 }
 
-on_every_store!(each_task_has_one_output_across_cuts_and_crashes, work_through_cuts_and_crashes);
+on_every_store!(
+    each_task_has_one_output_across_cuts_and_crashes,
+    work_through_cuts_and_crashes
+);
 
 async fn leave_and_get_overtaken(deployment: &mut Deployment) {
     create(deployment, json!({"backoffSeconds": [3600]})).await;
@@ -123,32 +165,61 @@ async fn leave_and_get_overtaken(deployment: &mut Deployment) {
     wait_for(deployment, "waiting", 1).await;
     first.expect(subscribe(3, 5), "ok").await;
     let stale = first.message().await;
-    first.expect(json!({"type": "unsubscribe", "subscription": "jobs", "ackId": 4}), "ok").await;
+    first
+        .expect(
+            json!({"type": "unsubscribe", "subscription": "jobs", "ackId": 4}),
+            "ok",
+        )
+        .await;
     first.expect(settle(5, &stale, "renew"), "ok").await;
 
     // Another session may settle the lease, and gets the next attempt.
     let mut second = deployment.open(&worker_token()).await;
-    second.expect(with(settle(1, &stale, "abandon"), "delaySeconds", 0), "ok").await;
+    second
+        .expect(with(settle(1, &stale, "abandon"), "delaySeconds", 0), "ok")
+        .await;
     second.expect(subscribe(2, 1), "ok").await;
     let current = second.message().await;
-    assert_eq!((current["data"].as_str(), current["delivery"]["attempt"].as_u64()), (Some("task"), Some(2)));
+    assert_eq!(
+        (
+            current["data"].as_str(),
+            current["delivery"]["attempt"].as_u64()
+        ),
+        (Some("task"), Some(2))
+    );
 
     let good = commit(6, &current, "out");
     let both = json!([good["settle"][0], commit(6, &stale, "out")["settle"][0]]);
     let twice = json!([good["settle"][0], good["settle"][0]]);
-    let mut stranger = deployment.open(&Token::user("stranger").role("oncewire.subscribe.other")).await;
-    for request in [subscribe(1, 1), settle(1, &current, "complete"), good.clone()] {
+    let mut stranger = deployment
+        .open(&Token::user("stranger").role("oncewire.subscribe.other"))
+        .await;
+    for request in [
+        subscribe(1, 1),
+        settle(1, &current, "complete"),
+        good.clone(),
+    ] {
         stranger.expect(request, "Forbidden").await;
     }
-    stranger.expect(with(subscribe(1, 1), "subscription", "other"), "BadRequest").await;
-    let mut unreliable = deployment.open_as(deployment.encoding.unreliable(), &worker_token()).await;
+    stranger
+        .expect(with(subscribe(1, 1), "subscription", "other"), "BadRequest")
+        .await;
+    let mut unreliable = deployment
+        .open_as(deployment.encoding.unreliable(), &worker_token())
+        .await;
     unreliable.expect(subscribe(1, 1), "BadRequest").await;
     for (request, error) in [
         (commit(6, &stale, "out"), "Stale"),
         (with(good.clone(), "settle", both), "Stale"),
         (with(good.clone(), "settle", twice), "BadRequest"),
-        (with(settle(6, &current, "complete"), "delivery", "not an id"), "BadRequest"),
-        (with(settle(6, &current, "abandon"), "delaySeconds", 43_201), "BadRequest"),
+        (
+            with(settle(6, &current, "complete"), "delivery", "not an id"),
+            "BadRequest",
+        ),
+        (
+            with(settle(6, &current, "abandon"), "delaySeconds", 43_201),
+            "BadRequest",
+        ),
         (with(subscribe(6, 1), "subscription", ""), "BadRequest"),
         (subscribe(6, 0), "BadRequest"),
     ] {
@@ -157,9 +228,14 @@ async fn leave_and_get_overtaken(deployment: &mut Deployment) {
     assert!(results.texts().await.is_empty());
 
     first.expect(good, "ok").await;
-    second.expect(settle(3, &current, "deadLetter"), "Stale").await;
+    second
+        .expect(settle(3, &current, "deadLetter"), "Stale")
+        .await;
     assert_eq!(results.texts().await, ["task"]);
     assert!(first.texts().await.is_empty());
 }
 
-on_every_store!(a_worker_ends_with_its_socket_and_a_refused_request_changes_nothing, leave_and_get_overtaken);
+on_every_store!(
+    a_worker_ends_with_its_socket_and_a_refused_request_changes_nothing,
+    leave_and_get_overtaken
+);

@@ -10,7 +10,8 @@ use oncewire::engine::{Action, Engine, EngineOptions, HubRetention};
 use oncewire::store::{EmbeddedStore, Store};
 use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::{
-    Audience, BootId, CheckpointChange, CheckpointKey, ChunkCheckpoint, DeliveryCounts, Offset, Selection,
+    Audience, BootId, CheckpointChange, CheckpointKey, ChunkCheckpoint, DeliveryCounts, Offset,
+    Selection,
 };
 use oncewire_protocol::wire::HubName;
 
@@ -21,21 +22,39 @@ use crate::diagnostics::wait_for_metric_at;
 fn balanced(sums: Value) -> Value {
     let mut audit = json!({"published": 0, "suppressed": 0, "owed": 0, "delivered": 0, "acknowledged": 0,
                            "expired": 0, "waiting": 0, "endedUnacknowledged": 0, "balanced": true});
-    audit.as_object_mut().unwrap().extend(sums.as_object().unwrap().clone());
+    audit
+        .as_object_mut()
+        .unwrap()
+        .extend(sums.as_object().unwrap().clone());
     audit
 }
 
 async fn audit(address: SocketAddr, query: &str) -> Value {
-    let response = request_at(address, "GET", &format!("audit{query}")).send().await;
-    assert_eq!(response.status, 200, "{}", String::from_utf8_lossy(&response.body));
+    let response = request_at(address, "GET", &format!("audit{query}"))
+        .send()
+        .await;
+    assert_eq!(
+        response.status,
+        200,
+        "{}",
+        String::from_utf8_lossy(&response.body)
+    );
     response.json()
 }
 
 /// Runs `oncewire audit`, and returns its exit code and standard output.
 async fn audit_offline(directory: &Path) -> (Option<i32>, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-    let output = command.args(["audit", "--data-dir"]).arg(directory).output().await.unwrap();
-    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+    let output = command
+        .args(["audit", "--data-dir"])
+        .arg(directory)
+        .output()
+        .await
+        .unwrap();
+    (
+        output.status.code(),
+        String::from_utf8(output.stdout).unwrap(),
+    )
 }
 
 #[tokio::test]
@@ -67,14 +86,29 @@ async fn exchange_messages(address: SocketAddr) -> (Socket, Value) {
     bob.request_ok(without_echo.clone()).await;
     bob.request_refused(without_echo, "Duplicate").await;
     let send = text_request(address, ":send", "2").header("x-ms-client-request-id", "2");
-    assert_eq!([outcome(&send).await, outcome(&send).await], ["202", "202 duplicate"]);
-    let messages =
-        json!([{"group": "g", "data": 3}, {"user": "ann", "data": 4}, {"group": "empty", "data": 5}]);
-    assert_eq!(outcome(&transaction_request(address, &json!({"messages": messages}))).await, "202");
+    assert_eq!(
+        [outcome(&send).await, outcome(&send).await],
+        ["202", "202 duplicate"]
+    );
+    let messages = json!([{"group": "g", "data": 3}, {"user": "ann", "data": 4}, {"group": "empty", "data": 5}]);
+    assert_eq!(
+        outcome(&transaction_request(
+            address,
+            &json!({"messages": messages})
+        ))
+        .await,
+        "202"
+    );
     assert_eq!(ann.drain().await.len(), 4);
     ann.send(sequence_ack(3)).await;
     ann.expect_quiet().await;
-    request_at(address, "DELETE", &format!("connections/{}", id_of(&closed))).send().await;
+    request_at(
+        address,
+        "DELETE",
+        &format!("connections/{}", id_of(&closed)),
+    )
+    .send()
+    .await;
     let sums = json!({"published": 5, "suppressed": 2, "owed": 9, "delivered": 9, "acknowledged": 3,
                       "waiting": 3, "endedUnacknowledged": 3});
     (ann, balanced(sums))
@@ -86,7 +120,10 @@ async fn the_sums_follow_the_messages_with_any_number_of_shards() {
         let (ann, expected) = exchange_messages(gateway.address()).await;
         assert_eq!(audit(gateway.address(), "").await, expected);
         let sums = json!({"published": 5, "suppressed": 2, "owed": 4, "delivered": 4, "acknowledged": 3, "waiting": 1});
-        assert_eq!(audit(gateway.address(), &format!("?connectionId={}", id_of(&ann))).await, balanced(sums));
+        assert_eq!(
+            audit(gateway.address(), &format!("?connectionId={}", id_of(&ann))).await,
+            balanced(sums)
+        );
     }
 }
 
@@ -119,8 +156,7 @@ async fn messages_that_expire_or_reach_an_unreliable_client_are_accounted_for() 
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let mut back = gateway.recover(&identity).await;
     assert_eq!(texts(&mut back).await, ["stays"]);
-    let sums =
-        json!({"published": 2, "owed": 3, "delivered": 3, "acknowledged": 1, "expired": 1, "waiting": 1});
+    let sums = json!({"published": 2, "owed": 3, "delivered": 3, "acknowledged": 1, "expired": 1, "waiting": 1});
     assert_eq!(audit(gateway.address(), "").await, balanced(sums));
 }
 
@@ -133,13 +169,19 @@ async fn store_unbalanced_hub(store: Arc<EmbeddedStore>) {
             log_bytes_per_state_byte: 0,
             ..Default::default()
         },
-        hub_retention: HubRetention { close_after: Duration::ZERO, ..Default::default() },
+        hub_retention: HubRetention {
+            close_after: Duration::ZERO,
+            ..Default::default()
+        },
         ..Default::default()
     };
     let engine = Engine::with_options(Arc::default(), store.clone(), BootId(1), options);
     let hub = engine.get_or_create_hub(&name).await.unwrap();
     while engine.counters().metrics.checkpoints.get() == 0 {
-        let remove = Action::Remove { selection: Selection::unfiltered(Audience::All), groups: Vec::new() };
+        let remove = Action::Remove {
+            selection: Selection::unfiltered(Audience::All),
+            groups: Vec::new(),
+        };
         hub.execute(remove, None).await.unwrap();
     }
     drop(hub);
@@ -147,12 +189,31 @@ async fn store_unbalanced_hub(store: Arc<EmbeddedStore>) {
         engine.sweep_hubs().await;
     }
     let log = store.open(&name).await.unwrap();
-    let covered_offset = log.load_checkpoints("hub").try_concat().await.unwrap()[0].1.covered_offset;
-    let ended_counts = Some(DeliveryCounts { owed: 2, imbalance: 2, ..DeliveryCounts::default() });
-    let bytes = ChunkCheckpoint { ended_counts, ..ChunkCheckpoint::default() }.encode();
-    let change = CheckpointChange::Save { key: CheckpointKey::Chunk(7), covered_offset, bytes };
-    log.checkpoint(Offset(0), vec![change.with_string_key()]).await.unwrap();
-    store.close_hub(&name, oncewire::engine::wall_clock()).await.unwrap();
+    let covered_offset = log.load_checkpoints("hub").try_concat().await.unwrap()[0]
+        .1
+        .covered_offset;
+    let ended_counts = Some(DeliveryCounts {
+        owed: 2,
+        imbalance: 2,
+        ..DeliveryCounts::default()
+    });
+    let bytes = ChunkCheckpoint {
+        ended_counts,
+        ..ChunkCheckpoint::default()
+    }
+    .encode();
+    let change = CheckpointChange::Save {
+        key: CheckpointKey::Chunk(7),
+        covered_offset,
+        bytes,
+    };
+    log.checkpoint(Offset(0), vec![change.with_string_key()])
+        .await
+        .unwrap();
+    store
+        .close_hub(&name, oncewire::engine::wall_clock())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -161,16 +222,34 @@ async fn an_imbalance_is_reported_everywhere() {
     let store = Arc::new(EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap());
     with_timeout(store_unbalanced_hub(store.clone())).await;
     let gateway = Gateway::with_store(store, |config| config.metrics = true).await;
-    wait_for_metric_at(gateway.address(), r#"oncewire_audit_imbalance{hub="chat"} 0"#).await;
+    wait_for_metric_at(
+        gateway.address(),
+        r#"oncewire_audit_imbalance{hub="chat"} 0"#,
+    )
+    .await;
     // The periodic check finds it without a request.
-    let hub = gateway.engine().get_or_create_hub(&HubName::new(HUB).unwrap()).await.unwrap();
+    let hub = gateway
+        .engine()
+        .get_or_create_hub(&HubName::new(HUB).unwrap())
+        .await
+        .unwrap();
     tokio::time::pause();
     tokio::time::sleep(Duration::from_secs(61)).await;
     tokio::time::resume();
-    wait_for_metric_at(gateway.address(), r#"oncewire_audit_imbalance{hub="chat"} 2"#).await;
+    wait_for_metric_at(
+        gateway.address(),
+        r#"oncewire_audit_imbalance{hub="chat"} 2"#,
+    )
+    .await;
     drop(hub);
-    assert_eq!(audit(gateway.address(), "").await, balanced(json!({"owed": 2, "balanced": false})));
+    assert_eq!(
+        audit(gateway.address(), "").await,
+        balanced(json!({"owed": 2, "balanced": false}))
+    );
     gateway.shut_down().await;
     let (code, text) = audit_offline(directory.path()).await;
-    assert!(code == Some(1) && text.starts_with("hub chat: NOT balanced, by 2\n"), "{code:?} {text}");
+    assert!(
+        code == Some(1) && text.starts_with("hub chat: NOT balanced, by 2\n"),
+        "{code:?} {text}"
+    );
 }

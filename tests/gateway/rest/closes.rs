@@ -19,12 +19,22 @@ async fn clients_get_the_reason_are_closed_with_1000_and_cannot_recover() {
         let identities = [reliable.identity(), detached.identity()];
         detached.cut();
         let excluded = id_of(&spared);
-        let path =
-            format!("groups/g/:closeConnections?excluded={excluded}&excluded=none&reason=night%20shift");
-        send_text(&gateway, &format!("groups/g/:send?excluded={excluded}"), "bye").await;
+        let path = format!(
+            "groups/g/:closeConnections?excluded={excluded}&excluded=none&reason=night%20shift"
+        );
+        send_text(
+            &gateway,
+            &format!("groups/g/:send?excluded={excluded}"),
+            "bye",
+        )
+        .await;
         expect(&gateway, "POST", &path, 204).await;
         for client in [&mut reliable, &mut plain] {
-            assert_eq!(client.read().await["data"], "bye", "earlier messages arrive before the close");
+            assert_eq!(
+                client.read().await["data"],
+                "bye",
+                "earlier messages arrive before the close"
+            );
             client.expect(disconnected(" Reason: night shift")).await;
             assert_eq!(client.expect_close_reason(1000).await, "");
         }
@@ -46,11 +56,23 @@ async fn a_connection_a_user_or_all_are_closed() {
     let mut two = gateway.json("ann").await;
     let mut spared = gateway.json("ann").await;
     let mut bob = gateway.json("bob").await;
-    expect(&gateway, "DELETE", &format!("connections/{}?reason=one", id_of(&one)), 204).await;
+    expect(
+        &gateway,
+        "DELETE",
+        &format!("connections/{}?reason=one", id_of(&one)),
+        204,
+    )
+    .await;
     one.expect(disconnected(" Reason: one")).await;
     one.expect_close(1000).await;
     let excluded = id_of(&spared);
-    expect(&gateway, "POST", &format!("users/ann/:closeConnections?excluded={excluded}"), 204).await;
+    expect(
+        &gateway,
+        "POST",
+        &format!("users/ann/:closeConnections?excluded={excluded}"),
+        204,
+    )
+    .await;
     two.expect(disconnected("")).await;
     two.expect_close(1000).await;
     expect(&gateway, "POST", ":closeConnections?reason=", 204).await;
@@ -65,7 +87,11 @@ async fn a_connection_a_user_or_all_are_closed() {
 #[tokio::test]
 async fn closing_nobody_is_done_at_once() {
     let gateway = Gateway::start().await;
-    for path in [":closeConnections", "groups/none/:closeConnections", "users/none/:closeConnections"] {
+    for path in [
+        ":closeConnections",
+        "groups/none/:closeConnections",
+        "users/none/:closeConnections",
+    ] {
         expect(&gateway, "POST", path, 204).await;
     }
     for _ in 0..2 {
@@ -93,8 +119,15 @@ async fn many_sessions_are_closed_by_one_request_and_each_client_is_notified() {
     attached.expect(disconnected("")).await;
     attached.expect_close_reason(1000).await;
     for identity in detached.iter().step_by(100) {
-        let recovery = Connector::new(gateway.address()).recover(identity).offer(RELIABLE);
-        recovery.open().await.unwrap().expect_close_reason(1008).await;
+        let recovery = Connector::new(gateway.address())
+            .recover(identity)
+            .offer(RELIABLE);
+        recovery
+            .open()
+            .await
+            .unwrap()
+            .expect_close_reason(1008)
+            .await;
     }
     assert_eq!(spared.read().await["data"], "late");
 }

@@ -40,8 +40,14 @@ const VALID_FILTERS: &[(&str, &str)] = &[
     ("concat(userId,'-x') eq '-x'", "C"),
     ("trim('  ann ') eq userId", "A"),
     ("startswith(protocol,'json.')", "AD"),
-    ("userId eq null or 'red' in groups and 'blue' in groups", "AC"),
-    ("(userId eq null or 'red' in groups) and 'blue' in groups", "A"),
+    (
+        "userId eq null or 'red' in groups and 'blue' in groups",
+        "AC",
+    ),
+    (
+        "(userId eq null or 'red' in groups) and 'blue' in groups",
+        "A",
+    ),
     ("userId eq 1", ""),
     ("userId ne 1", "ABCD"),
     ("true", "ABCD"),
@@ -80,28 +86,49 @@ struct FourClients {
 impl FourClients {
     async fn connect(gateway: Gateway) -> Self {
         let user = |name: &str, groups: &[&str]| {
-            groups.iter().fold(Token::bare().named(name), |token, group| token.group(group))
+            groups
+                .iter()
+                .fold(Token::bare().named(name), |token, group| token.group(group))
         };
         let a = gateway.session(JSON, &user("ann", &["red", "blue"])).await;
         let b = gateway.protobuf(PROTOBUF, &user("bob", &["red"])).await;
         let c = gateway.raw(&Token::bare()).await;
-        let d = gateway.session(RELIABLE, &user("O'Neil, Tom", &["blue", "a b"])).await;
-        let listed = rest_request(&gateway, "GET", "groups/red/connections").send().await.json();
+        let d = gateway
+            .session(RELIABLE, &user("O'Neil, Tom", &["blue", "a b"]))
+            .await;
+        let listed = rest_request(&gateway, "GET", "groups/red/connections")
+            .send()
+            .await
+            .json();
         let rows = listed["value"].as_array().unwrap();
         let b_row = rows.iter().find(|row| row["userId"] == "bob").unwrap();
         let b_id = b_row["connectionId"].as_str().unwrap().to_owned();
-        Self { gateway, a, b, c, d, b_id }
+        Self {
+            gateway,
+            a,
+            b,
+            c,
+            d,
+            b_id,
+        }
     }
 
     /// Sends a text with `filter`, then one to all clients. Returns the clients that received the first.
     async fn selected(&mut self, filter: &str) -> String {
         let filter = filter.replace("{B}", &self.b_id);
-        let path = format!(":send?filter={}", utf8_percent_encode(&filter, NON_ALPHANUMERIC));
+        let path = format!(
+            ":send?filter={}",
+            utf8_percent_encode(&filter, NON_ALPHANUMERIC)
+        );
         send_text(&self.gateway, &path, "filtered").await;
         send_text(&self.gateway, ":send", "all").await;
         let mut got = String::new();
-        for (name, socket) in [('A', &mut self.a), ('B', &mut self.b), ('C', &mut self.c), ('D', &mut self.d)]
-        {
+        for (name, socket) in [
+            ('A', &mut self.a),
+            ('B', &mut self.b),
+            ('C', &mut self.c),
+            ('D', &mut self.d),
+        ] {
             let mut bytes = content(socket).await;
             if contains(&bytes, "filtered") {
                 got.push(name);
@@ -121,7 +148,9 @@ async fn content(socket: &mut Socket) -> Vec<u8> {
 }
 
 fn contains(bytes: &[u8], text: &str) -> bool {
-    bytes.windows(text.len()).any(|part| part == text.as_bytes())
+    bytes
+        .windows(text.len())
+        .any(|part| part == text.as_bytes())
 }
 
 #[tokio::test]
@@ -138,20 +167,34 @@ async fn each_filter_selects_these_clients() {
 async fn an_invalid_filter_is_refused_before_the_body_is_read() {
     let gateway = Gateway::start().await;
     for filter in INVALID_FILTERS {
-        let path = format!(":send?filter={}", utf8_percent_encode(filter, NON_ALPHANUMERIC));
-        let answer = rest_request(&gateway, "POST", &path).header("content-type", "text/html").send().await;
+        let path = format!(
+            ":send?filter={}",
+            utf8_percent_encode(filter, NON_ALPHANUMERIC)
+        );
+        let answer = rest_request(&gateway, "POST", &path)
+            .header("content-type", "text/html")
+            .send()
+            .await;
         assert_eq!(answer.status, 400, "{filter}");
         let detail = problem(&answer);
-        assert_eq!((&detail["code"], &detail["target"]), (&json!("Error.BadRequest"), &json!("filter")));
+        assert_eq!(
+            (&detail["code"], &detail["target"]),
+            (&json!("Error.BadRequest"), &json!("filter"))
+        );
         let message = detail["message"].as_str().unwrap();
-        assert!(message.starts_with(&format!("Invalid syntax for '{filter}': ")), "{message}");
+        assert!(
+            message.starts_with(&format!("Invalid syntax for '{filter}': ")),
+            "{message}"
+        );
     }
     let nested = format!(":send?filter={}true{}", "(".repeat(12), ")".repeat(12));
     expect(&gateway, "POST", &nested, 202).await;
     let too_deep = format!(":send?filter={}true{}", "(".repeat(65), ")".repeat(65));
     expect(&gateway, "POST", &too_deep, 400).await;
     let costly = |values: usize| {
-        let clauses: Vec<String> = (0..values).map(|n| format!("contains(userId,%27{n}%27)")).collect();
+        let clauses: Vec<String> = (0..values)
+            .map(|n| format!("contains(userId,%27{n}%27)"))
+            .collect();
         format!(":send?filter={}", clauses.join("%20or%20"))
     };
     expect(&gateway, "POST", &costly(100), 202).await;
@@ -161,33 +204,46 @@ async fn an_invalid_filter_is_refused_before_the_body_is_read() {
 #[tokio::test]
 async fn groups_and_users_are_filtered_too_and_so_is_bulk_membership() {
     let mut four = FourClients::connect(Gateway::start().await).await;
-    send_text(&four.gateway, "groups/red/:send?filter=%27blue%27%20in%20groups", "1").await;
+    send_text(
+        &four.gateway,
+        "groups/red/:send?filter=%27blue%27%20in%20groups",
+        "1",
+    )
+    .await;
     send_text(&four.gateway, "users/ann/:send?filter=false", "2").await;
     assert!(contains(&content(&mut four.a).await, "\"1\""));
     for (filter, expected) in [("'red' in groups", "AB"), ("userId eq null", "ABC")] {
         let body = json!({"groups": ["new"], "filter": filter}).to_string();
-        let ask =
-            rest_request(&four.gateway, "POST", ":addToGroups").header("content-type", "application/json");
+        let ask = rest_request(&four.gateway, "POST", ":addToGroups")
+            .header("content-type", "application/json");
         assert_eq!(ask.body(body).send().await.status, 200);
         assert_eq!(four.selected("'new' in groups").await, expected);
     }
-    let body = json!({"groups": ["new"], "filter": "'new' in groups and userId ne 'bob'"}).to_string();
-    let ask =
-        rest_request(&four.gateway, "POST", ":removeFromGroups").header("content-type", "application/json");
+    let body =
+        json!({"groups": ["new"], "filter": "'new' in groups and userId ne 'bob'"}).to_string();
+    let ask = rest_request(&four.gateway, "POST", ":removeFromGroups")
+        .header("content-type", "application/json");
     assert_eq!(ask.body(body).send().await.status, 200);
     assert_eq!(four.selected("'new' in groups").await, "B");
 }
 
 /// Parses the body of a response, which must be problem details.
 fn problem(response: &HttpResponse) -> Value {
-    assert_eq!(response.header("content-type"), "application/problem+json; charset=utf-8");
+    assert_eq!(
+        response.header("content-type"),
+        "application/problem+json; charset=utf-8"
+    );
     serde_json::from_slice(&response.body).unwrap()
 }
 
 /// Sends `filter` to `:addToGroups`, and returns the message of the error.
 async fn filter_error(gateway: &Gateway, filter: &str) -> String {
-    let request = rest_request(gateway, "POST", ":addToGroups").header("content-type", "application/json");
-    let response = request.body(json!({"groups": ["g"], "filter": filter}).to_string()).send().await;
+    let request =
+        rest_request(gateway, "POST", ":addToGroups").header("content-type", "application/json");
+    let response = request
+        .body(json!({"groups": ["g"], "filter": filter}).to_string())
+        .send()
+        .await;
     problem(&response)["message"].as_str().unwrap().to_owned()
 }
 
@@ -195,11 +251,23 @@ async fn filter_error(gateway: &Gateway, filter: &str) -> String {
 async fn a_filter_error_has_azures_wording() {
     let gateway = Gateway::start().await;
     for (filter, reason) in [
-        ("not a filter at all", "Syntax error at position 12 in 'not a filter at all'."),
-        ("userId = 'a'", "Syntax error at position 8 in 'userId = 'a''."),
-        ("userId eq 'é' 'ü' ", "Syntax error at position 17 in 'userId eq 'é' 'ü' '."),
+        (
+            "not a filter at all",
+            "Syntax error at position 12 in 'not a filter at all'.",
+        ),
+        (
+            "userId = 'a'",
+            "Syntax error at position 8 in 'userId = 'a''.",
+        ),
+        (
+            "userId eq 'é' 'ü' ",
+            "Syntax error at position 17 in 'userId eq 'é' 'ü' '.",
+        ),
         ("userId lt 1", "Type 'string', expect 'int'."),
-        ("true and 1", "Invalid filter at position 9: type 'int', expected 'bool'."),
+        (
+            "true and 1",
+            "Invalid filter at position 9: type 'int', expected 'bool'.",
+        ),
         ("ab eq 1", "Token 'ab' is not supported."),
         ("(true", "Invalid filter at position 5: ')' is expected."),
     ] {
@@ -212,8 +280,16 @@ async fn a_filter_error_has_azures_wording() {
 async fn an_error_quotes_only_the_start_of_a_long_filter() {
     let gateway = Gateway::start().await;
     let longest = "é".repeat(1024);
-    assert!(filter_error(&gateway, &longest).await.contains(&format!("'{longest}':")));
+    assert!(
+        filter_error(&gateway, &longest)
+            .await
+            .contains(&format!("'{longest}':"))
+    );
     for length in [1025, 100_000] {
-        assert!(filter_error(&gateway, &"é".repeat(length)).await.contains(&format!("'{longest}...':")));
+        assert!(
+            filter_error(&gateway, &"é".repeat(length))
+                .await
+                .contains(&format!("'{longest}...':"))
+        );
     }
 }

@@ -76,20 +76,31 @@ impl Site {
                 nats.urls(),
                 nats.monitor_urls()
             ),
-            None if store == Store::Disk => format!("data_dir = {:?}", directory.path().join("data")),
+            None if store == Store::Disk => {
+                format!("data_dir = {:?}", directory.path().join("data"))
+            }
             None => "store = 'memory'".to_owned(),
         };
         let file = directory.path().join("oncewire.toml");
         std::fs::write(&file, format!("{storage}\nhub_shards = 2\n{settings}")).unwrap();
         let start = async |number| {
-            let mut arguments =
-                vec![format!("--config={}", file.display()), format!("--access-key={ACCESS_KEY}")];
+            let mut arguments = vec![
+                format!("--config={}", file.display()),
+                format!("--access-key={ACCESS_KEY}"),
+            ];
             arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
             let binary = env!("CARGO_BIN_EXE_oncewire").into();
-            oncewire_soak::Gateway::start(GatewayCommand { binary, arguments }).await.unwrap()
+            oncewire_soak::Gateway::start(GatewayCommand { binary, arguments })
+                .await
+                .unwrap()
         };
         let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
-        Self { gateways, requests: Cell::new(0), directory, _nats: nats }
+        Self {
+            gateways,
+            requests: Cell::new(0),
+            directory,
+            _nats: nats,
+        }
     }
 
     fn data_dir(&self) -> PathBuf {
@@ -117,20 +128,27 @@ impl Site {
     /// Sends a text to the group `g` under its first word as the message id, and returns its position.
     async fn send(&self, text: &str) -> String {
         let id = text.split(' ').next().unwrap();
-        let request =
-            |at| text_request(at, "groups/g/:send", text).header("x-webpubsub-metadata-message-id", id);
+        let request = |at| {
+            text_request(at, "groups/g/:send", text).header("x-webpubsub-metadata-message-id", id)
+        };
         let response = self.call(request).await;
         assert_eq!(response.status, 202);
         response.header("x-oncewire-position").to_owned()
     }
 
     async fn get(&self, query: &str) -> HttpResponse {
-        self.call(|address| request_at(address, "GET", &format!("{MESSAGES}?{query}"))).await
+        self.call(|address| request_at(address, "GET", &format!("{MESSAGES}?{query}")))
+            .await
     }
 
     async fn page(&self, query: &str) -> Value {
         let response = self.get(query).await;
-        assert_eq!(response.status, 200, "{query}: {}", String::from_utf8_lossy(&response.body));
+        assert_eq!(
+            response.status,
+            200,
+            "{query}: {}",
+            String::from_utf8_lossy(&response.body)
+        );
         response.json()
     }
 
@@ -148,18 +166,37 @@ impl Site {
     /// Asserts that a query gets 410, and returns the position from which reading works.
     async fn expect_compacted(&self, query: &str) -> String {
         let response = self.get(query).await;
-        assert_eq!(format!("{} {}", response.status, response.header("x-ms-error-code")), COMPACTED);
+        assert_eq!(
+            format!("{} {}", response.status, response.header("x-ms-error-code")),
+            COMPACTED
+        );
         response.json()["first"].as_str().unwrap().to_owned()
     }
 }
 
 fn words(page: &Value) -> Vec<String> {
-    let word = |message: &Value| message["data"].as_str().unwrap().split(' ').next().unwrap().to_owned();
+    let word = |message: &Value| {
+        message["data"]
+            .as_str()
+            .unwrap()
+            .split(' ')
+            .next()
+            .unwrap()
+            .to_owned()
+    };
     page["value"].as_array().unwrap().iter().map(word).collect()
 }
 
 fn next_query(page: &Value) -> Option<String> {
-    Some(page.get("nextLink")?.as_str().unwrap().split_once('?').unwrap().1.to_owned())
+    Some(
+        page.get("nextLink")?
+            .as_str()
+            .unwrap()
+            .split_once('?')
+            .unwrap()
+            .1
+            .to_owned(),
+    )
 }
 
 fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
@@ -179,10 +216,20 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
     let page = site.page("maxpagesize=4").await;
     let (token, first) = (next_query(&page).unwrap(), page["first"].as_str().unwrap());
     let all = site.page("").await;
-    let times = Vec::from_iter(all["value"].as_array().unwrap().iter().map(|entry| entry["time"].as_str()));
+    let times = Vec::from_iter(
+        all["value"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["time"].as_str()),
+    );
     let since = times.iter().position(|time| *time >= times[5]).unwrap();
     // Each gateway is killed once, so one of them was the leader.
-    for crashed in 0..=if store == Store::Memory { 0 } else { site.gateways.len() } {
+    for crashed in 0..=if store == Store::Memory {
+        0
+    } else {
+        site.gateways.len()
+    } {
         if let Some(index) = crashed.checked_sub(1) {
             site.gateways[index].kill().await.unwrap();
             site.gateways[index].restart().await.unwrap();
@@ -190,8 +237,14 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
         for size in [1, 4, 1000] {
             let list = async |query: &str| site.list(&format!("{query}&maxpagesize={size}")).await;
             assert_eq!(list(&format!("from={first}")).await, numbers(0..10));
-            assert_eq!(list(&format!("from={}&top=6", positions[1])).await, numbers(2..8));
-            assert_eq!(list(&format!("since={}", times[5].unwrap())).await, numbers(since..10));
+            assert_eq!(
+                list(&format!("from={}&top=6", positions[1])).await,
+                numbers(2..8)
+            );
+            assert_eq!(
+                list(&format!("since={}", times[5].unwrap())).await,
+                numbers(since..10)
+            );
             assert_eq!(list("last=2").await, numbers(8..10));
             assert_eq!(list("last=7").await, numbers(3..10));
         }
@@ -200,13 +253,21 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
         assert_eq!(site.page("").await["value"], all["value"]);
     }
     site.send("10").await;
-    assert_eq!(site.list(&format!("from={}", all["end"].as_str().unwrap())).await, ["10"]);
+    assert_eq!(
+        site.list(&format!("from={}", all["end"].as_str().unwrap()))
+            .await,
+        ["10"]
+    );
 
-    let delete = site.call(|address| request_at(address, "DELETE", MESSAGES)).await;
+    let delete = site
+        .call(|address| request_at(address, "DELETE", MESSAGES))
+        .await;
     assert_eq!(delete.status, 204);
     site.send("11").await;
     site.expect_compacted(&token).await;
-    let first = site.expect_compacted(&format!("from={}", positions[0])).await;
+    let first = site
+        .expect_compacted(&format!("from={}", positions[0]))
+        .await;
     for query in ["", "last=5", &format!("from={first}")] {
         assert_eq!(site.list(query).await, ["11"]);
     }
@@ -215,7 +276,11 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
 on_every_store!(pages_have_every_retained_message_once_while_the_log_is_trimmed);
 
 async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: Store) {
-    let site = Site::start(store, &format!("log_retention_bytes_max = 1048576\n{RETENTION}{BUFFER}")).await;
+    let site = Site::start(
+        store,
+        &format!("log_retention_bytes_max = 1048576\n{RETENTION}{BUFFER}"),
+    )
+    .await;
     let is_full_size = std::env::var_os("ONCEWIRE_FULL_SIZE").is_some();
     let deadline = Instant::now() + Duration::from_secs(if is_full_size { 150 } else { 0 });
     let padding = "x".repeat(50_000);
@@ -251,20 +316,38 @@ async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: 
     tokio::join!(publisher, reader);
     let first = site.expect_compacted(&format!("from={oldest}")).await;
     // The leader's last raise may still be on its way.
-    assert!(matches!(site.get(&format!("from={first}")).await.status, 200 | 410));
-    assert_eq!(site.list("last=18").await, numbers(sent.get() - 18..sent.get()));
+    assert!(matches!(
+        site.get(&format!("from={first}")).await.status,
+        200 | 410
+    ));
+    assert_eq!(
+        site.list("last=18").await,
+        numbers(sent.get() - 18..sent.get())
+    );
 }
 
 #[tokio::test]
 async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
     let (directory, name) = (tempfile::tempdir().unwrap(), HubName::new(HUB).unwrap());
     let store = Arc::new(EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap());
-    let config =
-        Config { log_retention_seconds: 3600, log_retention_bytes_max: Some(8 << 20), ..Config::default() };
-    let checkpoint_config = CheckpointConfig { log_bytes_min: 1, ..CheckpointConfig::default() };
-    let options = EngineOptions { checkpoint_config, ..EngineOptions::default() };
+    let config = Config {
+        log_retention_seconds: 3600,
+        log_retention_bytes_max: Some(8 << 20),
+        ..Config::default()
+    };
+    let checkpoint_config = CheckpointConfig {
+        log_bytes_min: 1,
+        ..CheckpointConfig::default()
+    };
+    let options = EngineOptions {
+        checkpoint_config,
+        ..EngineOptions::default()
+    };
     let engine = Engine::with_options(Arc::new(config), store.clone(), BootId(1), options);
-    let (hub, log) = (engine.get_or_create_hub(&name).await.unwrap(), store.open(&name).await.unwrap());
+    let (hub, log) = (
+        engine.get_or_create_hub(&name).await.unwrap(),
+        store.open(&name).await.unwrap(),
+    );
     let group = GroupName::new("g").unwrap();
     let send = Action::Send(Sent {
         selection: Selection::unfiltered(Audience::Group(group.clone())),
@@ -279,10 +362,21 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
         sent += 1;
     }
     let (mut start, mut count) = (Some(PageStart::Since(Time(0))), 0);
-    hub.execute(Action::DeleteHistory(GroupName::new("other").unwrap()), None).await.unwrap();
+    hub.execute(
+        Action::DeleteHistory(GroupName::new("other").unwrap()),
+        None,
+    )
+    .await
+    .unwrap();
     while let Some(from) = start {
-        let page = engine.read_history(&hub, group.clone(), from, 100).await.unwrap();
-        (start, count) = (page.next.map(PageStart::Continue), count + page.messages.len());
+        let page = engine
+            .read_history(&hub, group.clone(), from, 100)
+            .await
+            .unwrap();
+        (start, count) = (
+            page.next.map(PageStart::Continue),
+            count + page.messages.len(),
+        );
     }
     assert_eq!(count, 8);
 }
@@ -312,7 +406,11 @@ async fn positions_and_tokens_from_before_a_restore_or_a_wipe_get_410() {
     let token = next_query(&site.page("maxpagesize=1").await).unwrap();
     let backup = site.directory.path().join("backup");
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-    command.args(["log", "backup", "--to"]).arg(&backup).arg("--data-dir").arg(site.data_dir());
+    command
+        .args(["log", "backup", "--to"])
+        .arg(&backup)
+        .arg("--data-dir")
+        .arg(site.data_dir());
     assert!(command.output().unwrap().status.success());
     site.send("lost").await;
     for kept in [numbers(0..6), Vec::new()] {
@@ -338,14 +436,22 @@ async fn a_page_has_each_data_type_and_the_same_entries_from_buffer_and_log() {
         json!({"dataType": "binary", "data": "AP8="}),
     ];
     for (ack_id, content) in contents.iter().enumerate() {
-        let mut request = json!({"type": "sendToGroup", "group": "g", "ackId": ack_id, "noEcho": true});
-        request.as_object_mut().unwrap().extend(content.as_object().unwrap().clone());
+        let mut request =
+            json!({"type": "sendToGroup", "group": "g", "ackId": ack_id, "noEcho": true});
+        request
+            .as_object_mut()
+            .unwrap()
+            .extend(content.as_object().unwrap().clone());
         assert_eq!(client.request_ack(request).await["success"], true);
     }
     let buffered = site.page("").await["value"].take();
     for (entry, mut expected) in buffered.as_array().unwrap().iter().zip(contents) {
-        assert!(entry["revision"].is_u64() && entry["time"].as_str().unwrap().ends_with('Z'), "{entry}");
-        (expected["revision"], expected["time"]) = (entry["revision"].clone(), entry["time"].clone());
+        assert!(
+            entry["revision"].is_u64() && entry["time"].as_str().unwrap().ends_with('Z'),
+            "{entry}"
+        );
+        (expected["revision"], expected["time"]) =
+            (entry["revision"].clone(), entry["time"].clone());
         expected["fromUserId"] = "ada".into();
         assert_eq!(*entry, expected);
     }
@@ -353,24 +459,38 @@ async fn a_page_has_each_data_type_and_the_same_entries_from_buffer_and_log() {
         site.send(&text).await;
     }
     assert_eq!(site.page("top=3").await["value"], buffered);
-    assert_eq!(site.page("last=1").await["value"][0].get("fromUserId"), None);
+    assert_eq!(
+        site.page("last=1").await["value"][0].get("fromUserId"),
+        None
+    );
 }
 
 #[tokio::test]
 async fn pages_have_each_part_of_a_stream_once_and_its_end() {
     let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
     let mut client = member_at(site.address(), JSON, Token::user("model")).await;
-    client.send(json!({"type": "sendToGroup", "group": "g", "stream": {"streamId": "s"}})).await;
+    client
+        .send(json!({"type": "sendToGroup", "group": "g", "stream": {"streamId": "s"}}))
+        .await;
     let part = |number: u64| {
         let data = number.to_string();
         json!({"type": "streamData", "streamId": "s", "streamSequenceId": number, "dataType": "text", "data": data})
     };
     // Parts that arrive together share a record, in the middle of which both the buffer and pages begin.
-    client.send_together((1..=8).map(part).chain([json!({"type": "streamEnd", "streamId": "s"})])).await;
+    client
+        .send_together(
+            (1..=8)
+                .map(part)
+                .chain([json!({"type": "streamEnd", "streamId": "s"})]),
+        )
+        .await;
     while client.read().await["type"] != "streamClosed" {}
     assert_eq!(site.list("maxpagesize=2&top=8").await, numbers(1..9));
     let page = site.page("last=5").await;
-    assert_eq!(page["value"][0]["stream"], json!({"streamId": "s", "streamSequenceId": 5}));
+    assert_eq!(
+        page["value"][0]["stream"],
+        json!({"streamId": "s", "streamSequenceId": 5})
+    );
     assert_eq!(page["value"][4]["stream"]["endOfStream"], true);
 }
 
@@ -402,13 +522,26 @@ async fn bad_parameters_get_400_and_a_group_that_keeps_nothing_404() {
         "last=1&since=2026-01-01T00:00:00Z",
     ];
     for query in bad {
-        assert_eq!(get(&format!("{MESSAGES}?{query}")).await, "400 Error.BadRequest", "{query}");
+        assert_eq!(
+            get(&format!("{MESSAGES}?{query}")).await,
+            "400 Error.BadRequest",
+            "{query}"
+        );
     }
-    assert_eq!(get(&format!("groups/h/messages?{token}")).await, "400 Error.BadRequest");
+    assert_eq!(
+        get(&format!("groups/h/messages?{token}")).await,
+        "400 Error.BadRequest"
+    );
     assert_eq!(get("groups/h/messages").await, "404 Error.History.NotKept");
-    assert_eq!(get(&format!("{MESSAGES}?from={position}000")).await, COMPACTED);
+    assert_eq!(
+        get(&format!("{MESSAGES}?from={position}000")).await,
+        COMPACTED
+    );
     let elsewhere = |method| signed_at(site.address(), method, "/api/hubs/other/groups/g/messages");
-    assert_eq!(outcome(&elsewhere("GET")).await, "404 Error.History.NotKept");
+    assert_eq!(
+        outcome(&elsewhere("GET")).await,
+        "404 Error.History.NotKept"
+    );
     assert_eq!(outcome(&elsewhere("DELETE")).await, "204");
     assert!(site.list("since=9999-01-01T00:00:00Z").await.is_empty());
 }
@@ -430,6 +563,12 @@ async fn reads_are_counted_and_deletions_are_logged() {
         gateway.wait_for_metric(&format!("oncewire_{line}")).await;
     }
     let log = gateway.stop().await;
-    let lines = log.find_all("INFO", "audit").into_iter().filter(|line| line["caller"] == "key:primary");
-    assert_eq!(Vec::from_iter(lines.map(|line| line["action"].clone())), ["delete_history"]);
+    let lines = log
+        .find_all("INFO", "audit")
+        .into_iter()
+        .filter(|line| line["caller"] == "key:primary");
+    assert_eq!(
+        Vec::from_iter(lines.map(|line| line["action"].clone())),
+        ["delete_history"]
+    );
 }

@@ -38,9 +38,16 @@ async fn a_duplicate_request_gets_the_first_response_and_is_executed_once() {
             (":send", "1", "a", true),
         ] {
             let answer = send_with_id(&gateway, path, id, body).await;
-            assert_eq!((answer.status, is_duplicate(&answer)), (202, repeated), "{path} {id} {body}");
+            assert_eq!(
+                (answer.status, is_duplicate(&answer)),
+                (202, repeated),
+                "{path} {id} {body}"
+            );
         }
-        assert_eq!(texts(&mut client).await, ["a", "b", "a", "a", "a", "no id", "no id"]);
+        assert_eq!(
+            texts(&mut client).await,
+            ["a", "b", "a", "a", "a", "no id", "no id"]
+        );
     }
 }
 
@@ -53,19 +60,37 @@ async fn duplicates_are_counted_in_the_metrics() {
         send_with_id(&gateway, ":send", id, "x").await;
     }
     let until_detached = async || loop {
-        let answer = HttpRequest::new(gateway.address(), "GET", "/metrics").send().await;
+        let answer = HttpRequest::new(gateway.address(), "GET", "/metrics")
+            .send()
+            .await;
         assert_eq!(answer.status, 200);
-        assert!(answer.header("content-type").starts_with("application/openmetrics-text"));
+        assert!(
+            answer
+                .header("content-type")
+                .starts_with("application/openmetrics-text")
+        );
         let text = String::from_utf8(answer.body).unwrap();
         if text.contains("oncewire_sockets{hub=\"chat\"} 1\n") {
             return text;
         }
     };
     let text = with_timeout(until_detached()).await;
-    assert!(text.contains("oncewire_sessions{hub=\"chat\"} 2\n"), "{text}");
-    assert!(text.contains("oncewire_rest_requests_deduplicated_total{hub=\"chat\"} 2\n"), "{text}");
+    assert!(
+        text.contains("oncewire_sessions{hub=\"chat\"} 2\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("oncewire_rest_requests_deduplicated_total{hub=\"chat\"} 2\n"),
+        "{text}"
+    );
     let without = Gateway::start().await;
-    assert_eq!(HttpRequest::new(without.address(), "GET", "/metrics").send().await.status, 404);
+    assert_eq!(
+        HttpRequest::new(without.address(), "GET", "/metrics")
+            .send()
+            .await
+            .status,
+        404
+    );
 }
 
 #[tokio::test]
@@ -89,17 +114,35 @@ async fn a_duplicate_of_an_executed_request_succeeds_whatever_became_of_its_user
     });
     for gateway in [Gateway::with(dedup_all_writes).await, sharded.await] {
         let client = gateway.json("u").await;
-        let put = |path: &str| rest_request(&gateway, "PUT", path).header("x-ms-client-request-id", "1");
+        let put =
+            |path: &str| rest_request(&gateway, "PUT", path).header("x-ms-client-request-id", "1");
         let connection = format!("groups/g/connections/{}", id_of(&client));
         let paths = ["users/u/groups/g", &connection];
         for path in paths {
             assert_eq!(put(path).send().await.status, 200);
         }
-        expect(&gateway, "DELETE", &format!("connections/{}", id_of(&client)), 204).await;
+        expect(
+            &gateway,
+            "DELETE",
+            &format!("connections/{}", id_of(&client)),
+            204,
+        )
+        .await;
         for path in paths {
             let answer = put(path).send().await;
-            assert_eq!((answer.status, is_duplicate(&answer)), (200, true), "{path}");
-            assert_eq!(put(path).header("x-ms-client-request-id", "2").send().await.status, 404);
+            assert_eq!(
+                (answer.status, is_duplicate(&answer)),
+                (200, true),
+                "{path}"
+            );
+            assert_eq!(
+                put(path)
+                    .header("x-ms-client-request-id", "2")
+                    .send()
+                    .await
+                    .status,
+                404
+            );
         }
     }
 }
@@ -107,24 +150,45 @@ async fn a_duplicate_of_an_executed_request_succeeds_whatever_became_of_its_user
 #[tokio::test]
 async fn a_hub_may_check_request_ids_strictly_or_ignore_them() {
     let gateway = Gateway::with(|config| {
-        let own = |idempotency| HubOverrides { idempotency: Some(idempotency), ..HubOverrides::default() };
-        config.hubs.insert("strict".to_owned(), own(Idempotency::Strict));
+        let own = |idempotency| HubOverrides {
+            idempotency: Some(idempotency),
+            ..HubOverrides::default()
+        };
+        config
+            .hubs
+            .insert("strict".to_owned(), own(Idempotency::Strict));
         config.hubs.insert("off".to_owned(), own(Idempotency::Off));
     })
     .await;
     let send_with_id = async |hub: &str, body: &str| {
-        let send_with_id =
-            signed(&gateway, "POST", &format!("/api/hubs/{hub}/:send")).header("content-type", "text/plain");
-        send_with_id.header("x-ms-client-request-id", "1").body(body).send().await
+        let send_with_id = signed(&gateway, "POST", &format!("/api/hubs/{hub}/:send"))
+            .header("content-type", "text/plain");
+        send_with_id
+            .header("x-ms-client-request-id", "1")
+            .body(body)
+            .send()
+            .await
     };
     // A send to a hub without sessions does nothing and isn't remembered, so create a session in each.
     for hub in ["strict", "off"] {
-        drop(gateway.connector().hub(hub).token(&Token::user("u")).offer(RELIABLE).open().await.unwrap());
+        drop(
+            gateway
+                .connector()
+                .hub(hub)
+                .token(&Token::user("u"))
+                .offer(RELIABLE)
+                .open()
+                .await
+                .unwrap(),
+        );
     }
     assert_eq!(send_with_id("strict", "a").await.status, 202);
     assert!(is_duplicate(&send_with_id("strict", "a").await));
     let other = send_with_id("strict", "b").await;
-    assert_eq!((other.status, other.header("x-ms-error-code")), (409, "Error.Request.Conflict"));
+    assert_eq!(
+        (other.status, other.header("x-ms-error-code")),
+        (409, "Error.Request.Conflict")
+    );
     for _ in 0..2 {
         let answer = send_with_id("off", "a").await;
         assert_eq!((answer.status, is_duplicate(&answer)), (202, false));
@@ -135,20 +199,36 @@ async fn a_hub_may_check_request_ids_strictly_or_ignore_them() {
 async fn put_delete_put_of_a_membership_under_one_id_leaves_it_in_place() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         let mut client = gateway.reliable("u").await;
-        for path in [format!("groups/g/connections/{}", id_of(&client)), "users/u/groups/g".to_owned()] {
-            for (method, status, is_member) in [("PUT", 200, 200), ("DELETE", 204, 404), ("PUT", 200, 200)] {
+        for path in [
+            format!("groups/g/connections/{}", id_of(&client)),
+            "users/u/groups/g".to_owned(),
+        ] {
+            for (method, status, is_member) in
+                [("PUT", 200, 200), ("DELETE", 204, 404), ("PUT", 200, 200)]
+            {
                 let answer = rest_request(&gateway, method, &path)
                     .header("x-ms-client-request-id", "trace")
                     .send()
                     .await;
-                assert_eq!((answer.status, is_duplicate(&answer)), (status, false), "{method} {path}");
+                assert_eq!(
+                    (answer.status, is_duplicate(&answer)),
+                    (status, false),
+                    "{method} {path}"
+                );
                 expect(&gateway, "HEAD", "groups/g", is_member).await;
             }
             expect(&gateway, "DELETE", &path, 204).await;
         }
-        for (path, body) in [(":addToGroups", true), (":removeFromGroups", false), (":addToGroups", true)] {
-            let many = rest_request(&gateway, "POST", path).header("content-type", "application/json");
-            let many = many.header("x-ms-client-request-id", "trace").body("{\"groups\":[\"g\"]}");
+        for (path, body) in [
+            (":addToGroups", true),
+            (":removeFromGroups", false),
+            (":addToGroups", true),
+        ] {
+            let many =
+                rest_request(&gateway, "POST", path).header("content-type", "application/json");
+            let many = many
+                .header("x-ms-client-request-id", "trace")
+                .body("{\"groups\":[\"g\"]}");
             assert_eq!(many.send().await.status, 200);
             expect(&gateway, "HEAD", "groups/g", if body { 200 } else { 404 }).await;
         }
@@ -160,10 +240,16 @@ async fn put_delete_put_of_a_membership_under_one_id_leaves_it_in_place() {
 async fn grant_revoke_grant_under_one_id_leaves_it_granted() {
     let gateway = Gateway::start().await;
     let client = gateway.session(RELIABLE, &Token::bare()).await;
-    let path = format!("permissions/sendToGroup/connections/{}?targetName=g", id_of(&client));
-    for (method, status, is_allowed) in [("PUT", 200, 200), ("DELETE", 204, 404), ("PUT", 200, 200)] {
-        let answer =
-            rest_request(&gateway, method, &path).header("x-ms-client-request-id", "trace").send().await;
+    let path = format!(
+        "permissions/sendToGroup/connections/{}?targetName=g",
+        id_of(&client)
+    );
+    for (method, status, is_allowed) in [("PUT", 200, 200), ("DELETE", 204, 404), ("PUT", 200, 200)]
+    {
+        let answer = rest_request(&gateway, method, &path)
+            .header("x-ms-client-request-id", "trace")
+            .send()
+            .await;
         assert_eq!(answer.status, status, "{method}");
         expect(&gateway, "HEAD", &path, is_allowed).await;
     }
@@ -174,7 +260,12 @@ async fn a_close_under_the_id_of_an_earlier_one_is_executed_by_default() {
     let gateway = Gateway::start().await;
     for _ in 0..2 {
         let mut client = gateway.json("u").await;
-        assert_eq!(send_with_id(&gateway, ":closeConnections", "trace", "").await.status, 204);
+        assert_eq!(
+            send_with_id(&gateway, ":closeConnections", "trace", "")
+                .await
+                .status,
+            204
+        );
         client.drain_until_close(1000).await;
     }
 }
@@ -184,15 +275,25 @@ async fn a_send_with_other_metadata_or_another_content_type_is_not_a_duplicate()
     let gateway = Gateway::start().await;
     let mut client = gateway.reliable("u").await;
     let send = |content_type: &str| {
-        let send_with_id = rest_request(&gateway, "POST", ":send").header("x-ms-client-request-id", "1");
+        let send_with_id =
+            rest_request(&gateway, "POST", ":send").header("x-ms-client-request-id", "1");
         send_with_id.header("content-type", content_type).body("1")
     };
     for (send_with_id, is_repeated) in [
         (send("text/plain"), false),
         (send("application/json"), false),
-        (send("text/plain").header("x-webpubsub-metadata-k", "v"), false),
-        (send("text/plain").header("x-webpubsub-metadata-k", "w"), false),
-        (send("text/plain").header("X-WebPubSub-Metadata-K", "w"), true),
+        (
+            send("text/plain").header("x-webpubsub-metadata-k", "v"),
+            false,
+        ),
+        (
+            send("text/plain").header("x-webpubsub-metadata-k", "w"),
+            false,
+        ),
+        (
+            send("text/plain").header("X-WebPubSub-Metadata-K", "w"),
+            true,
+        ),
         (send("text/plain").header("user-agent", "another"), true),
         (send("application/json"), true),
     ] {
@@ -200,7 +301,13 @@ async fn a_send_with_other_metadata_or_another_content_type_is_not_a_duplicate()
         assert_eq!((answer.status, is_duplicate(&answer)), (202, is_repeated));
     }
     let read: Vec<Value> = client.drain().await;
-    let read = read.iter().map(|message| (&message["dataType"], &message["data"], &message["metadata"]["k"]));
+    let read = read.iter().map(|message| {
+        (
+            &message["dataType"],
+            &message["data"],
+            &message["metadata"]["k"],
+        )
+    });
     let none = Value::Null;
     let (text, json) = (json!("text"), json!("json"));
     assert!(read.eq([
@@ -214,11 +321,31 @@ async fn a_send_with_other_metadata_or_another_content_type_is_not_a_duplicate()
 #[tokio::test]
 async fn an_id_has_256_bytes_at_most_where_it_counts() {
     let gateway = Gateway::start().await;
-    assert_eq!(send_with_id(&gateway, ":send", &"i".repeat(256), "").await.status, 202);
-    assert_eq!(send_with_id(&gateway, ":send", &"i".repeat(257), "").await.status, 400);
-    assert_eq!(send_with_id(&gateway, ":closeConnections", &"i".repeat(257), "").await.status, 204);
+    assert_eq!(
+        send_with_id(&gateway, ":send", &"i".repeat(256), "")
+            .await
+            .status,
+        202
+    );
+    assert_eq!(
+        send_with_id(&gateway, ":send", &"i".repeat(257), "")
+            .await
+            .status,
+        400
+    );
+    assert_eq!(
+        send_with_id(&gateway, ":closeConnections", &"i".repeat(257), "")
+            .await
+            .status,
+        204
+    );
     let off = Gateway::with(|config| config.idempotency = Idempotency::Off).await;
-    assert_eq!(send_with_id(&off, ":send", &"i".repeat(257), "").await.status, 202);
+    assert_eq!(
+        send_with_id(&off, ":send", &"i".repeat(257), "")
+            .await
+            .status,
+        202
+    );
 }
 
 #[tokio::test]
@@ -230,7 +357,10 @@ async fn a_duplicate_waits_while_the_original_is_stored_and_both_can_be_retried_
     assert_eq!(send_with_id(&gateway, ":send", "1", "a").await.status, 503);
     store.pause();
     let both = async {
-        tokio::join!(send_with_id(&gateway, ":send", "1", "a"), send_with_id(&gateway, ":send", "1", "a"))
+        tokio::join!(
+            send_with_id(&gateway, ":send", "1", "a"),
+            send_with_id(&gateway, ":send", "1", "a")
+        )
     };
     let release = async {
         store.wait_for_paused_appends(1).await;

@@ -25,7 +25,13 @@ async fn connections_are_put_into_groups_and_taken_out() {
         }
         send_text(&gateway, "groups/a%2Fb/:send", "2").await;
         for group in ["g", "h"] {
-            expect(&gateway, "PUT", &format!("groups/{group}/connections/{id}"), 200).await;
+            expect(
+                &gateway,
+                "PUT",
+                &format!("groups/{group}/connections/{id}"),
+                200,
+            )
+            .await;
         }
         expect(&gateway, "DELETE", &format!("connections/{id}/groups"), 204).await;
         for group in ["g", "h"] {
@@ -40,7 +46,11 @@ async fn all_connections_of_a_user_are_put_into_groups_and_taken_out() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         let mut clients = Vec::new();
         for _ in 0..4 {
-            clients.push(gateway.session(RELIABLE, &Token::bare().named("ann").group("own")).await);
+            clients.push(
+                gateway
+                    .session(RELIABLE, &Token::bare().named("ann").group("own"))
+                    .await,
+            );
         }
         let mut other = gateway.session(RELIABLE, &Token::bare().named("bob")).await;
         expect(&gateway, "PUT", "users/ann/groups/g", 200).await;
@@ -54,30 +64,50 @@ async fn all_connections_of_a_user_are_put_into_groups_and_taken_out() {
         for client in &mut clients {
             assert_eq!(texts(client).await, ["1"]);
         }
-        assert_eq!((texts(&mut late).await.len(), texts(&mut other).await.len()), (0, 0));
+        assert_eq!(
+            (texts(&mut late).await.len(), texts(&mut other).await.len()),
+            (0, 0)
+        );
     }
 }
 
 #[tokio::test]
 async fn a_missing_target_is_reported_only_by_operations_that_return_200() {
     let gateway = Gateway::start().await;
-    for path in
-        ["groups/g/connections/none", "connections/none/groups", "users/none/groups/g", "users/none/groups"]
-    {
+    for path in [
+        "groups/g/connections/none",
+        "connections/none/groups",
+        "users/none/groups/g",
+        "users/none/groups",
+    ] {
         expect(&gateway, "DELETE", path, 204).await;
     }
-    let answer = rest_request(&gateway, "PUT", "groups/g/connections/none").send().await;
-    assert_eq!((answer.status, answer.header("x-ms-error-code")), (404, "Error.Connection.NotExisted"));
+    let answer = rest_request(&gateway, "PUT", "groups/g/connections/none")
+        .send()
+        .await;
+    assert_eq!(
+        (answer.status, answer.header("x-ms-error-code")),
+        (404, "Error.Connection.NotExisted")
+    );
     assert_eq!(answer.json()["code"], "Error.Connection.NotExisted");
-    let answer = rest_request(&gateway, "PUT", "users/none/groups/g").send().await;
-    assert_eq!((answer.status, &answer.json()["target"]), (404, &json!("User")));
+    let answer = rest_request(&gateway, "PUT", "users/none/groups/g")
+        .send()
+        .await;
+    assert_eq!(
+        (answer.status, &answer.json()["target"]),
+        (404, &json!("User"))
+    );
     for (path, code) in [
         ("users/none", "Warning.User.NotExisted"),
         ("groups/none", "Warning.Group.NotExisted"),
         ("connections/none", "Warning.Connection.NotExisted"),
     ] {
         let answer = rest_request(&gateway, "HEAD", path).send().await;
-        assert_eq!((answer.status, answer.header("x-ms-error-code")), (404, code), "{path}");
+        assert_eq!(
+            (answer.status, answer.header("x-ms-error-code")),
+            (404, code),
+            "{path}"
+        );
         assert!(answer.body.is_empty());
     }
 }
@@ -85,8 +115,14 @@ async fn a_missing_target_is_reported_only_by_operations_that_return_200() {
 #[tokio::test]
 async fn a_detached_client_exists_until_its_session_ends() {
     let gateway = Gateway::start().await;
-    let client = gateway.session(RELIABLE, &Token::bare().named("ann").group("g")).await;
-    let paths = [format!("connections/{}", id_of(&client)), "users/ann".into(), "groups/g".into()];
+    let client = gateway
+        .session(RELIABLE, &Token::bare().named("ann").group("g"))
+        .await;
+    let paths = [
+        format!("connections/{}", id_of(&client)),
+        "users/ann".into(),
+        "groups/g".into(),
+    ];
     client.cut();
     wait_quiet_period().await;
     for path in &paths {
@@ -106,10 +142,18 @@ async fn bulk_changes_are_for_everybody_without_a_filter() {
         for _ in 0..5 {
             clients.push(gateway.json("u").await);
         }
-        assert_eq!(bulk(&gateway, ":addToGroups", json!({"groups": ["a", "b", "a"]})).await, 200);
+        assert_eq!(
+            bulk(&gateway, ":addToGroups", json!({"groups": ["a", "b", "a"]})).await,
+            200
+        );
         send_text(&gateway, "groups/b/:send", "1").await;
         assert_eq!(
-            bulk(&gateway, ":removeFromGroups", json!({"groups": ["b", "none"], "filter": ""})).await,
+            bulk(
+                &gateway,
+                ":removeFromGroups",
+                json!({"groups": ["b", "none"], "filter": ""})
+            )
+            .await,
             200
         );
         send_text(&gateway, "groups/b/:send", "2").await;
@@ -132,11 +176,16 @@ async fn a_bulk_change_that_is_wrong_in_one_part_changes_nothing() {
         json!({"groups": ["a"], "filter": " "}),
         json!({"groups": ["a"], "filter": 1}),
     ] {
-        assert_eq!(bulk(&gateway, ":addToGroups", body.clone()).await, 400, "{body}");
+        assert_eq!(
+            bulk(&gateway, ":addToGroups", body.clone()).await,
+            400,
+            "{body}"
+        );
     }
     expect(&gateway, "HEAD", "groups/a", 404).await;
     for content_type in ["text/plain", "application/octet-stream"] {
-        let ask = rest_request(&gateway, "POST", ":addToGroups").header("content-type", content_type);
+        let ask =
+            rest_request(&gateway, "POST", ":addToGroups").header("content-type", content_type);
         assert_eq!(ask.body("{\"groups\":[\"a\"]}").send().await.status, 415);
     }
     expect(&gateway, "POST", ":addToGroups", 415).await;
@@ -152,11 +201,33 @@ async fn more_groups_than_a_session_may_be_in_are_a_conflict() {
         .await;
         let clients = [gateway.json("ann").await, gateway.json("bob").await];
         let id = id_of(&clients[0]);
-        assert_eq!(bulk(&gateway, ":addToGroups", json!({"groups": ["a", "b", "c", "d", "e"]})).await, 409);
-        assert_eq!(bulk(&gateway, ":addToGroups", json!({"groups": ["a", "b", "c", "d"]})).await, 200);
-        for path in [format!("groups/e/connections/{id}"), "users/ann/groups/e".to_owned()] {
+        assert_eq!(
+            bulk(
+                &gateway,
+                ":addToGroups",
+                json!({"groups": ["a", "b", "c", "d", "e"]})
+            )
+            .await,
+            409
+        );
+        assert_eq!(
+            bulk(
+                &gateway,
+                ":addToGroups",
+                json!({"groups": ["a", "b", "c", "d"]})
+            )
+            .await,
+            200
+        );
+        for path in [
+            format!("groups/e/connections/{id}"),
+            "users/ann/groups/e".to_owned(),
+        ] {
             let answer = rest_request(&gateway, "PUT", &path).send().await;
-            assert_eq!((answer.status, answer.header("x-ms-error-code")), (409, "Error.Connection.Conflict"));
+            assert_eq!(
+                (answer.status, answer.header("x-ms-error-code")),
+                (409, "Error.Connection.Conflict")
+            );
         }
         expect(&gateway, "PUT", &format!("groups/b/connections/{id}"), 200).await;
     }

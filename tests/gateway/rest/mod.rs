@@ -33,7 +33,11 @@ const VERSION: &str = "api-version=2024-12-01";
 /// Builds a signed request to the default test hub. `path` may have a query.
 fn rest_request(gateway: &Gateway, method: &'static str, path: &str) -> HttpRequest {
     let sign = if path.contains('?') { '&' } else { '?' };
-    signed(gateway, method, &format!("/api/hubs/{HUB}/{path}{sign}{VERSION}"))
+    signed(
+        gateway,
+        method,
+        &format!("/api/hubs/{HUB}/{path}{sign}{VERSION}"),
+    )
 }
 
 /// Builds a signed request for a full request target.
@@ -52,7 +56,12 @@ pub fn signed_at(address: SocketAddr, method: &'static str, target: &str) -> Htt
 /// Sends a request and asserts the response status.
 async fn expect(gateway: &Gateway, method: &'static str, path: &str, status: u16) {
     let response = rest_request(gateway, method, path).send().await;
-    assert_eq!(response.status, status, "{method} {path}: {}", String::from_utf8_lossy(&response.body));
+    assert_eq!(
+        response.status,
+        status,
+        "{method} {path}: {}",
+        String::from_utf8_lossy(&response.body)
+    );
     if status < 300 {
         assert!(response.body.is_empty(), "{method} {path}");
     }
@@ -60,9 +69,17 @@ async fn expect(gateway: &Gateway, method: &'static str, path: &str, status: u16
 
 /// Sends a text to a `:send` path, which may have a query, and asserts that it is accepted.
 async fn send_text(gateway: &Gateway, path: &str, text: &str) {
-    let response =
-        rest_request(gateway, "POST", path).header("content-type", "text/plain").body(text).send().await;
-    assert_eq!(response.status, 202, "{path}: {}", String::from_utf8_lossy(&response.body));
+    let response = rest_request(gateway, "POST", path)
+        .header("content-type", "text/plain")
+        .body(text)
+        .send()
+        .await;
+    assert_eq!(
+        response.status,
+        202,
+        "{path}: {}",
+        String::from_utf8_lossy(&response.body)
+    );
     assert!(response.body.is_empty());
 }
 
@@ -73,7 +90,9 @@ fn request_at(address: SocketAddr, method: &'static str, path: &str) -> HttpRequ
 
 /// Builds a request that sends `text` to a `:send` path.
 fn text_request(address: SocketAddr, path: &str, text: &str) -> HttpRequest {
-    request_at(address, "POST", path).header("content-type", "text/plain").body(text)
+    request_at(address, "POST", path)
+        .header("content-type", "text/plain")
+        .body(text)
 }
 
 fn transaction_request(address: SocketAddr, body: &Value) -> HttpRequest {
@@ -99,8 +118,12 @@ fn summary(response: &HttpResponse) -> String {
 
 /// Opens a session in the group `g`.
 async fn member_at(address: SocketAddr, subprotocol: &str, token: Token) -> Socket {
-    let mut socket =
-        Connector::new(address).token(&token.group("g")).offer(subprotocol).open().await.unwrap();
+    let mut socket = Connector::new(address)
+        .token(&token.group("g"))
+        .offer(subprotocol)
+        .open()
+        .await
+        .unwrap();
     socket.read_connected().await;
     socket
 }
@@ -121,7 +144,8 @@ impl DiskGateway {
 
     async fn start_in(directory: tempfile::TempDir) -> Self {
         let file = directory.path().join("oncewire.toml");
-        let process = GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
+        let process =
+            GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
         Self { process, directory }
     }
 

@@ -9,7 +9,9 @@ fn path(permission: &str, id: &str, group: &str) -> String {
 #[tokio::test]
 async fn a_literal_rule_decides_before_roles() {
     let gateway = Gateway::start().await;
-    let token = Token::bare().role("webpubsub.sendToGroups.team.*").role("webpubsub.joinLeaveGroup");
+    let token = Token::bare()
+        .role("webpubsub.sendToGroups.team.*")
+        .role("webpubsub.joinLeaveGroup");
     let mut client = gateway.session(RELIABLE, &token).await;
     let id = id_of(&client);
     for (group, status) in [("team.a", 200), ("team.a.b", 404), ("other", 404)] {
@@ -20,7 +22,9 @@ async fn a_literal_rule_decides_before_roles() {
         expect(&gateway, "DELETE", &denied, 204).await;
         expect(&gateway, "HEAD", &denied, 404).await;
     }
-    client.request_refused(publish("team.a", 1, "x"), "Forbidden").await;
+    client
+        .request_refused(publish("team.a", 1, "x"), "Forbidden")
+        .await;
     client.request_ok(publish("team.b", 2, "x")).await;
     expect(&gateway, "PUT", &denied, 200).await;
     expect(&gateway, "HEAD", &denied, 200).await;
@@ -40,7 +44,9 @@ async fn a_literal_rule_decides_before_roles() {
 #[tokio::test]
 async fn revoking_does_not_take_out_of_the_group_and_rules_survive_a_recovery() {
     let gateway = Gateway::start().await;
-    let mut client = gateway.session(RELIABLE, &Token::bare().role("webpubsub.joinLeaveGroup")).await;
+    let mut client = gateway
+        .session(RELIABLE, &Token::bare().role("webpubsub.joinLeaveGroup"))
+        .await;
     client.request_ok(join("g", 1)).await;
     let identity = client.identity();
     let rule = path("joinLeaveGroup", &identity.connection_id, "g");
@@ -59,7 +65,10 @@ async fn an_unknown_connection_is_404_but_for_a_revocation() {
     let rule = path("sendToGroup", "none", "g");
     for method in ["PUT", "HEAD"] {
         let answer = rest_request(&gateway, method, &rule).send().await;
-        assert_eq!((answer.status, answer.header("x-ms-error-code")), (404, "Info.Connection.NotExisted"));
+        assert_eq!(
+            (answer.status, answer.header("x-ms-error-code")),
+            (404, "Info.Connection.NotExisted")
+        );
     }
     expect(&gateway, "DELETE", &rule, 204).await;
 }
@@ -91,13 +100,42 @@ async fn one_literal_rule_too_many_is_a_conflict() {
     let mut limited = gateway.session(JSON, &all).await;
     let limited_id = id_of(&limited);
     for n in 0..999 {
-        expect(&gateway, "PUT", &path("sendToGroup", &limited_id, &format!("g{n}")), 200).await;
+        expect(
+            &gateway,
+            "PUT",
+            &path("sendToGroup", &limited_id, &format!("g{n}")),
+            200,
+        )
+        .await;
     }
-    let answer = rest_request(&gateway, "PUT", &path("sendToGroup", &limited_id, "more")).send().await;
-    assert_eq!((answer.status, answer.header("x-ms-error-code")), (409, "Error.Connection.Conflict"));
-    expect(&gateway, "HEAD", &path("sendToGroup", &limited_id, "more"), 404).await;
-    expect(&gateway, "PUT", &path("sendToGroup", &limited_id, "g0"), 200).await;
-    expect(&gateway, "PUT", &path("joinLeaveGroup", &limited_id, "more"), 200).await;
+    let answer = rest_request(&gateway, "PUT", &path("sendToGroup", &limited_id, "more"))
+        .send()
+        .await;
+    assert_eq!(
+        (answer.status, answer.header("x-ms-error-code")),
+        (409, "Error.Connection.Conflict")
+    );
+    expect(
+        &gateway,
+        "HEAD",
+        &path("sendToGroup", &limited_id, "more"),
+        404,
+    )
+    .await;
+    expect(
+        &gateway,
+        "PUT",
+        &path("sendToGroup", &limited_id, "g0"),
+        200,
+    )
+    .await;
+    expect(
+        &gateway,
+        "PUT",
+        &path("joinLeaveGroup", &limited_id, "more"),
+        200,
+    )
+    .await;
     limited.request_ok(publish("g998", 1, "x")).await;
     expect(&gateway, "HEAD", &path("sendToGroup", &id, "own"), 200).await;
 }

@@ -18,7 +18,12 @@ fn fence_request(address: SocketAddr, name: &str) -> HttpRequest {
 
 async fn epoch_from(request: HttpRequest) -> String {
     let response = request.send().await;
-    assert_eq!(response.status, 200, "{}", String::from_utf8_lossy(&response.body));
+    assert_eq!(
+        response.status,
+        200,
+        "{}",
+        String::from_utf8_lossy(&response.body)
+    );
     response.json()["producer"].as_str().unwrap().to_owned()
 }
 
@@ -38,26 +43,43 @@ fn token_of(producer: &str) -> Token {
 async fn a_replaced_or_removed_producer_publishes_nothing_over_rest() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         let address = gateway.address();
-        assert_eq!(outcome(&send_as(address, "p@0123456789abcdef.2", "no hub")).await, FENCED);
+        assert_eq!(
+            outcome(&send_as(address, "p@0123456789abcdef.2", "no hub")).await,
+            FENCED
+        );
         let (old, other) = (fence(address, "p").await, fence(address, "P").await);
         let mut client = member_at(address, RELIABLE, Token::user("u")).await;
         assert_eq!(outcome(&send_as(address, &old, "old")).await, "202");
         let new = fence(address, "p").await;
-        let transaction =
-            transaction_request(address, &json!({"messages": [{"dataType": "text", "data": "t"}]}));
+        let transaction = transaction_request(
+            address,
+            &json!({"messages": [{"dataType": "text", "data": "t"}]}),
+        );
         let to_connection = format!("connections/{}/:send", id_of(&client));
         let sends = [":send", "groups/g/:send", "users/u/:send", &to_connection]
             .map(|path| text_request(address, path, "s"));
         for request in sends.into_iter().chain([transaction]) {
-            assert_eq!(outcome(&request.clone().header("x-oncewire-producer", &old)).await, FENCED);
-            assert_eq!(outcome(&request.header("x-oncewire-producer", &new)).await, "202");
+            assert_eq!(
+                outcome(&request.clone().header("x-oncewire-producer", &old)).await,
+                FENCED
+            );
+            assert_eq!(
+                outcome(&request.header("x-oncewire-producer", &new)).await,
+                "202"
+            );
         }
         for _ in 0..2 {
-            assert_eq!(outcome(&request_at(address, "DELETE", "producers/p")).await, "204");
+            assert_eq!(
+                outcome(&request_at(address, "DELETE", "producers/p")).await,
+                "204"
+            );
         }
         assert_eq!(outcome(&send_as(address, &new, "removed")).await, FENCED);
         assert_eq!(outcome(&send_as(address, &other, "other")).await, "202");
-        assert_eq!(texts(&mut client).await, ["old", "s", "s", "s", "s", "t", "other"]);
+        assert_eq!(
+            texts(&mut client).await,
+            ["old", "s", "s", "s", "s", "t", "other"]
+        );
     }
 }
 
@@ -70,31 +92,54 @@ async fn a_session_with_a_replaced_role_publishes_nothing_even_after_reconnectin
     // The SDKs get such a token from `:generateToken`.
     let path = format!(":generateToken?role=webpubsub.sendToGroup&role=oncewire.producer.{old}");
     let token = request_at(address, "POST", &path).send().await.json();
-    let connector = gateway.connector().query("access_token", token["token"].as_str().unwrap());
+    let connector = gateway
+        .connector()
+        .query("access_token", token["token"].as_str().unwrap());
     let mut zombie = connector.offer(RELIABLE).open().await.unwrap();
     zombie.read_connected().await;
     let mut raw = gateway.raw_publisher("g", &token_of(&old)).await;
     zombie.request_ok(publish("g", 1, "before")).await;
     raw.send_text("raw").await;
-    assert_eq!([client.read().await["data"].take(), client.read().await["data"].take()], ["before", "raw"]);
+    assert_eq!(
+        [
+            client.read().await["data"].take(),
+            client.read().await["data"].take()
+        ],
+        ["before", "raw"]
+    );
 
     let new = fence(address, "p").await;
-    zombie.request_refused(publish("g", 2, "zombie"), "Stale").await;
-    let transaction = json!({"type": "transaction", "ackId": 3, "messages": [{"group": "g", "data": 1}]});
+    zombie
+        .request_refused(publish("g", 2, "zombie"), "Stale")
+        .await;
+    let transaction =
+        json!({"type": "transaction", "ackId": 3, "messages": [{"group": "g", "data": 1}]});
     zombie.request_refused(transaction, "Stale").await;
     raw.send_text("zombie").await;
     raw.expect_close(1008).await;
     let mut resumed = gateway.recover(&zombie.identity()).await;
-    resumed.request_refused(publish("g", 1, "before"), "Duplicate").await;
-    resumed.request_refused(publish("g", 2, "zombie"), "Stale").await;
-    for token in
-        [token_of(&old), token_of("malformed"), token_of(&old).role(&format!("oncewire.producer.{new}"))]
-    {
+    resumed
+        .request_refused(publish("g", 1, "before"), "Duplicate")
+        .await;
+    resumed
+        .request_refused(publish("g", 2, "zombie"), "Stale")
+        .await;
+    for token in [
+        token_of(&old),
+        token_of("malformed"),
+        token_of(&old).role(&format!("oncewire.producer.{new}")),
+    ] {
         let mut reconnected = gateway.session(JSON, &token).await;
-        reconnected.request_refused(publish("g", 1, "zombie"), "Stale").await;
+        reconnected
+            .request_refused(publish("g", 1, "zombie"), "Stale")
+            .await;
         reconnected.request_ok(join("other", 2)).await;
     }
-    gateway.session(RELIABLE, &token_of(&new)).await.request_ok(publish("g", 1, "after")).await;
+    gateway
+        .session(RELIABLE, &token_of(&new))
+        .await
+        .request_ok(publish("g", 1, "after"))
+        .await;
     assert_eq!(texts(&mut client).await, ["after"]);
 }
 
@@ -105,13 +150,25 @@ async fn malformed_epochs_get_400_and_those_that_were_never_given_are_fenced() {
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
     let current = fence(address, "p").await;
     let (epoch, revision) = current.strip_prefix("p@").unwrap().split_once('.').unwrap();
-    assert!(epoch.len() == 16 && revision.parse::<u64>().unwrap() > 0, "{current}");
+    assert!(
+        epoch.len() == 16 && revision.parse::<u64>().unwrap() > 0,
+        "{current}"
+    );
     let twice = send_as(address, &current, "x").header("X-Oncewire-Producer", &current);
     assert_eq!(outcome(&twice).await, "400 Error.BadRequest");
-    for malformed in
-        ["", "p", "p@", &format!("p@{revision}"), &format!("@{epoch}.1"), &format!("p@{epoch}.-1")]
-    {
-        assert_eq!(outcome(&send_as(address, malformed, "x")).await, "400 Error.BadRequest", "{malformed}");
+    for malformed in [
+        "",
+        "p",
+        "p@",
+        &format!("p@{revision}"),
+        &format!("@{epoch}.1"),
+        &format!("p@{epoch}.-1"),
+    ] {
+        assert_eq!(
+            outcome(&send_as(address, malformed, "x")).await,
+            "400 Error.BadRequest",
+            "{malformed}"
+        );
     }
     let other_epoch = u64::from_str_radix(epoch, 16).unwrap() ^ 1;
     for unknown in [
@@ -119,11 +176,25 @@ async fn malformed_epochs_get_400_and_those_that_were_never_given_are_fenced() {
         format!("p@{epoch}.999"),
         format!("q@{epoch}.{revision}"),
     ] {
-        assert_eq!(outcome(&send_as(address, &unknown, "x")).await, FENCED, "{unknown}");
+        assert_eq!(
+            outcome(&send_as(address, &unknown, "x")).await,
+            FENCED,
+            "{unknown}"
+        );
     }
     for name in ["9", "a@b", "a%20b", &"n".repeat(129)] {
-        assert_eq!(outcome(&fence_request(address, name)).await, "400 Error.BadRequest", "{name}");
-        assert_eq!(request_at(address, "DELETE", &format!("producers/{name}")).send().await.status, 400);
+        assert_eq!(
+            outcome(&fence_request(address, name)).await,
+            "400 Error.BadRequest",
+            "{name}"
+        );
+        assert_eq!(
+            request_at(address, "DELETE", &format!("producers/{name}"))
+                .send()
+                .await
+                .status,
+            400
+        );
     }
     fence(address, &"n".repeat(128)).await;
     client.expect_quiet().await;
@@ -134,18 +205,32 @@ async fn duplicates_are_recognized_before_the_epoch_even_after_a_kill() {
     let gateway = DiskGateway::start("hub_shards = 3").await;
     let first_fence = |address| fence_request(address, "p").header(REQUEST_ID, "start");
     let old = epoch_from(first_fence(gateway.address())).await;
-    assert_eq!(outcome(&send_as(gateway.address(), &old, "1").header(REQUEST_ID, "1")).await, "202");
+    assert_eq!(
+        outcome(&send_as(gateway.address(), &old, "1").header(REQUEST_ID, "1")).await,
+        "202"
+    );
     let new = fence(gateway.address(), "p").await;
 
     let gateway = gateway.kill_and_restart().await;
     let address = gateway.address();
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
-    assert_eq!(epoch_from(first_fence(address)).await, old, "a late retry does not fence the successor");
+    assert_eq!(
+        epoch_from(first_fence(address)).await,
+        old,
+        "a late retry does not fence the successor"
+    );
     assert_eq!(outcome(&first_fence(address)).await, "200 duplicate");
-    for (producer, id, expected) in
-        [(&old, "1", "202 duplicate"), (&new, "1", "202 duplicate"), (&old, "2", FENCED), (&new, "2", "202")]
-    {
-        assert_eq!(outcome(&send_as(address, producer, id).header(REQUEST_ID, id)).await, expected, "{id}");
+    for (producer, id, expected) in [
+        (&old, "1", "202 duplicate"),
+        (&new, "1", "202 duplicate"),
+        (&old, "2", FENCED),
+        (&new, "2", "202"),
+    ] {
+        assert_eq!(
+            outcome(&send_as(address, producer, id).header(REQUEST_ID, id)).await,
+            expected,
+            "{id}"
+        );
     }
     assert_eq!(texts(&mut client).await, ["2"]);
 }
@@ -180,16 +265,31 @@ async fn a_hub_has_at_most_10_000_producers() {
     let gateway = Gateway::start().await;
     let address = gateway.address();
     fence(address, "first").await;
-    let hub = gateway.engine().get_or_create_hub(&HubName::new(HUB).unwrap()).await.unwrap();
+    let hub = gateway
+        .engine()
+        .get_or_create_hub(&HubName::new(HUB).unwrap())
+        .await
+        .unwrap();
     for number in 2..10_000 {
         let name_hash = ProducerName::new(&format!("p{number}")).unwrap().to_hash();
-        hub.execute(Action::ChangeProducer(Producer { name_hash, is_removed: false }), None).await.unwrap();
+        hub.execute(
+            Action::ChangeProducer(Producer {
+                name_hash,
+                is_removed: false,
+            }),
+            None,
+        )
+        .await
+        .unwrap();
     }
     fence(address, "last").await;
     let one_more = fence_request(address, "more").header(REQUEST_ID, "1");
     assert_eq!(outcome(&one_more).await, "409 Error.Producer.Conflict");
     fence(address, "first").await;
-    assert_eq!(outcome(&request_at(address, "DELETE", "producers/last")).await, "204");
+    assert_eq!(
+        outcome(&request_at(address, "DELETE", "producers/last")).await,
+        "204"
+    );
     assert_eq!(outcome(&one_more).await, "200");
 }
 
@@ -198,7 +298,9 @@ async fn fences_and_transactions_are_counted_and_logged() {
     let gateway = LoggedGateway::start("").await;
     let address = gateway.address();
     let producer = fence(address, "p").await;
-    transaction_request(address, &json!({"messages": [{"data": 1}, {"data": 2}]})).send().await;
+    transaction_request(address, &json!({"messages": [{"data": 1}, {"data": 2}]}))
+        .send()
+        .await;
     request_at(address, "DELETE", "producers/p").send().await;
     send_as(address, &producer, "x").send().await;
     request_at(address, "GET", "audit").send().await;
@@ -216,7 +318,9 @@ async fn fences_and_transactions_are_counted_and_logged() {
     let actions = |level| {
         let lines = log.find_all(level, "audit").into_iter();
         Vec::from_iter(
-            lines.filter(|line| line["caller"] == "key:primary").map(|line| line["action"].clone()),
+            lines
+                .filter(|line| line["caller"] == "key:primary")
+                .map(|line| line["action"].clone()),
         )
     };
     assert_eq!(actions("INFO"), ["fence_producer", "remove_producer"]);

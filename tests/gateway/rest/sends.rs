@@ -5,15 +5,27 @@ use super::*;
 #[tokio::test]
 async fn a_message_goes_to_all_a_group_a_user_or_a_connection() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut ann = gateway.session(RELIABLE, &Token::user("ann").group("ops")).await;
+        let mut ann = gateway
+            .session(RELIABLE, &Token::user("ann").group("ops"))
+            .await;
         let mut other_ann = gateway.json("ann").await;
-        let mut bob = gateway.session(RELIABLE, &Token::user("b/o b").group("ops")).await;
+        let mut bob = gateway
+            .session(RELIABLE, &Token::user("b/o b").group("ops"))
+            .await;
         send_text(&gateway, ":send", "all").await;
         send_text(&gateway, "groups/ops/:send", "group").await;
         send_text(&gateway, "users/ann/:send", "user").await;
         send_text(&gateway, "users/b%2Fo%20b/:send", "other").await;
-        send_text(&gateway, &format!("connections/{}/:send", id_of(&ann)), "connection").await;
-        assert_eq!(texts(&mut ann).await, ["all", "group", "user", "connection"]);
+        send_text(
+            &gateway,
+            &format!("connections/{}/:send", id_of(&ann)),
+            "connection",
+        )
+        .await;
+        assert_eq!(
+            texts(&mut ann).await,
+            ["all", "group", "user", "connection"]
+        );
         assert_eq!(texts(&mut other_ann).await, ["all", "user"]);
         assert_eq!(texts(&mut bob).await, ["all", "group", "other"]);
     }
@@ -22,11 +34,20 @@ async fn a_message_goes_to_all_a_group_a_user_or_a_connection() {
 #[tokio::test]
 async fn a_send_without_recipients_is_accepted() {
     let gateway = Gateway::start().await;
-    for path in [":send", "groups/none/:send", "users/none/:send", "connections/none/:send"] {
+    for path in [
+        ":send",
+        "groups/none/:send",
+        "users/none/:send",
+        "connections/none/:send",
+    ] {
         send_text(&gateway, path, "to nobody").await;
     }
     let late = gateway.reliable("late").await.drain().await;
-    assert_eq!(late, [] as [Value; 0], "messages are not kept for later clients");
+    assert_eq!(
+        late,
+        [] as [Value; 0],
+        "messages are not kept for later clients"
+    );
 }
 
 #[tokio::test]
@@ -52,7 +73,13 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
             RawFrame::text("{\"n\": 1.0}"),
             4,
         ),
-        (&["application/json"], "null", json!({"dataType": "json", "data": null}), RawFrame::text("null"), 4),
+        (
+            &["application/json"],
+            "null",
+            json!({"dataType": "json", "data": null}),
+            RawFrame::text("null"),
+            4,
+        ),
         (
             &["application/octet-stream"],
             "\u{1}\u{2}",
@@ -60,7 +87,13 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
             RawFrame::binary(&[1, 2]),
             2,
         ),
-        (&[], "\u{1}\u{2}", json!({"dataType": "binary", "data": "AQI="}), RawFrame::binary(&[1, 2]), 2),
+        (
+            &[],
+            "\u{1}\u{2}",
+            json!({"dataType": "binary", "data": "AQI="}),
+            RawFrame::binary(&[1, 2]),
+            2,
+        ),
     ];
     for (number, (content_type, body, data, bare, field)) in (1..).zip(cases) {
         let mut ask = rest_request(&gateway, "POST", "groups/g/:send");
@@ -76,9 +109,14 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
         expected["sequenceId"] = json!(number);
         reliable.expect(expected).await;
         raw.expect_frame(bare).await;
-        let RawFrame::Binary(frame) = protobuf.read_frame().await else { panic!("no binary frame") };
+        let RawFrame::Binary(frame) = protobuf.read_frame().await else {
+            panic!("no binary frame")
+        };
         // The data follows the sender and the group, in the field for its type.
-        let data_at = frame.windows(3).position(|three| three == [0x12, 1, b'g']).map_or(0, |at| at);
+        let data_at = frame
+            .windows(3)
+            .position(|three| three == [0x12, 1, b'g'])
+            .map_or(0, |at| at);
         assert!(frame[data_at..].contains(&(field << 3 | 2)), "{frame:?}");
     }
 }
@@ -91,7 +129,11 @@ async fn empty_headers_count_as_absent() {
     let mut ask = rest_request(&gateway, "POST", ":send")
         .header("content-type", "")
         .header("x-ms-client-request-id", "");
-    for name in ["repeatability-request-id", "repeatability-first-sent", "repeatability-client-id"] {
+    for name in [
+        "repeatability-request-id",
+        "repeatability-first-sent",
+        "repeatability-client-id",
+    ] {
         ask = ask.header(name, "");
     }
     for _ in 0..2 {
@@ -100,10 +142,21 @@ async fn empty_headers_count_as_absent() {
         raw.expect_frame(RawFrame::binary(&[1, 2])).await;
     }
     // An empty content type and a missing one count as the same request.
-    let ask = || rest_request(&gateway, "POST", ":send").header("x-ms-client-request-id", "1").body("m");
+    let ask = || {
+        rest_request(&gateway, "POST", ":send")
+            .header("x-ms-client-request-id", "1")
+            .body("m")
+    };
     assert_eq!(ask().header("content-type", "").send().await.status, 202);
     assert_eq!(ask().send().await.header("x-oncewire-duplicate"), "true");
-    assert_eq!(rest_request(&gateway, "POST", ":send").body("end").send().await.status, 202);
+    assert_eq!(
+        rest_request(&gateway, "POST", ":send")
+            .body("end")
+            .send()
+            .await
+            .status,
+        202
+    );
     for once in [&b"m"[..], b"end"] {
         raw.expect_frame(RawFrame::binary(once)).await;
     }
@@ -114,11 +167,22 @@ async fn json_after_a_byte_order_mark_is_accepted() {
     let gateway = Gateway::start().await;
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
     let json = |path, body: &'static str| {
-        rest_request(&gateway, "POST", path).header("content-type", "application/json").body(body)
+        rest_request(&gateway, "POST", path)
+            .header("content-type", "application/json")
+            .body(body)
     };
-    assert_eq!(json(":send", "\u{FEFF}{\"n\": 1.0}").send().await.status, 202);
+    assert_eq!(
+        json(":send", "\u{FEFF}{\"n\": 1.0}").send().await.status,
+        202
+    );
     raw.expect_frame(RawFrame::text("{\"n\": 1.0}")).await;
-    assert_eq!(json(":addToGroups", "\u{FEFF}{\"groups\": [\"h\"]}").send().await.status, 200);
+    assert_eq!(
+        json(":addToGroups", "\u{FEFF}{\"groups\": [\"h\"]}")
+            .send()
+            .await
+            .status,
+        200
+    );
     expect(&gateway, "HEAD", "groups/h", 200).await;
     assert_eq!(json(":send", "\u{FEFF}").send().await.status, 400);
 }
@@ -127,27 +191,43 @@ async fn json_after_a_byte_order_mark_is_accepted() {
 async fn empty_text_and_binary_are_legal_and_empty_json_is_not() {
     let gateway = Gateway::start().await;
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
-    for (content_type, expected) in
-        [("text/plain", RawFrame::text("")), ("application/octet-stream", RawFrame::binary(b""))]
-    {
-        let answer =
-            rest_request(&gateway, "POST", ":send").header("content-type", content_type).send().await;
+    for (content_type, expected) in [
+        ("text/plain", RawFrame::text("")),
+        ("application/octet-stream", RawFrame::binary(b"")),
+    ] {
+        let answer = rest_request(&gateway, "POST", ":send")
+            .header("content-type", content_type)
+            .send()
+            .await;
         assert_eq!(answer.status, 202);
         raw.expect_frame(expected).await;
     }
     for body in ["", "{", "{\"a\":1}x"] {
-        let ask =
-            rest_request(&gateway, "POST", ":send").header("content-type", "application/json").body(body);
+        let ask = rest_request(&gateway, "POST", ":send")
+            .header("content-type", "application/json")
+            .body(body);
         let answer = ask.send().await;
-        assert_eq!((answer.status, answer.header("x-ms-error-code")), (400, "Error.BadRequest"), "{body}");
-        assert_eq!(answer.json()["message"], "The request body is not a valid JSON.");
+        assert_eq!(
+            (answer.status, answer.header("x-ms-error-code")),
+            (400, "Error.BadRequest"),
+            "{body}"
+        );
+        assert_eq!(
+            answer.json()["message"],
+            "The request body is not a valid JSON."
+        );
     }
 }
 
 #[tokio::test]
 async fn other_content_types_are_unsupported() {
     let gateway = Gateway::start().await;
-    for content_type in ["text/html", "application/x-protobuf", "nonsense", "text/plain; charset=nonsense"] {
+    for content_type in [
+        "text/html",
+        "application/x-protobuf",
+        "nonsense",
+        "text/plain; charset=nonsense",
+    ] {
         let answer = rest_request(&gateway, "POST", ":send")
             .header("content-type", content_type)
             .body("x")
@@ -162,17 +242,28 @@ async fn a_body_at_the_limit_is_accepted_and_one_byte_more_is_too_large() {
     let gateway = Gateway::with(|config| config.http_body_bytes_max = 1000).await;
     let mut raw = gateway.raw(&Token::bare()).await;
     let ask = |bytes: usize| {
-        rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body("x".repeat(bytes))
+        rest_request(&gateway, "POST", ":send")
+            .header("content-type", "text/plain")
+            .body("x".repeat(bytes))
     };
     let refused = ask(1001).send().await;
-    assert_eq!((refused.status, refused.header("x-ms-error-code")), (413, "Error.BadRequest"));
-    assert_eq!(refused.json()["message"], "The request body is larger than 1000 bytes.");
+    assert_eq!(
+        (refused.status, refused.header("x-ms-error-code")),
+        (413, "Error.BadRequest")
+    );
+    assert_eq!(
+        refused.json()["message"],
+        "The request body is larger than 1000 bytes."
+    );
     assert_eq!(ask(1000).send().await.status, 202);
     raw.expect_frame(RawFrame::Text("x".repeat(1000))).await;
     let chunked = |bytes: usize| {
         let body = format!("{bytes:x}\r\n{}\r\n0\r\n\r\n", "y".repeat(bytes));
-        let ask = rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body(body);
-        ask.without("content-length").header("transfer-encoding", "chunked")
+        let ask = rest_request(&gateway, "POST", ":send")
+            .header("content-type", "text/plain")
+            .body(body);
+        ask.without("content-length")
+            .header("transfer-encoding", "chunked")
     };
     assert_eq!(chunked(1001).send().await.status, 413);
     assert_eq!(chunked(1000).send().await.status, 202);
@@ -182,16 +273,36 @@ async fn a_body_at_the_limit_is_accepted_and_one_byte_more_is_too_large() {
 #[tokio::test]
 async fn excluded_connections_are_left_out_of_all_and_groups_alone() {
     let gateway = Gateway::sharded().await;
-    let mut a = gateway.session(RELIABLE, &Token::user("u").group("g")).await;
-    let mut b = gateway.session(RELIABLE, &Token::user("u").group("g")).await;
-    let mut c = gateway.session(RELIABLE, &Token::user("u").group("g")).await;
-    let [id_a, id_b] = [&a, &b].map(id_of);
-    send_text(&gateway, &format!(":send?excluded={id_a}&excluded={id_b}&excluded=none&excluded={id_a}"), "1")
+    let mut a = gateway
+        .session(RELIABLE, &Token::user("u").group("g"))
         .await;
+    let mut b = gateway
+        .session(RELIABLE, &Token::user("u").group("g"))
+        .await;
+    let mut c = gateway
+        .session(RELIABLE, &Token::user("u").group("g"))
+        .await;
+    let [id_a, id_b] = [&a, &b].map(id_of);
+    send_text(
+        &gateway,
+        &format!(":send?excluded={id_a}&excluded={id_b}&excluded=none&excluded={id_a}"),
+        "1",
+    )
+    .await;
     send_text(&gateway, &format!("groups/g/:send?excluded={id_b}"), "2").await;
-    send_text(&gateway, &format!("groups/g/:send?excluded={id_a},{id_b}"), "3").await;
+    send_text(
+        &gateway,
+        &format!("groups/g/:send?excluded={id_a},{id_b}"),
+        "3",
+    )
+    .await;
     send_text(&gateway, &format!("users/u/:send?excluded={id_a}"), "4").await;
-    send_text(&gateway, &format!("connections/{id_a}/:send?excluded={id_a}&filter=false"), "5").await;
+    send_text(
+        &gateway,
+        &format!("connections/{id_a}/:send?excluded={id_a}&filter=false"),
+        "5",
+    )
+    .await;
     assert_eq!(texts(&mut a).await, ["2", "3", "4", "5"]);
     assert_eq!(texts(&mut b).await, ["3", "4"]);
     assert_eq!(texts(&mut c).await, ["1", "2", "3", "4"]);
@@ -201,13 +312,25 @@ async fn excluded_connections_are_left_out_of_all_and_groups_alone() {
 async fn metadata_headers_travel_beside_the_data() {
     let gateway = Gateway::start().await;
     let mut client = gateway.reliable("u").await;
-    let ask = rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body("x");
-    let answer = ask.clone().header("X-WebPubSub-Metadata-Trace", "a1").send().await;
+    let ask = rest_request(&gateway, "POST", ":send")
+        .header("content-type", "text/plain")
+        .body("x");
+    let answer = ask
+        .clone()
+        .header("X-WebPubSub-Metadata-Trace", "a1")
+        .send()
+        .await;
     assert_eq!(answer.status, 202);
     let mut expected = from_server(1, "x");
     expected["metadata"] = json!({"trace": "a1"});
     client.expect(expected).await;
-    assert_eq!(ask.header("X-WebPubSub-Metadata-Long", &"v".repeat(1025)).send().await.status, 400);
+    assert_eq!(
+        ask.header("X-WebPubSub-Metadata-Long", &"v".repeat(1025))
+            .send()
+            .await
+            .status,
+        400
+    );
 }
 
 #[tokio::test]
@@ -224,6 +347,12 @@ async fn a_message_is_kept_for_a_detached_client_until_its_ttl_ends() {
     client.expect(from_server(2, "long")).await;
     client.expect(from_server(3, "for ever")).await;
     for bad in ["-1", "301", "x", ""] {
-        expect(&gateway, "POST", &format!(":send?messageTtlSeconds={bad}"), 400).await;
+        expect(
+            &gateway,
+            "POST",
+            &format!(":send?messageTtlSeconds={bad}"),
+            400,
+        )
+        .await;
     }
 }

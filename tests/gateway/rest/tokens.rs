@@ -3,7 +3,9 @@
 use super::*;
 
 async fn generate(gateway: &Gateway, query: &str) -> HttpResponse {
-    rest_request(gateway, "POST", &format!(":generateToken?{query}")).send().await
+    rest_request(gateway, "POST", &format!(":generateToken?{query}"))
+        .send()
+        .await
 }
 
 #[tokio::test]
@@ -13,25 +15,41 @@ async fn a_token_opens_a_session_with_its_user_roles_and_groups() {
     let answer = generate(&gateway, query).await;
     assert_eq!(answer.status, 200);
     let token = answer.json()["token"].as_str().unwrap().to_owned();
-    let connector = gateway.connector().query("access_token", &token).offer(RELIABLE);
+    let connector = gateway
+        .connector()
+        .query("access_token", &token)
+        .offer(RELIABLE);
     let mut client = connector.open().await.unwrap();
     client.read_connected().await;
     assert_eq!(client.user_id(), Some("a nn"));
     client.send(publish("g", 1, "hi")).await;
     client.expect(message(1, "g", "a nn", "hi")).await;
     client.expect(success(1)).await;
-    client.request_refused(publish("h", 2, "hi"), "Forbidden").await;
+    client
+        .request_refused(publish("h", 2, "hi"), "Forbidden")
+        .await;
     expect(&gateway, "HEAD", "groups/h", 200).await;
 }
 
 #[tokio::test]
 async fn an_empty_user_is_none_and_mqtt_and_socket_io_are_not_implemented() {
     let gateway = Gateway::start().await;
-    for query in ["", "userId=", "clientType=DEFAULT", "minutesToExpire=2147483647"] {
+    for query in [
+        "",
+        "userId=",
+        "clientType=DEFAULT",
+        "minutesToExpire=2147483647",
+    ] {
         let answer = generate(&gateway, query).await;
         assert_eq!(answer.status, 200, "{query}");
         let token = answer.json()["token"].as_str().unwrap().to_owned();
-        let mut client = gateway.connector().query("access_token", &token).offer(JSON).open().await.unwrap();
+        let mut client = gateway
+            .connector()
+            .query("access_token", &token)
+            .offer(JSON)
+            .open()
+            .await
+            .unwrap();
         client.read_connected().await;
         assert_eq!(client.user_id(), None);
     }
@@ -60,9 +78,11 @@ async fn an_empty_user_is_none_and_mqtt_and_socket_io_are_not_implemented() {
 #[tokio::test]
 async fn a_token_for_more_groups_than_a_session_can_join_is_refused() {
     let gateway = Gateway::with(|config| config.groups_per_session_max = 2).await;
-    for (query, status) in
-        [("group=a&group=b", 200), ("group=a&group=b&group=a", 200), ("group=a&group=b&group=c", 400)]
-    {
+    for (query, status) in [
+        ("group=a&group=b", 200),
+        ("group=a&group=b&group=a", 200),
+        ("group=a&group=b&group=c", 400),
+    ] {
         assert_eq!(generate(&gateway, query).await.status, status, "{query}");
     }
 }

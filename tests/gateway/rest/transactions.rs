@@ -6,7 +6,9 @@ use super::*;
 use crate::diagnostics::LoggedGateway;
 
 fn to_all(texts: impl IntoIterator<Item = impl Into<String>>) -> Value {
-    let messages = texts.into_iter().map(|text| json!({"dataType": "text", "data": text.into()}));
+    let messages = texts
+        .into_iter()
+        .map(|text| json!({"dataType": "text", "data": text.into()}));
     json!({"messages": Value::from_iter(messages)})
 }
 
@@ -22,7 +24,10 @@ async fn each_receiver_gets_its_messages_in_order() {
             {"connection": "nobody", "data": 0},
             {"group": null, "dataType": "text", "data": "all"},
         ], "settle": []});
-        assert_eq!(outcome(&transaction_request(gateway.address(), &body)).await, "202");
+        assert_eq!(
+            outcome(&transaction_request(gateway.address(), &body)).await,
+            "202"
+        );
         let expected = [
             json!({"sequenceId": 1, "type": "message", "from": "group", "group": "g", "dataType": "json",
                    "data": {"n": 1}, "metadata": {"Trace": "a,b"}}),
@@ -30,7 +35,10 @@ async fn each_receiver_gets_its_messages_in_order() {
             from_server(3, "all"),
         ];
         assert_eq!(ann.drain().await, expected);
-        assert_eq!(bob.drain().await, [from_server(1, "user"), from_server(2, "all")]);
+        assert_eq!(
+            bob.drain().await,
+            [from_server(1, "user"), from_server(2, "all")]
+        );
     }
 }
 
@@ -43,10 +51,16 @@ async fn concurrent_transactions_of_100_messages_do_not_interleave() {
         let request = transaction_request(gateway.address(), &to_all(parts(number)));
         request.header("x-ms-client-request-id", &number.to_string())
     }));
-    assert_eq!(futures_util::future::join_all(requests.iter().map(outcome)).await, ["202"; 8]);
+    assert_eq!(
+        futures_util::future::join_all(requests.iter().map(outcome)).await,
+        ["202"; 8]
+    );
     let mut received = Vec::from_iter(texts(&mut client).await.chunks(100).map(<[_]>::to_vec));
     received.sort();
-    assert_eq!(received, Vec::from_iter((0..8).map(|number| Vec::from_iter(parts(number)))));
+    assert_eq!(
+        received,
+        Vec::from_iter((0..8).map(|number| Vec::from_iter(parts(number))))
+    );
 }
 
 #[tokio::test]
@@ -87,7 +101,11 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         json!({"messages": [good], "filter": "false"}),
         json!({"messages": [good], "settle": [{"subscription": "s", "delivery": "d", "outcome": "complete"}]}),
     ];
-    for body in bad_messages.map(|bad| json!({"messages": [good, bad]})).iter().chain(&bad_bodies) {
+    for body in bad_messages
+        .map(|bad| json!({"messages": [good, bad]}))
+        .iter()
+        .chain(&bad_bodies)
+    {
         assert_eq!(
             outcome(&transaction_request(gateway.address(), body)).await,
             "400 Error.BadRequest",
@@ -97,19 +115,44 @@ async fn bad_input_is_refused_and_nothing_is_published() {
     let request = || transaction_request(gateway.address(), &json!({"messages": [good]}));
     for option in ["excluded=c", "filter=false", "messageTtlSeconds=1"] {
         let request = request_at(gateway.address(), "POST", &format!(":transaction?{option}"));
-        let request =
-            request.header("content-type", "application/json").body(json!({"messages": [good]}).to_string());
+        let request = request
+            .header("content-type", "application/json")
+            .body(json!({"messages": [good]}).to_string());
         assert_eq!(outcome(&request).await, "400 Error.BadRequest", "{option}");
     }
-    assert_eq!(request().header("x-webpubsub-metadata-message-id", "m").send().await.status, 400);
+    assert_eq!(
+        request()
+            .header("x-webpubsub-metadata-message-id", "m")
+            .send()
+            .await
+            .status,
+        400
+    );
     assert_eq!(request().body("{").send().await.status, 400);
     assert_eq!(request().body("").send().await.status, 400);
-    assert_eq!(request().header("content-type", "text/plain").send().await.status, 415);
+    assert_eq!(
+        request()
+            .header("content-type", "text/plain")
+            .send()
+            .await
+            .status,
+        415
+    );
     assert_eq!(request().without("authorization").send().await.status, 401);
-    assert_eq!(request().body(to_all(["x".repeat(10_000)]).to_string()).send().await.status, 413);
+    assert_eq!(
+        request()
+            .body(to_all(["x".repeat(10_000)]).to_string())
+            .send()
+            .await
+            .status,
+        413
+    );
     client.expect_quiet().await;
     let deepest = json!({"messages": [{"user": "nobody", "data": nested(127)}]});
-    assert_eq!(outcome(&transaction_request(gateway.address(), &deepest)).await, "202");
+    assert_eq!(
+        outcome(&transaction_request(gateway.address(), &deepest)).await,
+        "202"
+    );
 }
 
 #[tokio::test]
@@ -117,27 +160,37 @@ async fn a_failed_append_publishes_nothing_and_can_be_retried() {
     let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let mut client = gateway.reliable("u").await;
-    let request =
-        transaction_request(gateway.address(), &to_all(["a", "b"])).header("x-ms-client-request-id", "1");
+    let request = transaction_request(gateway.address(), &to_all(["a", "b"]))
+        .header("x-ms-client-request-id", "1");
     store.fail_next(Failure::Definite);
     assert_eq!(outcome(&request).await, "503 Error.ServiceUnavailable");
     client.expect_quiet().await;
     store.fail_next(Failure::IndefiniteStored);
-    assert_eq!([outcome(&request).await, outcome(&request).await], ["202", "202 duplicate"]);
+    assert_eq!(
+        [outcome(&request).await, outcome(&request).await],
+        ["202", "202 duplicate"]
+    );
     assert_eq!(texts(&mut client).await, ["a", "b"]);
 }
 
 #[tokio::test]
 async fn a_retry_after_a_kill_is_a_duplicate() {
     let gateway = DiskGateway::start("hub_shards = 3").await;
-    let identity = member_at(gateway.address(), RELIABLE, Token::user("u")).await.identity();
-    let request =
-        |address| transaction_request(address, &to_all(["a", "b"])).header("x-ms-client-request-id", "1");
+    let identity = member_at(gateway.address(), RELIABLE, Token::user("u"))
+        .await
+        .identity();
+    let request = |address| {
+        transaction_request(address, &to_all(["a", "b"])).header("x-ms-client-request-id", "1")
+    };
     assert_eq!(outcome(&request(gateway.address())).await, "202");
     let gateway = gateway.kill_and_restart().await;
     assert_eq!(outcome(&request(gateway.address())).await, "202 duplicate");
-    let mut client =
-        Connector::new(gateway.address()).recover(&identity).offer(RELIABLE).open().await.unwrap();
+    let mut client = Connector::new(gateway.address())
+        .recover(&identity)
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap();
     assert_eq!(texts(&mut client).await, ["a", "b"]);
 }
 
@@ -155,7 +208,12 @@ async fn below_feature_level_3_the_new_operations_get_503() {
     ] {
         let response = request.send().await;
         assert_eq!(response.status, 503);
-        assert!(response.json()["message"].as_str().unwrap().contains("feature level"));
+        assert!(
+            response.json()["message"]
+                .as_str()
+                .unwrap()
+                .contains("feature level")
+        );
     }
     client.expect_quiet().await;
 }

@@ -24,11 +24,23 @@ async fn too_old(deployment: &mut Deployment) {
     expect_rewound(deployment, "short", &oldest, 3..6, true).await;
     let id = client.connected["connectionId"].as_str().unwrap();
     let path = format!("groups/short/connections/{id}?rewind={}", positions[0]);
-    let refusal = deployment.rest("PUT", &path, |request| request).await.json();
-    assert_eq!([&refusal["code"], &refusal["first"]], ["Error.History.Compacted", &oldest]);
+    let refusal = deployment
+        .rest("PUT", &path, |request| request)
+        .await
+        .json();
+    assert_eq!(
+        [&refusal["code"], &refusal["first"]],
+        ["Error.History.Compacted", &oldest]
+    );
 
     let (epoch, _) = oldest.split_once('.').unwrap();
-    expect_refused(deployment, "short", &format!("{epoch}.999999999"), "Compacted").await;
+    expect_refused(
+        deployment,
+        "short",
+        &format!("{epoch}.999999999"),
+        "Compacted",
+    )
+    .await;
 
     // The group remembers that it had messages, after all have expired.
     tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -50,17 +62,21 @@ async fn wiped(deployment: &mut Deployment) {
 
 #[tokio::test]
 async fn a_position_from_before_the_restore_of_a_backup_is_compacted() {
-    Deployment::run_with(Store::Disk, "hubs_max = 2\nhistory = [{ groups = '**' }]", async |deployment| {
-        let saved = publish_numbers(deployment, "g", 0..3).await;
-        let backup = deployment.back_up();
-        let lost = publish_numbers(deployment, "g", 100..103).await;
-        deployment.restore(&backup).await;
-        publish_numbers(deployment, "g", 3..30).await;
-        for position in [&saved[2], &lost[1]] {
-            expect_refused(deployment, "g", position, "Compacted").await;
-        }
-        expect_rewound(deployment, "g", "50", 0..30, true).await;
-    })
+    Deployment::run_with(
+        Store::Disk,
+        "hubs_max = 2\nhistory = [{ groups = '**' }]",
+        async |deployment| {
+            let saved = publish_numbers(deployment, "g", 0..3).await;
+            let backup = deployment.back_up();
+            let lost = publish_numbers(deployment, "g", 100..103).await;
+            deployment.restore(&backup).await;
+            publish_numbers(deployment, "g", 3..30).await;
+            for position in [&saved[2], &lost[1]] {
+                expect_refused(deployment, "g", position, "Compacted").await;
+            }
+            expect_rewound(deployment, "g", "50", 0..30, true).await;
+        },
+    )
     .await;
 }
 
@@ -71,7 +87,9 @@ async fn the_byte_limit_of_the_hub_makes_a_rewind_incomplete() {
         let positions = publish_numbers(deployment, "g", 0..3).await;
         let mut publisher = deployment.open(&Token::user("publisher")).await;
         for ack_id in 0..3 {
-            publisher.expect(publish("large", ack_id, &"x".repeat(400_000)), "ok").await;
+            publisher
+                .expect(publish("large", ack_id, &"x".repeat(400_000)), "ok")
+                .await;
         }
         publish_numbers(deployment, "g", 3..5).await;
         expect_refused(deployment, "g", &positions[1], "Compacted").await;

@@ -15,7 +15,10 @@ const BURST: u64 = 10;
 /// The number of earlier messages that each join asks for.
 const REWOUND: u64 = 20;
 
-with_history!(joins_during_publishing_and_kills_get_every_message_once_and_in_order, joins_under_load);
+with_history!(
+    joins_during_publishing_and_kills_get_every_message_once_and_in_order,
+    joins_under_load
+);
 
 async fn joins_under_load(deployment: &mut Deployment) {
     // The position of each acknowledged message. A message's text is its index here.
@@ -32,7 +35,9 @@ async fn joins_under_load(deployment: &mut Deployment) {
         };
         let joining = async {
             let joins = stream::iter(0..scaled_count(30, 100));
-            joins.for_each_concurrent(6, |index| join_once(deployment, index, &positions)).await;
+            joins
+                .for_each_concurrent(6, |index| join_once(deployment, index, &positions))
+                .await;
             is_done.set(true);
         };
         tokio::join!(publishing, joining);
@@ -43,8 +48,15 @@ async fn joins_under_load(deployment: &mut Deployment) {
 async fn join_once(deployment: &Deployment, index: u64, positions: &RefCell<Vec<String>>) {
     let after = positions.borrow().len() - REWOUND as usize - 1;
     let is_count = index.is_multiple_of(2);
-    let text = if is_count { REWOUND.to_string() } else { positions.borrow()[after].clone() };
-    let (mut client, fields) = Via::ALL[index as usize % 3].join(deployment, GROUP, &text).await.unwrap();
+    let text = if is_count {
+        REWOUND.to_string()
+    } else {
+        positions.borrow()[after].clone()
+    };
+    let (mut client, fields) = Via::ALL[index as usize % 3]
+        .join(deployment, GROUP, &text)
+        .await
+        .unwrap();
     let first = check_messages(&mut client, &fields).await;
     if is_count {
         assert_eq!(summary(&fields).0, REWOUND);
@@ -65,7 +77,10 @@ async fn kill_during_joins(
     for _ in 0..JOINERS {
         joiners.push(deployment.open(&Token::user("late")).await);
     }
-    let (request, mut next) = (rewind(GROUP, 1, &REWOUND.to_string()), positions.borrow().len() as u64);
+    let (request, mut next) = (
+        rewind(GROUP, 1, &REWOUND.to_string()),
+        positions.borrow().len() as u64,
+    );
     for joiner in &mut joiners {
         send_numbers(&mut publisher, next..next + BURST).await;
         next += BURST;
@@ -101,8 +116,16 @@ async fn check_messages(client: &mut Client, fields: &Value) -> u64 {
     let mut first = None;
     for index in 0..rewound + BURST {
         let message = client.message().await;
-        assert_eq!(number_in(&message), *first.get_or_insert(number_in(&message)) + index, "{fields}");
-        assert_eq!(message["revision"].as_u64().unwrap() < joined_at, index < rewound, "{message}, {fields}");
+        assert_eq!(
+            number_in(&message),
+            *first.get_or_insert(number_in(&message)) + index,
+            "{fields}"
+        );
+        assert_eq!(
+            message["revision"].as_u64().unwrap() < joined_at,
+            index < rewound,
+            "{message}, {fields}"
+        );
     }
     first.unwrap()
 }
@@ -120,7 +143,9 @@ async fn publish_bursts(publisher: &mut Client, bursts: u64, positions: &RefCell
 
 async fn send_numbers(publisher: &mut Client, numbers: Range<u64>) {
     for number in numbers {
-        publisher.send(publish(GROUP, number, &number.to_string())).await;
+        publisher
+            .send(publish(GROUP, number, &number.to_string()))
+            .await;
     }
 }
 

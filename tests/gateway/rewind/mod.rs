@@ -34,7 +34,9 @@ fn rewind(group: &str, ack_id: u64, text: &str) -> Value {
 async fn publish_numbers(deployment: &Deployment, group: &str, numbers: Range<u64>) -> Vec<String> {
     let mut publisher = deployment.open(&Token::user("publisher")).await;
     for number in numbers.clone() {
-        publisher.send(publish(group, number, &number.to_string())).await;
+        publisher
+            .send(publish(group, number, &number.to_string()))
+            .await;
     }
     let mut positions = Vec::new();
     for _ in numbers {
@@ -47,7 +49,10 @@ async fn publish_numbers(deployment: &Deployment, group: &str, numbers: Range<u6
 
 #[track_caller]
 fn position(response: &Value) -> String {
-    response["position"].as_str().unwrap_or_else(|| panic!("no position in {response}")).to_owned()
+    response["position"]
+        .as_str()
+        .unwrap_or_else(|| panic!("no position in {response}"))
+        .to_owned()
 }
 
 fn revision_of(position: &str) -> u64 {
@@ -55,7 +60,10 @@ fn revision_of(position: &str) -> u64 {
 }
 
 fn number_in(message: &Value) -> u64 {
-    message["data"].as_str().and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("{message}"))
+    message["data"]
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(|| panic!("{message}"))
 }
 
 async fn numbers(client: &mut Client) -> Vec<u64> {
@@ -65,7 +73,9 @@ async fn numbers(client: &mut Client) -> Vec<u64> {
 /// Returns `rewound` and `complete` of an ack or a `connected` message.
 #[track_caller]
 fn summary(response: &Value) -> (u64, bool) {
-    let fields = response["rewound"].as_u64().zip(response["complete"].as_bool());
+    let fields = response["rewound"]
+        .as_u64()
+        .zip(response["complete"].as_bool());
     fields.unwrap_or_else(|| panic!("no outcome of a rewind in {response}"))
 }
 
@@ -82,7 +92,12 @@ impl Via {
 
     /// Brings a new session into `group`. Returns it with `position`, `rewound` and `complete`, or else the
     /// name of the ack's error that stands for the refusal.
-    async fn join(self, deployment: &Deployment, group: &str, text: &str) -> Result<(Client, Value), String> {
+    async fn join(
+        self,
+        deployment: &Deployment,
+        group: &str,
+        text: &str,
+    ) -> Result<(Client, Value), String> {
         let name_of = |status| match status {
             400 => "BadRequest".to_owned(),
             410 => "Compacted".to_owned(),
@@ -92,7 +107,10 @@ impl Via {
         if self == Self::Url {
             let (token, subprotocol) = (token.group(group), deployment.encoding.reliable());
             let socket = deployment.try_connect(|connector| {
-                connector.token(&token).offer(subprotocol).query("oncewire_rewind", text)
+                connector
+                    .token(&token)
+                    .offer(subprotocol)
+                    .query("oncewire_rewind", text)
             });
             let socket = socket.await.map_err(|Refused(status)| name_of(status))?;
             let client = Client::open(socket, deployment.encoding).await;
@@ -100,26 +118,45 @@ impl Via {
             return Ok((client, connected));
         }
         let mut client = deployment.open(&token).await;
-        let id = client.connected["connectionId"].as_str().unwrap().to_owned();
+        let id = client.connected["connectionId"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         let path = format!("groups/{group}/connections/{id}");
         let error = if self == Self::Join {
             client.send(rewind(group, 1, text)).await;
             let ack = client.read().await;
-            assert_eq!(ack["ackId"], 1, "the ack comes before the rewound messages: {ack}");
+            assert_eq!(
+                ack["ackId"], 1,
+                "the ack comes before the rewound messages: {ack}"
+            );
             match outcome(&ack) {
                 "ok" => return Ok((client, ack)),
                 error => error.to_owned(),
             }
         } else {
-            let response = deployment.rest("PUT", &format!("{path}?rewind={text}"), |request| request).await;
+            let response = deployment
+                .rest("PUT", &format!("{path}?rewind={text}"), |request| request)
+                .await;
             if response.status == 200 {
                 return Ok((client, fields_in_headers(&response)));
             }
             name_of(response.status)
         };
-        let members = deployment.rest("GET", &format!("groups/{group}/connections"), |request| request).await;
-        assert!(!members.json().to_string().contains(&id), "a refused session has joined");
-        assert_eq!(numbers(&mut client).await, [0; 0], "the session lives, and got nothing");
+        let members = deployment
+            .rest("GET", &format!("groups/{group}/connections"), |request| {
+                request
+            })
+            .await;
+        assert!(
+            !members.json().to_string().contains(&id),
+            "a refused session has joined"
+        );
+        assert_eq!(
+            numbers(&mut client).await,
+            [0; 0],
+            "the session lives, and got nothing"
+        );
         Err(error)
     }
 }
@@ -139,7 +176,10 @@ async fn expect_refused(deployment: &Deployment, group: &str, text: &str, error:
     // A gateway answers an audit once it has caught up. One that lags could join with `complete: false`.
     deployment.audits().await;
     for via in Via::ALL {
-        let result = via.join(deployment, group, text).await.map(|(_, fields)| fields);
+        let result = via
+            .join(deployment, group, text)
+            .await
+            .map(|(_, fields)| fields);
         assert_eq!(result, Err(error.to_owned()), "{via:?}, {group}, {text:?}");
     }
 }
@@ -155,7 +195,15 @@ async fn expect_rewound(
     for via in Via::ALL {
         let context = format!("{:?}, {via:?}, {group}, {text:?}", deployment.encoding);
         let (mut client, fields) = via.join(deployment, group, text).await.expect(&context);
-        assert_eq!(summary(&fields), (expected.end - expected.start, complete), "{context}");
-        assert_eq!(numbers(&mut client).await, Vec::from_iter(expected.clone()), "{context}");
+        assert_eq!(
+            summary(&fields),
+            (expected.end - expected.start, complete),
+            "{context}"
+        );
+        assert_eq!(
+            numbers(&mut client).await,
+            Vec::from_iter(expected.clone()),
+            "{context}"
+        );
     }
 }

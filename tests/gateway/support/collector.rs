@@ -29,9 +29,15 @@ pub struct Collector {
 impl Collector {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let collector =
-            Self { address: listener.local_addr().unwrap(), exports: Arc::default(), events: Arc::default() };
-        let (exports, events) = (Arc::clone(&collector.exports), Arc::clone(&collector.events));
+        let collector = Self {
+            address: listener.local_addr().unwrap(),
+            exports: Arc::default(),
+            events: Arc::default(),
+        };
+        let (exports, events) = (
+            Arc::clone(&collector.exports),
+            Arc::clone(&collector.events),
+        );
         let export = move |headers: HeaderMap, body: Bytes| async move {
             assert_eq!(headers["content-type"], "application/x-protobuf");
             if headers["authorization"] != AUTHORIZATION {
@@ -41,7 +47,9 @@ impl Collector {
             StatusCode::OK
         };
         let event = move |headers: HeaderMap, _: Bytes| async move { events.lock().push(headers) };
-        let router = Router::new().route("/v1/traces", post(export)).route("/events", post(event));
+        let router = Router::new()
+            .route("/v1/traces", post(export))
+            .route("/events", post(event));
         tokio::spawn(axum::serve(listener, router).into_future());
         collector
     }
@@ -57,10 +65,14 @@ impl Collector {
     /// Returns the spans named `name` received so far.
     pub fn spans_named(&self, name: &str) -> Vec<Span> {
         let exports = self.exports.lock().clone();
-        let resources = exports
-            .into_iter()
-            .flat_map(|body| ExportTraceServiceRequest::decode(body).unwrap().resource_spans);
-        let spans = resources.flat_map(|resource| resource.scope_spans).flat_map(|scope| scope.spans);
+        let resources = exports.into_iter().flat_map(|body| {
+            ExportTraceServiceRequest::decode(body)
+                .unwrap()
+                .resource_spans
+        });
+        let spans = resources
+            .flat_map(|resource| resource.scope_spans)
+            .flat_map(|scope| scope.spans);
         spans.filter(|span| span.name == name).collect()
     }
 
@@ -79,9 +91,13 @@ impl Collector {
     pub async fn wait_for_chain(&self, names: &[&str]) -> Span {
         let is_good = |span: &Span| span.status.as_ref().is_none_or(|status| status.code == 0);
         let parent = |child: Span, name: &&str| {
-            let is_parent =
-                |span: &Span| span.trace_id == child.trace_id && span.span_id == child.parent_span_id;
-            self.spans_named(name).into_iter().filter(is_good).find(is_parent)
+            let is_parent = |span: &Span| {
+                span.trace_id == child.trace_id && span.span_id == child.parent_span_id
+            };
+            self.spans_named(name)
+                .into_iter()
+                .filter(is_good)
+                .find(is_parent)
         };
         with_timeout(async {
             loop {

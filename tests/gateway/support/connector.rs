@@ -152,14 +152,23 @@ impl Connector {
     pub async fn stream(self) -> Option<WebSocketStream<Transport>> {
         let request = self.request();
         let wire = self.dial().await.ok()?;
-        tokio_tungstenite::client_async(request, wire).await.ok().map(|(stream, _)| stream)
+        tokio_tungstenite::client_async(request, wire)
+            .await
+            .ok()
+            .map(|(stream, _)| stream)
     }
 
     async fn handshake(self) -> Result<(Socket, Response<Option<Vec<u8>>>), Refused> {
         let request = self.request();
         let wire = with_timeout(self.dial()).await.unwrap();
         let config = WebSocketConfig::default().max_frame_size(self.frame_bytes_max);
-        match with_timeout(tokio_tungstenite::client_async_with_config(request, wire, Some(config))).await {
+        match with_timeout(tokio_tungstenite::client_async_with_config(
+            request,
+            wire,
+            Some(config),
+        ))
+        .await
+        {
             Ok((stream, response)) => Ok((Socket::new(stream), response)),
             Err(Error::Http(response)) => Err(Refused(response.status().as_u16())),
             Err(other) => panic!("the handshake failed: {other}"),
@@ -167,7 +176,11 @@ impl Connector {
     }
 
     async fn dial(&self) -> std::io::Result<Transport> {
-        let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        let socket = if self.address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
         if let Some(bytes) = self.receive_buffer_bytes {
             socket.set_recv_buffer_size(bytes)?;
         }
@@ -180,8 +193,9 @@ impl Connector {
     }
 
     fn request(&self) -> Request<()> {
-        let query: String =
-            form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.query).finish();
+        let query: String = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(&self.query)
+            .finish();
         let separator = match (query.is_empty(), self.path.contains('?')) {
             (true, _) => "",
             (false, true) => "&",
@@ -190,7 +204,9 @@ impl Connector {
         let target = format!("ws://{}{}{separator}{query}", self.host, self.path);
         let mut request = target.into_client_request().unwrap();
         for (name, value) in &self.headers {
-            request.headers_mut().append(*name, HeaderValue::from_str(value).unwrap());
+            request
+                .headers_mut()
+                .append(*name, HeaderValue::from_str(value).unwrap());
         }
         request
     }

@@ -29,8 +29,12 @@ impl Driver {
     pub fn start(connector: Connector, settings: ClientSettings) -> Self {
         let name = settings.subprotocol.name().unwrap();
         let connector = connector.offer(name);
-        let mut driver =
-            Self { client: Client::new(settings), connector, started: Instant::now(), socket: None };
+        let mut driver = Self {
+            client: Client::new(settings),
+            connector,
+            started: Instant::now(),
+            socket: None,
+        };
         driver.input(Input::Start);
         driver
     }
@@ -80,8 +84,10 @@ impl Driver {
 
     /// Waits until input arrives or a timer expires.
     async fn wait(&mut self) {
-        let deadline =
-            self.client.poll_timeout().map(|deadline| self.started + Duration::from_millis(deadline.0));
+        let deadline = self
+            .client
+            .poll_timeout()
+            .map(|deadline| self.started + Duration::from_millis(deadline.0));
         let timeout = async {
             match deadline {
                 Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -132,7 +138,9 @@ impl Driver {
     }
 
     async fn send(&mut self, socket: SocketId, frame: Frame) {
-        let Some((open, stream)) = &mut self.socket else { return };
+        let Some((open, stream)) = &mut self.socket else {
+            return;
+        };
         let text = String::from_utf8(frame.data.to_vec()).unwrap();
         if stream.send(Message::text(text)).await.is_err() {
             debug_assert_eq!(*open, socket);
@@ -142,8 +150,13 @@ impl Driver {
     }
 
     async fn close(&mut self, code: Option<u16>) {
-        let Some((_, mut stream)) = self.socket.take() else { return };
-        let frame = code.map(|code| CloseFrame { code: code.into(), reason: Default::default() });
+        let Some((_, mut stream)) = self.socket.take() else {
+            return;
+        };
+        let frame = code.map(|code| CloseFrame {
+            code: code.into(),
+            reason: Default::default(),
+        });
         let _ = stream.send(Message::Close(frame)).await;
     }
 

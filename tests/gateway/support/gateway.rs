@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{
-    ACCESS_KEY, CertificateFiles, Connector, HUB, Identity, JSON, RELIABLE, RawFrame, SECONDARY_KEY, Socket,
-    TlsClient, Token, with_timeout,
+    ACCESS_KEY, CertificateFiles, Connector, HUB, Identity, JSON, RELIABLE, RawFrame,
+    SECONDARY_KEY, Socket, TlsClient, Token, with_timeout,
 };
 
 /// A running gateway. Dropping it stops it without notifying clients.
@@ -64,7 +64,12 @@ impl Gateway {
         change(&mut config);
         let listeners = gateway::bind(&config).await.unwrap();
         let addresses = listeners.addresses().unwrap();
-        let at = |wanted| addresses.iter().find(|(scheme, _)| *scheme == wanted).map(|(_, address)| *address);
+        let at = |wanted| {
+            addresses
+                .iter()
+                .find(|(scheme, _)| *scheme == wanted)
+                .map(|(_, address)| *address)
+        };
         let (address, tls_address) = (at(Scheme::Http).unwrap(), at(Scheme::Https));
         let gateway = gateway::Gateway::new(config, Storage::new(store)).unwrap();
         let (engine, readiness) = (gateway.engine().clone(), gateway.readiness());
@@ -82,7 +87,14 @@ impl Gateway {
                 .await
                 .unwrap();
         });
-        Self { address, tls_address, engine, readiness, stop, server_task }
+        Self {
+            address,
+            tls_address,
+            engine,
+            readiness,
+            stop,
+            server_task,
+        }
     }
 
     /// Returns the HTTP address.
@@ -122,7 +134,10 @@ impl Gateway {
 
     /// Like `reliable`, over HTTPS.
     pub async fn reliable_over_tls(&self, tls: &TlsClient, user: &str) -> Socket {
-        let connector = self.tls_connector(tls).token(&Token::user(user)).offer(RELIABLE);
+        let connector = self
+            .tls_connector(tls)
+            .token(&Token::user(user))
+            .offer(RELIABLE);
         let mut socket = connector.open().await.unwrap();
         socket.read_connected().await;
         socket
@@ -135,14 +150,26 @@ impl Gateway {
 
     /// Opens a session and reads its `connected` message.
     pub async fn session(&self, subprotocol: &str, token: &Token) -> Socket {
-        let mut socket = self.connector().token(token).offer(subprotocol).open().await.unwrap();
+        let mut socket = self
+            .connector()
+            .token(token)
+            .offer(subprotocol)
+            .open()
+            .await
+            .unwrap();
         socket.read_connected().await;
         socket
     }
 
     /// Opens a protobuf session and discards its `connected` message.
     pub async fn protobuf(&self, subprotocol: &str, token: &Token) -> Socket {
-        let mut socket = self.connector().token(token).offer(subprotocol).open().await.unwrap();
+        let mut socket = self
+            .connector()
+            .token(token)
+            .offer(subprotocol)
+            .open()
+            .await
+            .unwrap();
         let connected = socket.read_frame().await;
         assert!(
             matches!(&connected, RawFrame::Binary(bytes) if bytes[0] == 0x1a && bytes[2] == 0x0a),
@@ -158,13 +185,22 @@ impl Gateway {
 
     /// Connects a raw client whose frames are published to `group`.
     pub async fn raw_publisher(&self, group: &str, token: &Token) -> Socket {
-        let connector = self.connector().query("webpubsub_mode", "sendToGroup").query("group", group);
+        let connector = self
+            .connector()
+            .query("webpubsub_mode", "sendToGroup")
+            .query("group", group);
         connector.token(token).open().await.unwrap()
     }
 
     /// Opens a socket that resumes a session. A refusal arrives on it as a close frame.
     pub async fn recover(&self, identity: &Identity) -> Socket {
-        self.connector().hub(HUB).recover(identity).offer(RELIABLE).open().await.unwrap()
+        self.connector()
+            .hub(HUB)
+            .recover(identity)
+            .offer(RELIABLE)
+            .open()
+            .await
+            .unwrap()
     }
 
     /// Asserts that resuming the session is refused.

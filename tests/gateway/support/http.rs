@@ -35,7 +35,14 @@ impl HttpRequest {
     /// Creates a request with only a `Host` header.
     pub fn new(address: SocketAddr, method: &'static str, path: &str) -> Self {
         let headers = vec![("host".to_owned(), address.to_string())];
-        Self { address, method, path: path.to_owned(), headers, body: String::new(), tls: None }
+        Self {
+            address,
+            method,
+            path: path.to_owned(),
+            headers,
+            body: String::new(),
+            tls: None,
+        }
     }
 
     /// Sets a header, replacing any of the same name.
@@ -60,34 +67,54 @@ impl HttpRequest {
 
     /// Sends the request over TLS.
     pub fn with_tls(self, tls: &TlsClient) -> Self {
-        Self { tls: Some(tls.clone()), ..self }
+        Self {
+            tls: Some(tls.clone()),
+            ..self
+        }
     }
 
     /// Sends the request on a new connection.
     pub async fn send(&self) -> HttpResponse {
-        let stream = with_timeout(TcpStream::connect(self.address)).await.unwrap();
+        let stream = with_timeout(TcpStream::connect(self.address))
+            .await
+            .unwrap();
         match &self.tls {
             None => self.send_on(stream).await,
-            Some(tls) => self.send_on(with_timeout(tls.handshake(stream)).await.unwrap()).await,
+            Some(tls) => {
+                self.send_on(with_timeout(tls.handshake(stream)).await.unwrap())
+                    .await
+            }
         }
     }
 
     /// Sends the head and the first `body_bytes` of the body.
     pub async fn send_partial(&self, body_bytes: usize) -> PartialRequest {
-        let mut stream = with_timeout(TcpStream::connect(self.address)).await.unwrap();
+        let mut stream = with_timeout(TcpStream::connect(self.address))
+            .await
+            .unwrap();
         let (send_partial, remaining_body) = self.body.split_at(body_bytes);
-        with_timeout(stream.write_all((self.head() + send_partial).as_bytes())).await.unwrap();
-        PartialRequest { stream, remaining_body: remaining_body.to_owned() }
+        with_timeout(stream.write_all((self.head() + send_partial).as_bytes()))
+            .await
+            .unwrap();
+        PartialRequest {
+            stream,
+            remaining_body: remaining_body.to_owned(),
+        }
     }
 
     async fn send_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> HttpResponse {
-        with_timeout(stream.write_all((self.head() + &self.body).as_bytes())).await.unwrap();
+        with_timeout(stream.write_all((self.head() + &self.body).as_bytes()))
+            .await
+            .unwrap();
         with_timeout(stream.flush()).await.unwrap();
         HttpResponse::read(&mut stream).await
     }
 
     fn head(&self) -> String {
-        let mut head = format!("{} {} HTTP/1.1\r\nconnection: close\r\n", self.method, self.path);
+        let mut head = format!(
+            "{} {} HTTP/1.1\r\nconnection: close\r\n",
+            self.method, self.path
+        );
         for (name, value) in &self.headers {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
@@ -105,13 +132,21 @@ pub struct PartialRequest {
 impl PartialRequest {
     /// Returns the response if it arrived before the body was complete.
     pub async fn early_response(&mut self) -> Option<HttpResponse> {
-        let is_there = timeout(Duration::from_millis(1), self.stream.readable()).await.is_ok();
-        if is_there { Some(HttpResponse::read(&mut self.stream).await) } else { None }
+        let is_there = timeout(Duration::from_millis(1), self.stream.readable())
+            .await
+            .is_ok();
+        if is_there {
+            Some(HttpResponse::read(&mut self.stream).await)
+        } else {
+            None
+        }
     }
 
     /// Sends the rest of the body and returns the response.
     pub async fn end(mut self) -> HttpResponse {
-        with_timeout(self.stream.write_all(self.remaining_body.as_bytes())).await.unwrap();
+        with_timeout(self.stream.write_all(self.remaining_body.as_bytes()))
+            .await
+            .unwrap();
         HttpResponse::read(&mut self.stream).await
     }
 }
@@ -119,25 +154,48 @@ impl PartialRequest {
 impl HttpResponse {
     async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Self {
         let mut response = Vec::new();
-        with_timeout(stream.read_to_end(&mut response)).await.unwrap();
+        with_timeout(stream.read_to_end(&mut response))
+            .await
+            .unwrap();
         Self::parse(&response)
     }
 
     fn parse(bytes: &[u8]) -> Self {
-        let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").expect("a whole head");
+        let end = bytes
+            .windows(4)
+            .position(|four| four == b"\r\n\r\n")
+            .expect("a whole head");
         let head = String::from_utf8(bytes[..end].to_vec()).unwrap();
         let mut lines = head.split("\r\n");
-        let status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
+        let status = lines
+            .next()
+            .unwrap()
+            .split(' ')
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap();
         let headers = lines.map(|line| line.split_once(": ").unwrap());
-        let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Self { status, headers, body: bytes[end + 4..].to_vec() }
+        let headers = headers
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect();
+        Self {
+            status,
+            headers,
+            body: bytes[end + 4..].to_vec(),
+        }
     }
 
     /// Returns the value of a header that must occur exactly once.
     #[track_caller]
     pub fn header(&self, name: &str) -> &str {
-        let mut values = self.headers.iter().filter(|(header_name, _)| header_name == name);
-        let (_, value) = values.next().unwrap_or_else(|| panic!("no {name} in {:?}", self.headers));
+        let mut values = self
+            .headers
+            .iter()
+            .filter(|(header_name, _)| header_name == name);
+        let (_, value) = values
+            .next()
+            .unwrap_or_else(|| panic!("no {name} in {:?}", self.headers));
         assert!(values.next().is_none(), "{name} is there twice");
         value
     }
@@ -149,7 +207,9 @@ impl HttpResponse {
 
     /// Returns `true` if the header is present.
     pub fn has_header(&self, name: &str) -> bool {
-        self.headers.iter().any(|(header_name, _)| header_name == name)
+        self.headers
+            .iter()
+            .any(|(header_name, _)| header_name == name)
     }
 
     /// Parses the body, which must be JSON.

@@ -71,7 +71,9 @@ pub async fn wait_quiet_period() {
 pub fn libfaketime() -> PathBuf {
     let libraries = std::fs::read_dir("/usr/lib").unwrap();
     let mut paths = libraries.map(|entry| entry.unwrap().path().join("faketime/libfaketime.so.1"));
-    paths.find(|path| path.exists()).expect("libfaketime is not installed")
+    paths
+        .find(|path| path.exists())
+        .expect("libfaketime is not installed")
 }
 
 /// Returns a `joinGroup` request.

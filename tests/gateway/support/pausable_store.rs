@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire::store::{Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, intercept};
+use oncewire::store::{
+    Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, intercept,
+};
 use oncewire_protocol::log::{Body, FailureCertainty, Record};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -63,12 +65,16 @@ impl PausableStore {
     /// Waits until at least `appends` appends are paused.
     pub async fn wait_for_paused_appends(&self, appends: usize) {
         let mut waiting = self.control.waiting.subscribe();
-        with_timeout(waiting.wait_for(|waiting| *waiting >= appends)).await.unwrap();
+        with_timeout(waiting.wait_for(|waiting| *waiting >= appends))
+            .await
+            .unwrap();
     }
 
     /// Sets whether appends that end a session fail.
     pub fn fail_session_ends(&self, refuses: bool) {
-        self.control.fails_session_ends.store(refuses, Ordering::SeqCst);
+        self.control
+            .fails_session_ends
+            .store(refuses, Ordering::SeqCst);
     }
 
     /// Queues a failure. Each append consumes one queued failure.
@@ -81,8 +87,16 @@ impl Store for PausableStore {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
         let opening = self.memory.open(hub);
         let control = Arc::clone(&self.control);
-        async move { Ok(intercept(opening.await?, PausableAppends { control, turn: Mutex::default() })) }
-            .boxed()
+        async move {
+            Ok(intercept(
+                opening.await?,
+                PausableAppends {
+                    control,
+                    turn: Mutex::default(),
+                },
+            ))
+        }
+        .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
@@ -112,7 +126,9 @@ impl Interceptor for PausableAppends {
     ) -> BoxFuture<'static, Result<(), StoreError>> {
         let (done, turn) = oneshot::channel();
         let before = self.turn.lock().replace(turn);
-        let ends = records.iter().any(|record| matches!(record.body, Body::Ended { .. }));
+        let ends = records
+            .iter()
+            .any(|record| matches!(record.body, Body::Ended { .. }));
         let failure = if ends && self.control.fails_session_ends.load(Ordering::SeqCst) {
             Some(Failure::Definite)
         } else {
@@ -147,5 +163,8 @@ impl Interceptor for PausableAppends {
 }
 
 fn injected(certainty: FailureCertainty) -> StoreError {
-    StoreError { certainty, cause: StoreErrorCause::Injected }
+    StoreError {
+        certainty,
+        cause: StoreErrorCause::Injected,
+    }
 }

@@ -32,28 +32,48 @@ impl GatewayProcess {
     }
 
     /// Starts a gateway whose files are limited to `file_kib_max` KiB each.
-    pub async fn start_with_small_files(file_kib_max: u32, store: &str, arguments: &[&str]) -> Self {
+    pub async fn start_with_small_files(
+        file_kib_max: u32,
+        store: &str,
+        arguments: &[&str],
+    ) -> Self {
         // In blocks of 512 bytes.
-        Self::start_limited(&format!("ulimit -f {} && ", 2 * file_kib_max), store, arguments).await
+        Self::start_limited(
+            &format!("ulimit -f {} && ", 2 * file_kib_max),
+            store,
+            arguments,
+        )
+        .await
     }
 
     /// Starts a gateway with the in-memory store, whose appends fail according to `plan`.
     #[cfg(feature = "fault-injection")]
     pub async fn start_failing(plan: &str, arguments: &[&str]) -> Self {
-        Self::start_limited(&format!("export ONCEWIRE_TEST_FAIL_APPENDS={plan} && "), "memory", arguments)
-            .await
+        Self::start_limited(
+            &format!("export ONCEWIRE_TEST_FAIL_APPENDS={plan} && "),
+            "memory",
+            arguments,
+        )
+        .await
     }
 
     /// Starts it with the in-memory store and these extra environment variables.
     pub async fn start_with_env(variables: &[(&str, &str)], arguments: &[&str]) -> Self {
-        let exports: String =
-            variables.iter().map(|(name, value)| format!("export {name}='{value}' && ")).collect();
+        let exports: String = variables
+            .iter()
+            .map(|(name, value)| format!("export {name}='{value}' && "))
+            .collect();
         Self::start_limited(&exports, "memory", arguments).await
     }
 
     async fn start_limited(limit: &str, store: &str, arguments: &[&str]) -> Self {
         let mut child = Command::new("sh")
-            .args(["-c", &format!("{limit}exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_oncewire"), "serve"])
+            .args([
+                "-c",
+                &format!("{limit}exec \"$0\" \"$@\""),
+                env!("CARGO_BIN_EXE_oncewire"),
+                "serve",
+            ])
             .args(["--listen", "127.0.0.1:0", "--store", store])
             .args(arguments)
             .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
@@ -70,19 +90,28 @@ impl GatewayProcess {
         child.stdout = Some(stdout.into_inner());
         let endpoint = greeting.split("Endpoint=http://").nth(1).unwrap();
         let address = endpoint.split(';').next().unwrap().parse().unwrap();
-        Self { child, address, greeting }
+        Self {
+            child,
+            address,
+            greeting,
+        }
     }
 
     /// Starts a gateway with `settings`. The caller must keep the returned configuration file.
     pub async fn with_settings(settings: &str) -> (Self, NamedTempFile) {
         let file = NamedTempFile::new().unwrap();
         std::fs::write(file.path(), settings).unwrap();
-        (Self::start(None, &["--config", file.path().to_str().unwrap()]).await, file)
+        (
+            Self::start(None, &["--config", file.path().to_str().unwrap()]).await,
+            file,
+        )
     }
 
     /// Opens a reliable session and reads its `connected` message. Returns `None` if it is refused.
     pub async fn reliable(&self, user: &str) -> Option<Socket> {
-        let connector = Connector::new(self.address).token(&Token::user(user)).offer(RELIABLE);
+        let connector = Connector::new(self.address)
+            .token(&Token::user(user))
+            .offer(RELIABLE);
         let mut socket = connector.open().await.ok()?;
         socket.read_connected().await;
         Some(socket)
@@ -105,9 +134,17 @@ impl GatewayProcess {
     }
 
     fn status_mib(&self, name: &str) -> usize {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id().unwrap())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() / 1024
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.child.id().unwrap())).unwrap();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .unwrap();
+        line.trim()
+            .trim_end_matches(" kB")
+            .parse::<usize>()
+            .unwrap()
+            / 1024
     }
 
     /// Sends a signal to the process.
@@ -121,6 +158,9 @@ impl GatewayProcess {
         self.signal("TERM");
         let output = with_timeout(self.child.wait_with_output()).await.unwrap();
         assert!(output.status.success(), "{:?}", output.status);
-        (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+        (
+            String::from_utf8(output.stdout).unwrap(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
     }
 }

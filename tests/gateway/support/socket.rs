@@ -90,7 +90,10 @@ impl Socket {
         self.user_id = connected["userId"].as_str().map(str::to_owned);
         self.identity = Some(Identity {
             connection_id: connected["connectionId"].as_str().unwrap().to_owned(),
-            reconnection_token: connected["reconnectionToken"].as_str().unwrap_or_default().to_owned(),
+            reconnection_token: connected["reconnectionToken"]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned(),
         });
     }
 
@@ -121,20 +124,26 @@ impl Socket {
 
     /// Sends a text frame.
     pub async fn send_text(&mut self, text: &str) {
-        with_timeout(self.stream.send(Message::text(text))).await.unwrap();
+        with_timeout(self.stream.send(Message::text(text)))
+            .await
+            .unwrap();
     }
 
     /// Sends several messages in as few writes as possible.
     pub async fn send_together(&mut self, messages: impl IntoIterator<Item = Value>) {
         for message in messages {
-            with_timeout(self.stream.feed(Message::text(message.to_string()))).await.unwrap();
+            with_timeout(self.stream.feed(Message::text(message.to_string())))
+                .await
+                .unwrap();
         }
         with_timeout(self.stream.flush()).await.unwrap();
     }
 
     /// Sends a binary frame.
     pub async fn send_binary(&mut self, bytes: &[u8]) {
-        with_timeout(self.stream.send(Message::binary(bytes.to_vec()))).await.unwrap();
+        with_timeout(self.stream.send(Message::binary(bytes.to_vec())))
+            .await
+            .unwrap();
     }
 
     /// Sends a data frame.
@@ -147,12 +156,17 @@ impl Socket {
 
     /// Tries to send a message. Returns `false` if the send fails or takes longer than `within`.
     pub async fn try_send(&mut self, message: Message, within: Duration) -> bool {
-        matches!(tokio::time::timeout(within, self.stream.send(message)).await, Ok(Ok(())))
+        matches!(
+            tokio::time::timeout(within, self.stream.send(message)).await,
+            Ok(Ok(()))
+        )
     }
 
     /// Writes raw bytes, bypassing the WebSocket library.
     pub async fn send_raw(&mut self, bytes: &[u8]) {
-        with_timeout(self.stream.get_mut().write_all(bytes)).await.unwrap();
+        with_timeout(self.stream.get_mut().write_all(bytes))
+            .await
+            .unwrap();
         with_timeout(self.stream.get_mut().flush()).await.unwrap();
     }
 
@@ -200,7 +214,9 @@ impl Socket {
         async move {
             match self.next_frame_or_close().await {
                 Ok(frame) => frame,
-                Err((code, reason)) => panic!("expected a message, heard close {code} {reason}: {caller}"),
+                Err((code, reason)) => {
+                    panic!("expected a message, heard close {code} {reason}: {caller}")
+                }
             }
         }
     }
@@ -332,7 +348,9 @@ impl Socket {
         let mut messages = Vec::new();
         loop {
             match self.next().await {
-                Event::Message(ack) if ack["type"] == "ack" && ack["ackId"] == ack_id => return messages,
+                Event::Message(ack) if ack["type"] == "ack" && ack["ackId"] == ack_id => {
+                    return messages;
+                }
                 Event::Message(message) => messages.push(message),
                 other => panic!("heard {other:?} after {messages:?}"),
             }
@@ -379,37 +397,56 @@ impl Socket {
         async move {
             self.send(serde_json::json!({"type": "ping"})).await;
             wait_quiet_period().await;
-            assert_eq!(self.next().await, Event::Message(serde_json::json!({"type": "pong"})), "{caller}");
+            assert_eq!(
+                self.next().await,
+                Event::Message(serde_json::json!({"type": "pong"})),
+                "{caller}"
+            );
         }
     }
 
     /// Closes with `code` and waits for the gateway's close frame.
     pub async fn close(mut self, code: u16) -> Event {
-        let frame = CloseFrame { code: code.into(), reason: Default::default() };
-        with_timeout(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
+        let frame = CloseFrame {
+            code: code.into(),
+            reason: Default::default(),
+        };
+        with_timeout(self.stream.send(Message::Close(Some(frame))))
+            .await
+            .unwrap();
         self.closed().await
     }
 
     /// Closes without a code and waits for the gateway's close frame.
     pub async fn close_without_code(mut self) -> Event {
-        with_timeout(self.stream.send(Message::Close(None))).await.unwrap();
+        with_timeout(self.stream.send(Message::Close(None)))
+            .await
+            .unwrap();
         self.closed().await
     }
 
     async fn closed(mut self) -> Event {
         let response = self.next().await;
-        assert_eq!(self.next().await, Event::Dropped, "after the answer to a close");
+        assert_eq!(
+            self.next().await,
+            Event::Dropped,
+            "after the answer to a close"
+        );
         response
     }
 
     /// Resets the connection: the gateway gets no close frame.
     pub fn cut(self) {
-        SockRef::from(self.stream.get_ref().tcp()).set_linger(Some(Duration::ZERO)).unwrap();
+        SockRef::from(self.stream.get_ref().tcp())
+            .set_linger(Some(Duration::ZERO))
+            .unwrap();
     }
 
     /// Shuts down the write side without a close frame. The socket can still be read.
     pub async fn half_close(&mut self) {
-        with_timeout(self.stream.get_mut().shutdown()).await.unwrap();
+        with_timeout(self.stream.get_mut().shutdown())
+            .await
+            .unwrap();
     }
 
     /// Reads raw bytes until the gateway ends the stream, without responding to any frame.
@@ -424,21 +461,30 @@ impl Socket {
     /// must not have buffered any input.
     pub async fn expect_close_frame_unanswered(&mut self, code: u16) {
         let mut head = [0; 4];
-        with_timeout(self.stream.get_mut().read_exact(&mut head)).await.unwrap();
+        with_timeout(self.stream.get_mut().read_exact(&mut head))
+            .await
+            .unwrap();
         let [high, low] = code.to_be_bytes();
         assert_eq!((head[0], &head[2..]), (0x88, &[high, low][..]));
     }
 
     /// Answers the gateway's close with a code of its own, as some clients do, and waits for the end of the connection.
     pub async fn answer_close(mut self, code: u16) {
-        let frame = CloseFrame { code: code.into(), reason: Default::default() };
-        with_timeout(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
+        let frame = CloseFrame {
+            code: code.into(),
+            reason: Default::default(),
+        };
+        with_timeout(self.stream.send(Message::Close(Some(frame))))
+            .await
+            .unwrap();
         self.read_to_end_unanswered().await;
     }
 
     /// Sends a WebSocket ping.
     pub async fn ping(&mut self, payload: &'static [u8]) {
-        with_timeout(self.stream.send(Message::Ping(Bytes::from_static(payload)))).await.unwrap();
+        with_timeout(self.stream.send(Message::Ping(Bytes::from_static(payload))))
+            .await
+            .unwrap();
     }
 
     /// Returns the payload of the next WebSocket pong.

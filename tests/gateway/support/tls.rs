@@ -32,13 +32,18 @@ impl CertificatePair {
     pub fn new() -> Self {
         let names = ["localhost".to_owned(), "127.0.0.1".to_owned()];
         let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names).unwrap();
-        Self { certificate: cert.pem(), key: signing_key.serialize_pem() }
+        Self {
+            certificate: cert.pem(),
+            key: signing_key.serialize_pem(),
+        }
     }
 
     /// Writes the certificate and the key into `directory`.
     pub fn write(&self, directory: &Path) -> CertificateFiles {
-        let files =
-            CertificateFiles { certificate: directory.join("cert.pem"), key: directory.join("key.pem") };
+        let files = CertificateFiles {
+            certificate: directory.join("cert.pem"),
+            key: directory.join("key.pem"),
+        };
         std::fs::write(&files.certificate, &self.certificate).unwrap();
         std::fs::write(&files.key, &self.key).unwrap();
         files
@@ -64,9 +69,15 @@ impl TlsClient {
     }
 
     /// Creates a client with the given TLS versions and ALPN protocols.
-    pub fn with(trusted_pem: &str, versions: &[&'static SupportedProtocolVersion], alpn: &[&str]) -> Self {
+    pub fn with(
+        trusted_pem: &str,
+        versions: &[&'static SupportedProtocolVersion],
+        alpn: &[&str],
+    ) -> Self {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(trusted_pem.as_bytes()).unwrap()).unwrap();
+        roots
+            .add(CertificateDer::from_pem_slice(trusted_pem.as_bytes()).unwrap())
+            .unwrap();
         let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_protocol_versions(versions)
             .unwrap()
@@ -82,7 +93,9 @@ impl TlsClient {
     /// Fails if the handshake fails.
     pub async fn handshake(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from("localhost").unwrap();
-        TlsConnector::from(Arc::clone(&self.0)).connect(name, stream).await
+        TlsConnector::from(Arc::clone(&self.0))
+            .connect(name, stream)
+            .await
     }
 
     /// Connects and performs the TLS handshake.

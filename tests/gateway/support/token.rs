@@ -11,7 +11,10 @@ use super::ACCESS_KEY;
 
 /// Returns the current Unix time in seconds.
 pub fn now_unix_seconds() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs() as i64
 }
 
 /// A builder for an access token.
@@ -25,14 +28,21 @@ pub struct Token {
 impl Token {
     /// Creates a token without a user, roles or groups, valid for an hour.
     pub fn bare() -> Self {
-        let mut token = Self { claims: Map::new(), key: ACCESS_KEY.to_owned(), algorithm: Algorithm::HS256 };
+        let mut token = Self {
+            claims: Map::new(),
+            key: ACCESS_KEY.to_owned(),
+            algorithm: Algorithm::HS256,
+        };
         token = token.claim("exp", json!(now_unix_seconds() + 3600));
         token
     }
 
     /// Creates a token for a user who may join and publish to any group.
     pub fn user(name: &str) -> Self {
-        Self::bare().named(name).role("webpubsub.joinLeaveGroup").role("webpubsub.sendToGroup")
+        Self::bare()
+            .named(name)
+            .role("webpubsub.joinLeaveGroup")
+            .role("webpubsub.sendToGroup")
     }
 
     /// Sets the user id.
@@ -81,8 +91,13 @@ impl Token {
             _ => hmac::HMAC_SHA256,
         };
         let parts = [json!({"typ": "JWT", "alg": self.algorithm}), json!(claims)];
-        let signed = parts.map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
-        let signature = hmac::sign(&hmac::Key::new(hash, self.key.as_bytes()), signed.as_bytes());
+        let signed = parts
+            .map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes()))
+            .join(".");
+        let signature = hmac::sign(
+            &hmac::Key::new(hash, self.key.as_bytes()),
+            signed.as_bytes(),
+        );
         format!("{signed}.{}", BASE64URL_NOPAD.encode(signature.as_ref()))
     }
 

@@ -24,7 +24,10 @@ impl Client {
         let inbox = format!("_INBOX.test{}", crate::random());
         let options = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
         socket.write_all(format!("CONNECT {options}\r\nSUB {inbox} 1\r\n").as_bytes())?;
-        Ok(Self { socket: BufReader::new(socket), inbox })
+        Ok(Self {
+            socket: BufReader::new(socket),
+            inbox,
+        })
     }
 
     /// Sends a request, and parses the reply as JSON.
@@ -34,7 +37,9 @@ impl Client {
     /// that.
     pub fn request(&mut self, subject: &str, body: &[u8]) -> io::Result<Value> {
         let head = format!("PUB {subject} {} {}\r\n", self.inbox, body.len());
-        self.socket.get_mut().write_all(&[head.as_bytes(), body, b"\r\n"].concat())?;
+        self.socket
+            .get_mut()
+            .write_all(&[head.as_bytes(), body, b"\r\n"].concat())?;
         loop {
             let mut line = String::new();
             self.socket.read_line(&mut line)?;
@@ -42,11 +47,16 @@ impl Client {
                 ["INFO", ..] => {}
                 ["PING"] => self.socket.get_mut().write_all(b"PONG\r\n")?,
                 ["MSG", .., bytes] => {
-                    let mut response = vec![0; bytes.parse::<usize>().map_err(io::Error::other)? + 2];
+                    let mut response =
+                        vec![0; bytes.parse::<usize>().map_err(io::Error::other)? + 2];
                     self.socket.read_exact(&mut response)?;
                     return Ok(serde_json::from_slice(&response)?);
                 }
-                _ => return Err(io::Error::other(format!("no answer to {subject}: {line:?}"))),
+                _ => {
+                    return Err(io::Error::other(format!(
+                        "no answer to {subject}: {line:?}"
+                    )));
+                }
             }
         }
     }

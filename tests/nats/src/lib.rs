@@ -55,10 +55,18 @@ impl Nats {
     /// As [`Nats::start`].
     pub fn start_with(count: usize, extra: &str) -> io::Result<Self> {
         let server = |_| {
-            Ok(Server { client: Port::free()?, monitor: Port::free()?, route: Port::free()?, process: None })
+            Ok(Server {
+                client: Port::free()?,
+                monitor: Port::free()?,
+                route: Port::free()?,
+                process: None,
+            })
         };
         let servers = (0..count).map(server).collect::<io::Result<_>>()?;
-        let mut nats = Self { servers, directory: TempDir::with_prefix("oncewire-nats-")? };
+        let mut nats = Self {
+            servers,
+            directory: TempDir::with_prefix("oncewire-nats-")?,
+        };
         for index in 0..count {
             fs::write(nats.path(index, "conf"), nats.configuration(index) + extra)?;
             nats.restart(index)?;
@@ -69,12 +77,18 @@ impl Nats {
 
     /// Returns each server's client URL.
     pub fn urls(&self) -> Vec<String> {
-        self.servers.iter().map(|server| format!("nats://{}", server.client.address)).collect()
+        self.servers
+            .iter()
+            .map(|server| format!("nats://{}", server.client.address))
+            .collect()
     }
 
     /// The monitoring port of each server.
     pub fn monitor_urls(&self) -> Vec<String> {
-        self.servers.iter().map(|server| format!("http://{}", server.monitor.address)).collect()
+        self.servers
+            .iter()
+            .map(|server| format!("http://{}", server.monitor.address))
+            .collect()
     }
 
     /// Returns a server's client address.
@@ -84,7 +98,10 @@ impl Nats {
 
     /// Returns a server's process id, or `None` if it is not running.
     pub fn pid(&self, index: usize) -> Option<u32> {
-        self.servers[index].process.as_ref().map(|process| process.server.id())
+        self.servers[index]
+            .process
+            .as_ref()
+            .map(|process| process.server.id())
     }
 
     /// Returns the directory in which a server stores its streams.
@@ -103,7 +120,10 @@ impl Nats {
     /// Fails if the server is not running.
     pub fn stop(&mut self, index: usize) -> io::Result<()> {
         self.signal(index, Signal::TERM)?;
-        self.servers[index].process.take().map_or(Ok(()), |mut process| process.server.wait().map(drop))
+        self.servers[index]
+            .process
+            .take()
+            .map_or(Ok(()), |mut process| process.server.wait().map(drop))
     }
 
     /// Stops a server with SIGSTOP. Its sockets stay open.
@@ -146,11 +166,19 @@ impl Nats {
     /// # Errors
     /// Fails if the server is not running, or has not reloaded after three minutes.
     pub fn reload(&mut self, index: usize) -> io::Result<()> {
-        let reloads = |nats: &Self| nats.log(index).matches("Reloaded server configuration").count();
+        let reloads = |nats: &Self| {
+            nats.log(index)
+                .matches("Reloaded server configuration")
+                .count()
+        };
         let reloads_before = reloads(self);
         self.signal(index, Signal::HUP)?;
         eventually(|| {
-            if reloads(self) > reloads_before { Ok(()) } else { Err(io::Error::other(self.log(index))) }
+            if reloads(self) > reloads_before {
+                Ok(())
+            } else {
+                Err(io::Error::other(self.log(index)))
+            }
         })
     }
 
@@ -167,13 +195,24 @@ impl Nats {
         self.kill(index);
         let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/.venv/bin/nats-server");
         let program = std::env::var_os("ONCEWIRE_NATS_SERVER").unwrap_or(installed.into());
-        let log = File::options().create(true).append(true).open(self.path(index, "log"))?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.path(index, "log"))?;
         let mut command = Command::new(&program);
-        command.arg("-c").arg(self.path(index, "conf")).arg("-sd").arg(self.data_directory(index));
-        let process = Process::start(command.stdout(Stdio::null()).stderr(log)).map_err(|error| {
-            let advice = "run `tests/run --only nats`, or set ONCEWIRE_NATS_SERVER";
-            io::Error::other(format!("{} can't be started ({error}): {advice}", program.display()))
-        })?;
+        command
+            .arg("-c")
+            .arg(self.path(index, "conf"))
+            .arg("-sd")
+            .arg(self.data_directory(index));
+        let process =
+            Process::start(command.stdout(Stdio::null()).stderr(log)).map_err(|error| {
+                let advice = "run `tests/run --only nats`, or set ONCEWIRE_NATS_SERVER";
+                io::Error::other(format!(
+                    "{} can't be started ({error}): {advice}",
+                    program.display()
+                ))
+            })?;
         self.servers[index].process = Some(process);
         Ok(())
     }
@@ -220,7 +259,9 @@ impl Nats {
         self.running_servers().try_for_each(|index| {
             eventually(|| self.check_health(index)).map_err(|error| {
                 let log = self.log(index);
-                io::Error::other(format!("NATS server {index} is not healthy: {error}\n{log}"))
+                io::Error::other(format!(
+                    "NATS server {index} is not healthy: {error}\n{log}"
+                ))
             })
         })
     }
@@ -245,8 +286,13 @@ impl Nats {
     /// # Errors
     /// No answer comes within three minutes.
     pub fn request(&self, subject: &str, body: &str) -> io::Result<Value> {
-        let index = self.running_servers().next().ok_or_else(|| io::Error::other("no NATS server runs"))?;
-        eventually(|| Client::connect(self.address(index), REPLY_TIMEOUT)?.request(subject, body.as_bytes()))
+        let index = self
+            .running_servers()
+            .next()
+            .ok_or_else(|| io::Error::other("no NATS server runs"))?;
+        eventually(|| {
+            Client::connect(self.address(index), REPLY_TIMEOUT)?.request(subject, body.as_bytes())
+        })
     }
 
     fn copy_data(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -256,8 +302,16 @@ impl Nats {
             if to.exists() {
                 fs::remove_dir_all(&to)?;
             }
-            if !Command::new("cp").arg("-R").args([&from, &to]).status()?.success() {
-                return Err(io::Error::other(format!("{} can't be copied", from.display())));
+            if !Command::new("cp")
+                .arg("-R")
+                .args([&from, &to])
+                .status()?
+                .success()
+            {
+                return Err(io::Error::other(format!(
+                    "{} can't be copied",
+                    from.display()
+                )));
             }
         }
         Ok(())
@@ -273,17 +327,26 @@ impl Nats {
         socket.write_all(format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();
         socket.read_to_string(&mut response)?;
-        if response.starts_with("HTTP/1.0 200") { Ok(response) } else { Err(io::Error::other(response)) }
+        if response.starts_with("HTTP/1.0 200") {
+            Ok(response)
+        } else {
+            Err(io::Error::other(response))
+        }
     }
 
     fn running_servers(&self) -> impl Iterator<Item = usize> {
-        (0..self.servers.len())
-            .filter(|index| self.servers[*index].process.as_ref().is_some_and(|process| !process.is_frozen))
+        (0..self.servers.len()).filter(|index| {
+            self.servers[*index]
+                .process
+                .as_ref()
+                .is_some_and(|process| !process.is_frozen)
+        })
     }
 
     fn signal(&mut self, index: usize, signal: Signal) -> io::Result<()> {
         let process = self.servers[index].process.as_mut();
-        let process = process.ok_or_else(|| io::Error::other(format!("NATS server {index} does not run")))?;
+        let process =
+            process.ok_or_else(|| io::Error::other(format!("NATS server {index} does not run")))?;
         process.is_frozen = signal == Signal::STOP;
         Ok(kill_process(Pid::from_child(&process.server), signal)?)
     }
@@ -297,15 +360,26 @@ impl Nats {
     }
 
     fn configuration(&self, index: usize) -> String {
-        let Server { client, monitor, route, .. } = &self.servers[index];
+        let Server {
+            client,
+            monitor,
+            route,
+            ..
+        } = &self.servers[index];
         let mut text = format!(
             "server_name: n{index}\nlisten: {}\nhttp: {}\nmax_payload: 8MB\njetstream {{ sync_interval: always }}\n",
             client.address, monitor.address
         );
         if self.servers.len() > 1 {
-            let routes: Vec<_> =
-                self.servers.iter().map(|other| format!("nats://{}", other.route.address)).collect();
-            text += &format!("cluster {{\nname: test\nlisten: {}\nroutes: {routes:?}\n}}\n", route.address);
+            let routes: Vec<_> = self
+                .servers
+                .iter()
+                .map(|other| format!("nats://{}", other.route.address))
+                .collect();
+            text += &format!(
+                "cluster {{\nname: test\nlisten: {}\nroutes: {routes:?}\n}}\n",
+                route.address
+            );
         }
         text
     }
@@ -327,13 +401,17 @@ impl Port {
     pub fn free() -> io::Result<Self> {
         eventually(|| {
             // Below the range from which the kernel picks ports.
-            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + (random() % 10_000) as u16));
+            let address =
+                SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + (random() % 10_000) as u16));
             let claim = UdpSocket::bind(address)?;
             // Probe by connecting, not by listening: a child forked by another thread would briefly inherit
             // the listener.
             match TcpStream::connect(address) {
                 Ok(_) => Err(io::ErrorKind::AddrInUse.into()),
-                Err(_) => Ok(Self { address, _claim: claim }),
+                Err(_) => Ok(Self {
+                    address,
+                    _claim: claim,
+                }),
             }
         })
     }
@@ -363,10 +441,20 @@ impl Process {
     pub fn start(command: &mut Command) -> io::Result<Self> {
         let mut server = command.stdin(Stdio::null()).spawn()?;
         let mut guard = Command::new("sh");
-        guard.args(["-c", &format!("read line; kill -9 {}", server.id())]).process_group(0);
-        let guard = guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        guard
+            .args(["-c", &format!("read line; kill -9 {}", server.id())])
+            .process_group(0);
+        let guard = guard
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
         let guard = guard.inspect_err(|_| kill_and_wait(&mut server))?;
-        Ok(Self { server, guard, is_frozen: false })
+        Ok(Self {
+            server,
+            guard,
+            is_frozen: false,
+        })
     }
 
     /// Returns the child process.
@@ -396,7 +484,9 @@ fn eventually<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let started_at = Instant::now();
     loop {
         match attempt() {
-            Err(_) if started_at.elapsed() < WAIT_MAX => std::thread::sleep(Duration::from_millis(25)),
+            Err(_) if started_at.elapsed() < WAIT_MAX => {
+                std::thread::sleep(Duration::from_millis(25))
+            }
             outcome => return outcome,
         }
     }

@@ -72,7 +72,12 @@ enum Stop {
 }
 
 impl<O: Observer> Connection<O> {
-    pub(crate) fn new(number: u64, observer: Arc<O>, faults: Vec<Fault>, stalled: [bool; 2]) -> Self {
+    pub(crate) fn new(
+        number: u64,
+        observer: Arc<O>,
+        faults: Vec<Fault>,
+        stalled: [bool; 2],
+    ) -> Self {
         let mut pipes = [Pipe::default(), Pipe::default()];
         for fault in faults {
             pipes[fault.direction.index()].pending_faults.push(fault);
@@ -88,7 +93,11 @@ impl<O: Observer> Connection<O> {
             active_fault: None,
             pipes,
         };
-        Self { number, observer, flow: watch::Sender::new(flow) }
+        Self {
+            number,
+            observer,
+            flow: watch::Sender::new(flow),
+        }
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -117,7 +126,10 @@ impl<O: Observer> Connection<O> {
         self.flow.send_modify(|flow| {
             let pipe = &mut flow.pipes[fault.direction.index()];
             let after_bytes = pipe.claimed.saturating_add(fault.after_bytes);
-            pipe.pending_faults.push(Fault { after_bytes, ..fault });
+            pipe.pending_faults.push(Fault {
+                after_bytes,
+                ..fault
+            });
         });
     }
 
@@ -131,7 +143,11 @@ impl<O: Observer> Connection<O> {
             };
             if possible {
                 let after_bytes = flow.pipe(direction).forwarded;
-                flow.inject(Fault { direction, after_bytes, action });
+                flow.inject(Fault {
+                    direction,
+                    after_bytes,
+                    action,
+                });
             }
             possible
         });
@@ -142,7 +158,8 @@ impl<O: Observer> Connection<O> {
 
     /// Sets or lifts the stall of a direction.
     pub(crate) fn set_stalled(&self, direction: Direction, stalled: bool) {
-        self.flow.send_modify(|flow| flow.pipes[direction.index()].stalled = stalled);
+        self.flow
+            .send_modify(|flow| flow.pipes[direction.index()].stalled = stalled);
     }
 
     /// Serves the connection from its acceptance to the last byte.
@@ -229,7 +246,10 @@ impl<O: Observer> Connection<O> {
                     wait_for_change(&mut changes).await;
                     continue;
                 }
-                writer.write_all(&rest[..allowed]).await.map_err(|_| writing_failed)?;
+                writer
+                    .write_all(&rest[..allowed])
+                    .await
+                    .map_err(|_| writing_failed)?;
                 self.count_forwarded(direction, allowed);
                 rest = &rest[allowed..];
             }
@@ -249,9 +269,14 @@ impl<O: Observer> Connection<O> {
             }
             let pipe = &mut flow.pipes[direction.index()];
             if flow.active_fault.is_none() && !pipe.stalled {
-                let room = pipe.pending_faults.iter().map(|fault| fault.after_bytes - pipe.claimed).min();
-                allowed =
-                    room.map_or(requested, |room| requested.min(usize::try_from(room).unwrap_or(usize::MAX)));
+                let room = pipe
+                    .pending_faults
+                    .iter()
+                    .map(|fault| fault.after_bytes - pipe.claimed)
+                    .min();
+                allowed = room.map_or(requested, |room| {
+                    requested.min(usize::try_from(room).unwrap_or(usize::MAX))
+                });
                 if take {
                     pipe.claimed += allowed as u64;
                 }
@@ -356,7 +381,10 @@ impl Flow {
             return None;
         }
         let pipe = &mut self.pipes[direction.index()];
-        let due = pipe.pending_faults.iter().position(|fault| fault.after_bytes <= pipe.forwarded)?;
+        let due = pipe
+            .pending_faults
+            .iter()
+            .position(|fault| fault.after_bytes <= pipe.forwarded)?;
         Some(pipe.pending_faults.swap_remove(due))
     }
 

@@ -194,19 +194,37 @@ pub async fn serve(
         }
         if !line.ends_with(b"\n") {
             if line.len() as u64 >= LINE_BYTES_MAX {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "the command line is too long"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the command line is too long",
+                ));
             }
             return Ok(());
         }
         match serde_json::from_slice::<Request>(&line) {
-            Ok(Request { id, command: Command::Wait { proxy, reached, timeout_ms } }) => {
+            Ok(Request {
+                id,
+                command:
+                    Command::Wait {
+                        proxy,
+                        reached,
+                        timeout_ms,
+                    },
+            }) => {
                 if let Some(refusal) = session.wait(id, proxy, reached, timeout_ms, &mut waits) {
                     write(&mut output, &refusal).await?;
                 }
             }
             Ok(request) => {
                 let reply = session.execute(request.command).await;
-                write(&mut output, &Reply { id: request.id, ..reply }).await?;
+                write(
+                    &mut output,
+                    &Reply {
+                        id: request.id,
+                        ..reply
+                    },
+                )
+                .await?;
             }
             Err(error) => write(&mut output, &error_reply(0, error.to_string())).await?,
         }
@@ -239,7 +257,11 @@ impl Session {
         let timeout = Duration::from_millis(timeout_ms.unwrap_or(WAIT_TIMEOUT_MS));
         waits.spawn(async move {
             match tokio::time::timeout(timeout, waiter).await {
-                Ok(()) => Reply { id, ok: true, ..Reply::default() },
+                Ok(()) => Reply {
+                    id,
+                    ok: true,
+                    ..Reply::default()
+                },
                 Err(_) => error_reply(id, "timed out".to_owned()),
             }
         });
@@ -261,17 +283,25 @@ impl Session {
                     return Err("too many proxies".to_owned());
                 }
                 let listen = listen.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-                let proxy = Proxy::start(listen, upstream).await.map_err(|error| error.to_string())?;
+                let proxy = Proxy::start(listen, upstream)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 self.opened += 1;
                 reply.proxy = Some(self.opened);
                 reply.address = Some(proxy.address());
                 self.proxies.insert(self.opened, proxy);
             }
             Command::Close { proxy } => {
-                self.proxies.remove(&proxy).ok_or_else(|| unknown_proxy_error(proxy))?;
+                self.proxies
+                    .remove(&proxy)
+                    .ok_or_else(|| unknown_proxy_error(proxy))?;
             }
             Command::Upstream { proxy, upstream } => self.find(proxy)?.set_upstream(upstream),
-            Command::Plan { proxy, connection, faults } => {
+            Command::Plan {
+                proxy,
+                connection,
+                faults,
+            } => {
                 let proxy = self.find(proxy)?;
                 match connection {
                     Some(number) => proxy.plan(number, faults),
@@ -280,15 +310,27 @@ impl Session {
                 .map_err(|error| error.to_string())?;
             }
             Command::Random { proxy, random } => self.find(proxy)?.set_random(random),
-            Command::FaultAfter { proxy, connection, fault } => {
+            Command::FaultAfter {
+                proxy,
+                connection,
+                fault,
+            } => {
                 let target = connection.map_or(Target::Current, Target::Number);
-                self.find(proxy)?.fault_after(target, fault).map_err(|error| error.to_string())?;
+                self.find(proxy)?
+                    .fault_after(target, fault)
+                    .map_err(|error| error.to_string())?;
             }
-            Command::Strike { proxy, connection, action } => {
+            Command::Strike {
+                proxy,
+                connection,
+                action,
+            } => {
                 let proxy = self.find(proxy)?;
                 match connection {
                     Some(number) => {
-                        proxy.inject(Target::Number(number), action).map_err(|error| error.to_string())?;
+                        proxy
+                            .inject(Target::Number(number), action)
+                            .map_err(|error| error.to_string())?;
                     }
                     None => {
                         proxy.inject_all(action);
@@ -306,7 +348,9 @@ impl Session {
     }
 
     fn find(&self, number: u64) -> Result<&Proxy, String> {
-        self.proxies.get(&number).ok_or_else(|| unknown_proxy_error(number))
+        self.proxies
+            .get(&number)
+            .ok_or_else(|| unknown_proxy_error(number))
     }
 }
 
@@ -315,7 +359,11 @@ fn unknown_proxy_error(proxy: u64) -> String {
 }
 
 fn error_reply(id: u64, error: String) -> Reply {
-    Reply { id, error: Some(error), ..Reply::default() }
+    Reply {
+        id,
+        error: Some(error),
+        ..Reply::default()
+    }
 }
 
 async fn write(output: &mut (impl AsyncWrite + Unpin), reply: &Reply) -> io::Result<()> {

@@ -97,7 +97,11 @@ impl Proxy {
             totals: watch::Sender::new(Totals::default()),
         });
         let accept_task = tokio::spawn(accept(listener, Arc::clone(&shared)));
-        Ok(Self { address, shared, accept_task })
+        Ok(Self {
+            address,
+            shared,
+            accept_task,
+        })
     }
 
     /// Returns the address that the proxy listens on.
@@ -194,7 +198,11 @@ impl Proxy {
     pub fn report(&self) -> Report {
         let totals = *self.shared.totals.borrow();
         let inner = self.shared.inner.lock();
-        let connections: Vec<_> = inner.connections.iter().map(|connection| connection.report()).collect();
+        let connections: Vec<_> = inner
+            .connections
+            .iter()
+            .map(|connection| connection.report())
+            .collect();
         Report {
             accepted: totals.accepted,
             refused: totals.refused,
@@ -223,7 +231,9 @@ impl Proxy {
     fn find(&self, target: Target) -> Result<Arc<Connection<Shared>>, ProxyError> {
         let mut open = self.shared.open_connections();
         let found = match target {
-            Target::Current => open.filter(|connection| connection.state() == State::Forwarding).last(),
+            Target::Current => open
+                .filter(|connection| connection.state() == State::Forwarding)
+                .last(),
             Target::Number(number) => open.find(|connection| connection.number() == number),
         };
         found.ok_or(ProxyError::NoSuchConnection)
@@ -248,7 +258,9 @@ impl Shared {
     /// The connections that hold a socket, oldest first.
     fn open_connections(&self) -> impl Iterator<Item = Arc<Connection<Self>>> + use<> {
         let connections = self.inner.lock().connections.clone();
-        connections.into_iter().filter(|connection| connection.state() != State::Ended)
+        connections
+            .into_iter()
+            .filter(|connection| connection.state() != State::Ended)
     }
 
     /// Numbers a new connection, or refuses it.
@@ -263,12 +275,20 @@ impl Shared {
         }
         let number = self.totals.borrow().accepted + 1;
         let planned = inner.plans.remove(&number);
-        let faults =
-            planned.or_else(|| inner.random.as_ref().map(|random| random.draw(number))).unwrap_or_default();
-        let connection = Arc::new(Connection::new(number, Arc::clone(self), faults, inner.stalled));
+        let faults = planned
+            .or_else(|| inner.random.as_ref().map(|random| random.draw(number)))
+            .unwrap_or_default();
+        let connection = Arc::new(Connection::new(
+            number,
+            Arc::clone(self),
+            faults,
+            inner.stalled,
+        ));
         if inner.connections.len() >= CONNECTIONS_REPORTED_MAX
-            && let Some(oldest) =
-                inner.connections.iter().position(|connection| connection.state() == State::Ended)
+            && let Some(oldest) = inner
+                .connections
+                .iter()
+                .position(|connection| connection.state() == State::Ended)
         {
             inner.connections.remove(oldest);
         }

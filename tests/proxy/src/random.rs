@@ -32,12 +32,20 @@ impl RandomFaults {
             return Vec::new();
         }
         let mut state = self.seed ^ number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let span = self.bytes_max.saturating_sub(self.bytes_min).saturating_add(1).max(1);
+        let span = self
+            .bytes_max
+            .saturating_sub(self.bytes_min)
+            .saturating_add(1)
+            .max(1);
         let mut fault = |direction| {
             let after_bytes = self.bytes_min + split_mix(&mut state) % span;
             let choice = split_mix(&mut state) % self.actions.len() as u64;
             let action = self.actions[choice as usize];
-            Fault { direction, after_bytes, action }
+            Fault {
+                direction,
+                after_bytes,
+                action,
+            }
         };
         Direction::BOTH.map(&mut fault).to_vec()
     }
@@ -68,16 +76,28 @@ mod tests {
 
     #[test]
     fn the_same_seed_draws_the_same_faults() {
-        let draw = |seed| (1..=50).map(|number| faults(seed).draw(number)).collect::<Vec<_>>();
+        let draw = |seed| {
+            (1..=50)
+                .map(|number| faults(seed).draw(number))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
     }
 
     #[test]
     fn draws_cover_both_directions_all_actions_and_both_ends_of_the_range() {
-        let drawn: Vec<_> = (1..=1_000).flat_map(|number| faults(1).draw(number)).collect();
+        let drawn: Vec<_> = (1..=1_000)
+            .flat_map(|number| faults(1).draw(number))
+            .collect();
         for direction in Direction::BOTH {
-            assert_eq!(drawn.iter().filter(|fault| fault.direction == direction).count(), 1_000);
+            assert_eq!(
+                drawn
+                    .iter()
+                    .filter(|fault| fault.direction == direction)
+                    .count(),
+                1_000
+            );
         }
         for action in faults(1).actions {
             assert!(drawn.iter().any(|fault| fault.action == action));
@@ -90,16 +110,35 @@ mod tests {
     fn connections_past_the_limit_get_no_faults() {
         assert_eq!(faults(1).draw(1_000).len(), 2);
         assert!(faults(1).draw(1_001).is_empty());
-        assert!(RandomFaults { actions: Vec::new(), ..faults(1) }.draw(1).is_empty());
+        assert!(
+            RandomFaults {
+                actions: Vec::new(),
+                ..faults(1)
+            }
+            .draw(1)
+            .is_empty()
+        );
     }
 
     #[test]
     fn the_whole_range_of_offsets_does_not_overflow() {
-        let all = RandomFaults { bytes_min: 0, bytes_max: u64::MAX, ..faults(3) };
+        let all = RandomFaults {
+            bytes_min: 0,
+            bytes_max: u64::MAX,
+            ..faults(3)
+        };
         assert_eq!(all.draw(1).len(), 2);
-        let one = RandomFaults { bytes_min: 5, bytes_max: 5, ..faults(3) };
+        let one = RandomFaults {
+            bytes_min: 5,
+            bytes_max: 5,
+            ..faults(3)
+        };
         assert!(one.draw(1).iter().all(|fault| fault.after_bytes == 5));
-        let reversed = RandomFaults { bytes_min: 9, bytes_max: 3, ..faults(3) };
+        let reversed = RandomFaults {
+            bytes_min: 9,
+            bytes_max: 3,
+            ..faults(3)
+        };
         assert!(reversed.draw(1).iter().all(|fault| fault.after_bytes == 9));
     }
 }

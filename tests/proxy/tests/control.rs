@@ -1,6 +1,10 @@
 //! The binary, driven over its standard input and output as tests in other languages drive it.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed step should fail the test")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a failed step should fail the test"
+)]
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -28,7 +32,11 @@ impl Driver {
             .unwrap();
         let input = child.stdin.take().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, input, output }
+        Self {
+            child,
+            input,
+            output,
+        }
     }
 
     async fn send(&mut self, line: &str) {
@@ -54,7 +62,9 @@ async fn a_sweep_can_be_driven_line_by_line() {
     let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = upstream.local_addr().unwrap();
     let mut driver = Driver::start();
-    let opened = driver.request(&format!(r#"{{"id":1,"do":"open","upstream":"{server}"}}"#)).await;
+    let opened = driver
+        .request(&format!(r#"{{"id":1,"do":"open","upstream":"{server}"}}"#))
+        .await;
     assert_eq!((opened.id, opened.proxy), (1, Some(1)));
     let address = opened.address.unwrap();
 
@@ -72,8 +82,19 @@ async fn a_sweep_can_be_driven_line_by_line() {
         assert!(client.read_to_end(&mut answer).await.is_err());
         assert_eq!(answer, b"abcd"[..usize::try_from(offset).unwrap()]);
     }
-    let report = driver.request(r#"{"id":3,"do":"report","proxy":1}"#).await.report.unwrap();
-    assert_eq!((report.accepted, report.faults, report.server_to_client_bytes), (3, 3, 6));
+    let report = driver
+        .request(r#"{"id":3,"do":"report","proxy":1}"#)
+        .await
+        .report
+        .unwrap();
+    assert_eq!(
+        (
+            report.accepted,
+            report.faults,
+            report.server_to_client_bytes
+        ),
+        (3, 3, 6)
+    );
 }
 
 #[tokio::test]
@@ -82,7 +103,9 @@ async fn every_command_is_understood() {
     let server = upstream.local_addr().unwrap();
     let mut driver = Driver::start();
     let opened = driver
-        .request(&format!(r#"{{"id":1,"do":"open","upstream":"{server}","listen":"127.0.0.1:0"}}"#))
+        .request(&format!(
+            r#"{{"id":1,"do":"open","upstream":"{server}","listen":"127.0.0.1:0"}}"#
+        ))
         .await;
     let mut client = TcpStream::connect(opened.address.unwrap()).await.unwrap();
     let (mut accepted, _) = upstream.accept().await.unwrap();
@@ -100,14 +123,26 @@ async fn every_command_is_understood() {
         driver.request(&line).await;
     }
     client.write_all(b"abcd").await.unwrap();
-    driver.request(r#"{"id":11,"do":"wait","proxy":1,"reached":{"faults":1}}"#).await;
+    driver
+        .request(r#"{"id":11,"do":"wait","proxy":1,"reached":{"faults":1}}"#)
+        .await;
     let mut bytes = [0; 2];
     accepted.read_exact(&mut bytes).await.unwrap();
-    driver.request(r#"{"id":12,"do":"strike","proxy":1,"connection":1,"action":"client_dies"}"#).await;
-    driver.request(r#"{"id":13,"do":"wait","proxy":1,"reached":{"stopped":1}}"#).await;
-    let report = driver.request(r#"{"id":14,"do":"report","proxy":1}"#).await.report.unwrap();
+    driver
+        .request(r#"{"id":12,"do":"strike","proxy":1,"connection":1,"action":"client_dies"}"#)
+        .await;
+    driver
+        .request(r#"{"id":13,"do":"wait","proxy":1,"reached":{"stopped":1}}"#)
+        .await;
+    let report = driver
+        .request(r#"{"id":14,"do":"report","proxy":1}"#)
+        .await
+        .report
+        .unwrap();
     assert_eq!(report.connections[0].state, State::HalfOpen);
-    driver.request(r#"{"id":15,"do":"strike","proxy":1,"action":"cut_rst"}"#).await;
+    driver
+        .request(r#"{"id":15,"do":"strike","proxy":1,"action":"cut_rst"}"#)
+        .await;
     assert!(accepted.read(&mut bytes).await.is_err());
     driver.request(r#"{"id":16,"do":"close","proxy":1}"#).await;
 }
@@ -115,9 +150,19 @@ async fn every_command_is_understood() {
 #[tokio::test]
 async fn a_wait_does_not_block_later_commands_and_times_out() {
     let mut driver = Driver::start();
-    driver.request(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#).await;
-    driver.send(r#"{"id":2,"do":"wait","proxy":1,"reached":{"accepted":1},"timeout_ms":100}"#).await;
-    assert_eq!(driver.request(r#"{"id":3,"do":"report","proxy":1}"#).await.id, 3);
+    driver
+        .request(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#)
+        .await;
+    driver
+        .send(r#"{"id":2,"do":"wait","proxy":1,"reached":{"accepted":1},"timeout_ms":100}"#)
+        .await;
+    assert_eq!(
+        driver
+            .request(r#"{"id":3,"do":"report","proxy":1}"#)
+            .await
+            .id,
+        3
+    );
     let late = driver.reply().await;
     assert_eq!((late.id, late.ok), (2, false));
     assert_eq!(late.error.as_deref(), Some("timed out"));
@@ -131,19 +176,30 @@ async fn invalid_commands_get_an_error_and_have_no_effect() {
         (r#"{"id":7,"do":"dance"}"#, 0),
         (r#"{"id":8,"do":"report","proxy":1}"#, 8),
         (r#"{"id":9,"do":"wait","proxy":1,"reached":{}}"#, 9),
-        (r#"{"id":10,"do":"strike","proxy":1,"connection":4,"action":"cut_rst"}"#, 10),
+        (
+            r#"{"id":10,"do":"strike","proxy":1,"connection":4,"action":"cut_rst"}"#,
+            10,
+        ),
     ] {
         driver.send(line).await;
         let reply = driver.reply().await;
-        assert_eq!((reply.id, reply.ok, reply.error.is_some()), (id, false, true), "{line}");
+        assert_eq!(
+            (reply.id, reply.ok, reply.error.is_some()),
+            (id, false, true),
+            "{line}"
+        );
     }
-    driver.request(r#"{"id":11,"do":"open","upstream":"127.0.0.1:9"}"#).await;
+    driver
+        .request(r#"{"id":11,"do":"open","upstream":"127.0.0.1:9"}"#)
+        .await;
 }
 
 #[tokio::test]
 async fn the_process_ends_with_its_input_or_with_a_line_that_is_too_long() {
     let mut driver = Driver::start();
-    driver.request(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#).await;
+    driver
+        .request(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#)
+        .await;
     drop(driver.input);
     let status = tokio::time::timeout(Duration::from_secs(30), driver.child.wait()).await;
     assert!(status.unwrap().unwrap().success());

@@ -1,6 +1,10 @@
 //! Tests each fault at exact offsets, with the proxy between a plain TCP client and an echo server.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed step should fail the test")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a failed step should fail the test"
+)]
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -65,11 +69,15 @@ async fn echo_server() -> (SocketAddr, mpsc::UnboundedReceiver<ServerReport>) {
 }
 
 async fn proxy_to(upstream: SocketAddr) -> Proxy {
-    Proxy::start("127.0.0.1:0".parse().unwrap(), upstream).await.unwrap()
+    Proxy::start("127.0.0.1:0".parse().unwrap(), upstream)
+        .await
+        .unwrap()
 }
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
+    tokio::time::timeout(TIMEOUT, future)
+        .await
+        .expect("timed out")
 }
 
 /// Connects, sends, and reads until the end. A reset can arrive before `connect` returns.
@@ -109,7 +117,11 @@ async fn exchange(stream: &mut TcpStream, text: &[u8]) {
 }
 
 fn fault(direction: Direction, after_bytes: u64, action: Action) -> Fault {
-    Fault { direction, after_bytes, action }
+    Fault {
+        direction,
+        after_bytes,
+        action,
+    }
 }
 
 #[tokio::test]
@@ -120,8 +132,10 @@ async fn without_faults_bytes_and_ends_pass_through() {
     let large = vec![7; 300_000];
     let (mut reader, mut writer) = client.split();
     let mut answer = vec![0; large.len()];
-    let (written, read) =
-        with_timeout(async { tokio::join!(writer.write_all(&large), reader.read_exact(&mut answer)) }).await;
+    let (written, read) = with_timeout(async {
+        tokio::join!(writer.write_all(&large), reader.read_exact(&mut answer))
+    })
+    .await;
     written.unwrap();
     read.unwrap();
     assert_eq!(answer, large);
@@ -130,9 +144,16 @@ async fn without_faults_bytes_and_ends_pass_through() {
     let seen = with_timeout(seen.recv()).await.unwrap();
     assert_eq!((seen.bytes.len(), seen.end), (large.len(), End::Fin));
 
-    with_timeout(proxy.wait_for(Totals { stopped: 1, ..Totals::default() })).await;
+    with_timeout(proxy.wait_for(Totals {
+        stopped: 1,
+        ..Totals::default()
+    }))
+    .await;
     let report = proxy.report();
-    assert_eq!((report.accepted, report.forwarding, report.faults), (1, 0, 0));
+    assert_eq!(
+        (report.accepted, report.forwarding, report.faults),
+        (1, 0, 0)
+    );
     assert_eq!(report.client_to_server_bytes, 300_000);
     assert_eq!(report.server_to_client_bytes, 300_000);
     assert_eq!(report.connections[0].ending, Some(EndReason::Closed));
@@ -147,8 +168,15 @@ async fn a_reset_by_one_peer_reaches_the_other() {
     client.set_zero_linger().unwrap();
     drop(client);
     assert_eq!(with_timeout(seen.recv()).await.unwrap().end, End::Reset);
-    with_timeout(proxy.wait_for(Totals { stopped: 1, ..Totals::default() })).await;
-    assert_eq!(proxy.report().connections[0].ending, Some(EndReason::ClientFailed));
+    with_timeout(proxy.wait_for(Totals {
+        stopped: 1,
+        ..Totals::default()
+    }))
+    .await;
+    assert_eq!(
+        proxy.report().connections[0].ending,
+        Some(EndReason::ClientFailed)
+    );
 }
 
 #[tokio::test]
@@ -179,7 +207,10 @@ async fn a_cut_forwards_exactly_the_bytes_before_its_offset() {
                 }
                 let report = proxy.report().connections.pop().unwrap();
                 assert_eq!((report.number, report.fault), (number, Some(planned)));
-                assert_eq!((report.state, report.ending), (State::Ended, Some(EndReason::Fault)));
+                assert_eq!(
+                    (report.state, report.ending),
+                    (State::Ended, Some(EndReason::Fault))
+                );
             }
         }
     }
@@ -192,7 +223,9 @@ async fn fault_after_counts_from_the_current_offset_and_triggers_while_idle() {
     let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"before").await;
-    proxy.fault_after(Target::Current, fault(UP, 3, Action::CutRst)).unwrap();
+    proxy
+        .fault_after(Target::Current, fault(UP, 3, Action::CutRst))
+        .unwrap();
     exchange(&mut client, b"ab").await;
     client.write_all(b"cdef").await.unwrap();
     assert_eq!(read_to_end(&mut client).await.1, End::Reset);
@@ -200,7 +233,9 @@ async fn fault_after_counts_from_the_current_offset_and_triggers_while_idle() {
 
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"idle").await;
-    proxy.fault_after(Target::Number(2), fault(DOWN, 0, Action::CutFin)).unwrap();
+    proxy
+        .fault_after(Target::Number(2), fault(DOWN, 0, Action::CutFin))
+        .unwrap();
     assert_eq!(read_to_end(&mut client).await, (Vec::new(), End::Fin));
     assert_eq!(
         proxy.fault_after(Target::Number(9), fault(UP, 0, Action::CutRst)),
@@ -223,14 +258,22 @@ async fn a_cut_of_all_ends_every_connection() {
         assert_eq!(read_to_end(&mut client).await.1, End::Reset);
         assert_eq!(with_timeout(seen.recv()).await.unwrap().end, End::Reset);
     }
-    assert_eq!(proxy.inject(Target::Current, Action::CutRst), Err(ProxyError::NoSuchConnection));
+    assert_eq!(
+        proxy.inject(Target::Current, Action::CutRst),
+        Err(ProxyError::NoSuchConnection)
+    );
 }
 
 #[tokio::test]
 async fn a_stall_keeps_bytes_and_sockets_until_it_is_lifted() {
     let (server, _seen) = echo_server().await;
     let proxy = proxy_to(server).await;
-    proxy.plan(1, vec![fault(DOWN, 4, Action::Stall), fault(DOWN, 8, Action::Stall)]).unwrap();
+    proxy
+        .plan(
+            1,
+            vec![fault(DOWN, 4, Action::Stall), fault(DOWN, 8, Action::Stall)],
+        )
+        .unwrap();
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     client.write_all(b"0123456789").await.unwrap();
     let mut answer = [0; 4];
@@ -238,8 +281,15 @@ async fn a_stall_keeps_bytes_and_sockets_until_it_is_lifted() {
         with_timeout(client.read_exact(&mut answer)).await.unwrap();
         assert_eq!(&answer, part);
         let faults = if part == b"0123" { 1 } else { 2 };
-        with_timeout(proxy.wait_for(Totals { faults, ..Totals::default() })).await;
-        assert_eq!(client.try_read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::WouldBlock);
+        with_timeout(proxy.wait_for(Totals {
+            faults,
+            ..Totals::default()
+        }))
+        .await;
+        assert_eq!(
+            client.try_read(&mut [0; 1]).unwrap_err().kind(),
+            ErrorKind::WouldBlock
+        );
         assert_eq!(proxy.report().connections[0].state, State::Forwarding);
         proxy.resume(DOWN);
     }
@@ -255,7 +305,11 @@ async fn a_stalled_direction_stalls_later_connections_too_and_leaves_the_other_d
     proxy.stall(DOWN);
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     client.write_all(b"through").await.unwrap();
-    with_timeout(proxy.wait_for(Totals { client_to_server_bytes: 7, ..Totals::default() })).await;
+    with_timeout(proxy.wait_for(Totals {
+        client_to_server_bytes: 7,
+        ..Totals::default()
+    }))
+    .await;
     assert_eq!(proxy.report().server_to_client_bytes, 0);
     proxy.resume(DOWN);
     let mut answer = [0; 7];
@@ -279,14 +333,26 @@ async fn a_stalled_connection_can_be_cut() {
 async fn when_the_client_dies_the_server_is_left_half_open() {
     let (server, mut seen) = echo_server().await;
     let proxy = proxy_to(server).await;
-    proxy.plan(1, vec![fault(UP, 5, Action::ClientDies)]).unwrap();
+    proxy
+        .plan(1, vec![fault(UP, 5, Action::ClientDies)])
+        .unwrap();
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     client.write_all(b"hello world").await.unwrap();
     assert_eq!(read_to_end(&mut client).await.1, End::Reset);
-    with_timeout(proxy.wait_for(Totals { stopped: 1, ..Totals::default() })).await;
+    with_timeout(proxy.wait_for(Totals {
+        stopped: 1,
+        ..Totals::default()
+    }))
+    .await;
     let report = proxy.report();
-    assert_eq!((report.connections[0].state, report.forwarding), (State::HalfOpen, 0));
-    assert!(seen.try_recv().is_err(), "the server's socket must still be open");
+    assert_eq!(
+        (report.connections[0].state, report.forwarding),
+        (State::HalfOpen, 0)
+    );
+    assert!(
+        seen.try_recv().is_err(),
+        "the server's socket must still be open"
+    );
 
     proxy.inject_all(Action::CutFin);
     let seen = with_timeout(seen.recv()).await.unwrap();
@@ -302,7 +368,10 @@ async fn when_the_server_dies_the_client_is_left_half_open_and_can_still_write()
     proxy.inject(Target::Current, Action::ServerDies).unwrap();
     assert_eq!(with_timeout(seen.recv()).await.unwrap().end, End::Reset);
     client.write_all(&vec![1; 100_000]).await.unwrap();
-    assert_eq!(client.try_read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    assert_eq!(
+        client.try_read(&mut [0; 1]).unwrap_err().kind(),
+        ErrorKind::WouldBlock
+    );
     assert_eq!(proxy.report().connections[0].state, State::HalfOpen);
 
     drop(client);
@@ -321,7 +390,10 @@ async fn refused_connections_get_a_reset_and_no_number() {
     let proxy = proxy_to(server).await;
     proxy.refuse(2);
     for _ in 0..2 {
-        assert_eq!(send_and_read(proxy.address(), b"").await, (Vec::new(), End::Reset));
+        assert_eq!(
+            send_and_read(proxy.address(), b"").await,
+            (Vec::new(), End::Reset)
+        );
     }
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"accepted").await;
@@ -334,7 +406,10 @@ async fn refused_connections_get_a_reset_and_no_number() {
     exchange(&mut other, b"accepted").await;
     exchange(&mut client, b"still there").await;
     let report = proxy.report();
-    assert_eq!((report.accepted, report.refused, report.forwarding), (2, 5, 2));
+    assert_eq!(
+        (report.accepted, report.refused, report.forwarding),
+        (2, 5, 2)
+    );
 }
 
 #[tokio::test]
@@ -344,7 +419,10 @@ async fn an_unreachable_server_resets_the_client_until_the_upstream_changes() {
     unused.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let proxy = proxy_to(unused.local_addr().unwrap()).await;
     assert_eq!(send_and_read(proxy.address(), b"").await.1, End::Reset);
-    assert_eq!(proxy.report().connections[0].ending, Some(EndReason::Unreachable));
+    assert_eq!(
+        proxy.report().connections[0].ending,
+        Some(EndReason::Unreachable)
+    );
 
     let (server, _seen) = echo_server().await;
     proxy.set_upstream(server);
@@ -394,8 +472,15 @@ async fn plans_are_bounded() {
         proxy.plan(number, Vec::new()).unwrap();
     }
     let beyond = oncewire_proxy::PLANS_MAX as u64 + 1;
-    assert_eq!(proxy.plan(beyond, Vec::new()), Err(ProxyError::TooManyPlans));
-    assert_eq!(proxy.plan(1, Vec::new()), Ok(()), "a plan can be replaced at the limit");
+    assert_eq!(
+        proxy.plan(beyond, Vec::new()),
+        Err(ProxyError::TooManyPlans)
+    );
+    assert_eq!(
+        proxy.plan(1, Vec::new()),
+        Ok(()),
+        "a plan can be replaced at the limit"
+    );
 }
 
 #[tokio::test]

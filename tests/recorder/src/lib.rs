@@ -4,8 +4,8 @@
 //! both the simulation and the soak test.
 
 use oncewire_checker::{
-    Acked, Closed, ClosedBy, Event, Membership, Message, Opened, Publish, Quiesced, SequenceAck, Socket,
-    UserEvent,
+    Acked, Closed, ClosedBy, Event, Membership, Message, Opened, Publish, Quiesced, SequenceAck,
+    Socket, UserEvent,
 };
 use oncewire_protocol::wire::{
     AckError, AckId, GroupName, Message as WireMessage, Payload, Sender, SequenceId, Upstream,
@@ -16,30 +16,44 @@ use oncewire_protocol::wire::{
 pub fn request(connection: &str, message: &Upstream, at_ms: Option<u64>) -> Option<Event> {
     let connection = connection.to_owned();
     Some(match message {
-        Upstream::JoinGroup { group, ack_id, .. } => {
-            Event::Join(Membership { connection, group: group.to_string(), ack_id: *ack_id })
-        }
-        Upstream::LeaveGroup { group, ack_id } => {
-            Event::Leave(Membership { connection, group: group.to_string(), ack_id: *ack_id })
-        }
-        Upstream::SendToGroup { group, payload, ack_id, no_echo, ttl_seconds, .. } => {
-            Event::Publish(Publish {
-                connection,
-                group: group.to_string(),
-                message: marker_in(payload)?,
-                ack_id: *ack_id,
-                no_echo: *no_echo,
-                ttl_seconds: (*ttl_seconds > 0).then_some(u32::from(*ttl_seconds)),
-                lane: None,
-                at_ms,
-            })
-        }
-        Upstream::Event { payload, ack_id, .. } => {
-            Event::UserEvent(UserEvent { connection, message: marker_in(payload)?, ack_id: *ack_id })
-        }
-        Upstream::SequenceAck { sequence_id } => {
-            Event::SequenceAck(SequenceAck { connection, sequence_id: *sequence_id })
-        }
+        Upstream::JoinGroup { group, ack_id, .. } => Event::Join(Membership {
+            connection,
+            group: group.to_string(),
+            ack_id: *ack_id,
+        }),
+        Upstream::LeaveGroup { group, ack_id } => Event::Leave(Membership {
+            connection,
+            group: group.to_string(),
+            ack_id: *ack_id,
+        }),
+        Upstream::SendToGroup {
+            group,
+            payload,
+            ack_id,
+            no_echo,
+            ttl_seconds,
+            ..
+        } => Event::Publish(Publish {
+            connection,
+            group: group.to_string(),
+            message: marker_in(payload)?,
+            ack_id: *ack_id,
+            no_echo: *no_echo,
+            ttl_seconds: (*ttl_seconds > 0).then_some(u32::from(*ttl_seconds)),
+            lane: None,
+            at_ms,
+        }),
+        Upstream::Event {
+            payload, ack_id, ..
+        } => Event::UserEvent(UserEvent {
+            connection,
+            message: marker_in(payload)?,
+            ack_id: *ack_id,
+        }),
+        Upstream::SequenceAck { sequence_id } => Event::SequenceAck(SequenceAck {
+            connection,
+            sequence_id: *sequence_id,
+        }),
         _ => return None,
     })
 }
@@ -64,17 +78,26 @@ pub fn opened(
 
 /// Returns the event for a session that lost its socket.
 pub fn dropped(connection: &str) -> Event {
-    Event::Dropped(Socket { connection: connection.to_owned() })
+    Event::Dropped(Socket {
+        connection: connection.to_owned(),
+    })
 }
 
 /// Returns the event for a session that resumed on a new socket.
 pub fn resumed(connection: &str) -> Event {
-    Event::Resumed(Socket { connection: connection.to_owned() })
+    Event::Resumed(Socket {
+        connection: connection.to_owned(),
+    })
 }
 
 /// Returns the event for a session that ended.
 pub fn closed(connection: &str, code: Option<u16>, by: ClosedBy) -> Event {
-    Event::Closed(Closed { connection: connection.to_owned(), code, reason: None, by: Some(by) })
+    Event::Closed(Closed {
+        connection: connection.to_owned(),
+        code,
+        reason: None,
+        by: Some(by),
+    })
 }
 
 /// Returns the event for a received ack.
@@ -90,17 +113,29 @@ pub fn acked(connection: &str, ack_id: AckId, error: Option<&AckError>) -> Event
 
 /// Returns the event which states that all expected messages should have arrived.
 pub fn quiesced(at_ms: Option<u64>) -> Event {
-    Event::Quiesced(Quiesced { connections: None, at_ms })
+    Event::Quiesced(Quiesced {
+        connections: None,
+        at_ms,
+    })
 }
 
 /// Converts a received message. A payload without a marker gets one that nobody published.
-pub fn message(connection: &str, message: &WireMessage, sequence_id: Option<SequenceId>) -> Message {
+pub fn message(
+    connection: &str,
+    message: &WireMessage,
+    sequence_id: Option<SequenceId>,
+) -> Message {
     let group = match &message.sender {
         Sender::Group { group, .. } => group.to_string(),
         Sender::Server => "(server)".to_owned(),
     };
     let marker = marker_in(&message.payload).unwrap_or_else(|| "(unknown)".to_owned());
-    Message { connection: connection.to_owned(), group, message: marker, sequence_id }
+    Message {
+        connection: connection.to_owned(),
+        group,
+        message: marker,
+        sequence_id,
+    }
 }
 
 /// Returns the marker that identifies a payload: the text between its first two `#` characters.
@@ -119,10 +154,16 @@ mod tests {
     #[test]
     fn a_marker_is_found_in_every_kind_of_payload() {
         for text in ["#p1-7#xxx", "{\"n\":\"#p1-7#\"}", "\0#p1-7#"] {
-            let payload = Payload { kind: PayloadKind::Binary, bytes: text.to_owned().into() };
+            let payload = Payload {
+                kind: PayloadKind::Binary,
+                bytes: text.to_owned().into(),
+            };
             assert_eq!(marker_in(&payload).as_deref(), Some("p1-7"));
         }
-        let none = Payload { kind: PayloadKind::Text, bytes: "no marker".to_owned().into() };
+        let none = Payload {
+            kind: PayloadKind::Text,
+            bytes: "no marker".to_owned().into(),
+        };
         assert_eq!(marker_in(&none), None);
     }
 }

@@ -11,7 +11,11 @@ mod tests {
 
     #[test]
     fn generated_wire_messages_are_current() {
-        check_generated("webpubsub.proto", "azure.webpubsub", "src/wire/protobuf/generated.rs");
+        check_generated(
+            "webpubsub.proto",
+            "azure.webpubsub",
+            "src/wire/protobuf/generated.rs",
+        );
     }
 
     #[test]
@@ -25,13 +29,21 @@ mod tests {
         let out = std::env::temp_dir().join(format!("{package}-{}", std::process::id()));
         fs::create_dir_all(&out).unwrap();
         let mut config = prost_build::Config::new();
-        config.bytes(["."]).btree_map(["."]).out_dir(&out).compile_fds(descriptors).unwrap();
+        config
+            .bytes(["."])
+            .btree_map(["."])
+            .out_dir(&out)
+            .compile_fds(descriptors)
+            .unwrap();
         let generated = fs::read_to_string(out.join(format!("{package}.rs"))).unwrap();
         fs::remove_dir_all(out).unwrap();
         let committed = protocol.join(committed);
         if std::env::var_os("REGENERATE").is_some() {
             fs::write(&committed, &generated).unwrap();
         }
-        assert!(fs::read_to_string(committed).unwrap() == generated, "run this test with REGENERATE=1");
+        assert!(
+            fs::read_to_string(committed).unwrap() == generated,
+            "run this test with REGENERATE=1"
+        );
     }
 }

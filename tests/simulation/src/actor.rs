@@ -118,9 +118,14 @@ impl World {
                     (false, true) => Subprotocol::Protobuf,
                 };
                 let actor = self.actors.len();
-                let mut client = HonestClient::new(&mut self.random, &self.groups, actor, hub, settings);
+                let mut client =
+                    HonestClient::new(&mut self.random, &self.groups, actor, hub, settings);
                 if self.profile.is_fast {
-                    let role = if number == 0 { Role::Publisher } else { Role::Subscriber };
+                    let role = if number == 0 {
+                        Role::Publisher
+                    } else {
+                        Role::Subscriber
+                    };
                     client.set_role(role, &self.groups[0]);
                 }
                 self.actors.push(Some(Actor::Honest(Box::new(client))));
@@ -128,22 +133,26 @@ impl World {
             }
             if self.profile.has_malicious_client {
                 let actor = self.actors.len();
-                self.actors.push(Some(Actor::Malicious(Box::new(MaliciousClient::new(
-                    actor,
-                    hub,
-                    self.groups[0].clone(),
-                )))));
+                self.actors
+                    .push(Some(Actor::Malicious(Box::new(MaliciousClient::new(
+                        actor,
+                        hub,
+                        self.groups[0].clone(),
+                    )))));
                 self.schedule_in((0, 500), Event::Act { actor });
             }
             if self.has_raw {
                 let actor = self.actors.len();
                 let group = self.groups[hub].clone();
-                self.actors.push(Some(Actor::Raw(Box::new(RawClient::new(actor, hub, group)))));
+                self.actors.push(Some(Actor::Raw(Box::new(RawClient::new(
+                    actor, hub, group,
+                )))));
                 self.schedule_in((0, 500), Event::Act { actor });
             }
         }
         // After a loss of history, the oracle no longer knows the messages that are still on their way.
-        if self.rollout.is_some() && !self.profile.is_fast && !self.profile.has(Fault::HistoryLoss) {
+        if self.rollout.is_some() && !self.profile.is_fast && !self.profile.has(Fault::HistoryLoss)
+        {
             self.add_workloads();
         }
     }

@@ -11,7 +11,12 @@ use crate::node::HubLocation;
 use crate::world::{Event, HubEvent, World};
 
 impl World {
-    pub(crate) fn append(&mut self, at: HubLocation, appender: Appender, records: Vec<Arc<Record>>) {
+    pub(crate) fn append(
+        &mut self,
+        at: HubLocation,
+        appender: Appender,
+        records: Vec<Arc<Record>>,
+    ) {
         let append_outcome = self.draw_outcome(records.len());
         if let Appender::Shard(shard, appending) = &appender {
             let doubts = &mut self.nodes[at].in_doubt;
@@ -26,14 +31,23 @@ impl World {
                 _ => {}
             }
         }
-        let delay_us =
-            self.random.within((self.profile.append_ms.0 * 1000, self.profile.append_ms.1 * 1000 + 50));
+        let delay_us = self.random.within((
+            self.profile.append_ms.0 * 1000,
+            self.profile.append_ms.1 * 1000 + 50,
+        ));
         let at_us = self.nodes[at].last_append_us.max(self.now_us + delay_us);
         self.nodes[at].last_append_us = at_us;
         self.trace.line(self.now_us, || {
-            format!("  append at {at} by {appender:?}: {append_outcome:?} {}", summary(&records))
+            format!(
+                "  append at {at} by {appender:?}: {append_outcome:?} {}",
+                summary(&records)
+            )
         });
-        self.nodes[at].appends.push_back(Append { appender, records, outcome: append_outcome });
+        self.nodes[at].appends.push_back(Append {
+            appender,
+            records,
+            outcome: append_outcome,
+        });
         self.schedule_at(at_us, self.event_for(at, HubEvent::Append));
     }
 
@@ -61,7 +75,11 @@ impl World {
     }
 
     pub(crate) fn on_append_done(&mut self, at: HubLocation) {
-        let Some(Append { appender, records, outcome: append_outcome }) = self.nodes[at].appends.pop_front()
+        let Some(Append {
+            appender,
+            records,
+            outcome: append_outcome,
+        }) = self.nodes[at].appends.pop_front()
         else {
             return;
         };
@@ -89,7 +107,9 @@ impl World {
                 self.schedule_for(at, (20, 100), HubEvent::Boot);
             }
             Appender::Boot => {}
-            Appender::Shard(shard, appending) => self.on_append_finished(at, shard, appending, outcome),
+            Appender::Shard(shard, appending) => {
+                self.on_append_finished(at, shard, appending, outcome)
+            }
         }
     }
 
@@ -104,7 +124,9 @@ impl World {
 
     /// Drops the appends in flight when a process dies. In a shared log the oldest may still be stored.
     pub(crate) fn lose_appends(&mut self, at: HubLocation) {
-        let Some(oldest) = std::mem::take(&mut self.nodes[at].appends).pop_front() else { return };
+        let Some(oldest) = std::mem::take(&mut self.nodes[at].appends).pop_front() else {
+            return;
+        };
         self.cover(Path::CrashWithBatches);
         if self.profile.is_cluster && oldest.outcome != AppendOutcome::Refused {
             self.cover(Path::LandedAfterDeath);
@@ -112,11 +134,21 @@ impl World {
         }
     }
 
-    fn count_failure(&mut self, appender: &Appender, records: &[Arc<Record>], certainty: FailureCertainty) {
-        if records.iter().any(|record| matches!(record.body, Body::Acked { .. })) {
+    fn count_failure(
+        &mut self,
+        appender: &Appender,
+        records: &[Arc<Record>],
+        certainty: FailureCertainty,
+    ) {
+        if records
+            .iter()
+            .any(|record| matches!(record.body, Body::Acked { .. }))
+        {
             self.cover(Path::AckFloorsFailed);
         }
-        let has_end = records.iter().any(|record| matches!(record.body, Body::Ended { .. }));
+        let has_end = records
+            .iter()
+            .any(|record| matches!(record.body, Body::Ended { .. }));
         if has_end && certainty == FailureCertainty::Definite {
             self.cover(Path::EndNotAppended);
         }
@@ -130,7 +162,10 @@ impl World {
             return;
         }
         self.cover(Path::AppendLate);
-        if records.iter().any(|record| self.hubs[at.hub].log.has_later_record(record)) {
+        if records
+            .iter()
+            .any(|record| self.hubs[at.hub].log.has_later_record(record))
+        {
             self.cover(Path::AppendLateAfterOthers);
         }
         self.land(at, records);
@@ -138,7 +173,11 @@ impl World {
 
     fn land(&mut self, at: HubLocation, records: &[Arc<Record>]) {
         for record in records {
-            let gap = if self.random.permille(50) { self.random.below(5) } else { 0 };
+            let gap = if self.random.permille(50) {
+                self.random.below(5)
+            } else {
+                0
+            };
             if self.hubs[at.hub].log.land(record, gap) {
                 self.cover(Path::DuplicateRecordIgnored);
             }
@@ -151,7 +190,9 @@ impl World {
             }
         }
         if !records.is_empty() {
-            self.trace.line(self.now_us, || format!("  landed from {at}: {}", summary(records)));
+            self.trace.line(self.now_us, || {
+                format!("  landed from {at}: {}", summary(records))
+            });
         }
         if self.profile.is_cluster {
             return self.on_sync_done(at.hub);
@@ -191,7 +232,11 @@ impl World {
     pub(crate) fn tail(&mut self, at: HubLocation, shard: usize) {
         let most = self.random.pick(&[1, 3, 20, 200]);
         // A reopened tail may return records that were already read.
-        let reread_count = if self.random.permille(20) { self.random.index(20) } else { 0 };
+        let reread_count = if self.random.permille(20) {
+            self.random.index(20)
+        } else {
+            0
+        };
         if reread_count > 0 {
             self.cover(Path::ReadAgain);
         }
@@ -202,7 +247,10 @@ impl World {
             self.cover(Path::BehindTrim);
             return self.end_process(at.node);
         }
-        let from = state.cursor.saturating_sub(reread_count).max(log.first_index());
+        let from = state
+            .cursor
+            .saturating_sub(reread_count)
+            .max(log.first_index());
         let to = readable.min(state.cursor + most);
         state.cursor = to;
         let records = log.read(from, to);
@@ -268,8 +316,14 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Released { .. } => "released",
         };
         let session = record.body.connection_id().map_or("", |id| id.as_str());
-        let ack = record.key.ack.map_or(String::new(), |ack| format!("!{}", ack.ack_id));
-        format!("{description} {session} {}.{}{ack}", record.key.append.shard, record.key.append.counter)
+        let ack = record
+            .key
+            .ack
+            .map_or(String::new(), |ack| format!("!{}", ack.ack_id));
+        format!(
+            "{description} {session} {}.{}{ack}",
+            record.key.append.shard, record.key.append.counter
+        )
     };
     records.iter().map(one).collect::<Vec<_>>().join(", ")
 }

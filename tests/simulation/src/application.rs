@@ -16,7 +16,9 @@ use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::{
     Action, BacklogFull, BacklogLimit, Command, CommandError, CommandId, CommandOutcome, Input,
 };
-use oncewire_protocol::log::{Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent};
+use oncewire_protocol::log::{
+    Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent,
+};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
 };
@@ -52,7 +54,14 @@ pub struct ApplicationRequest {
 
 impl ApplicationRequest {
     fn new(hub: usize, action: Action, key: IdempotencyKey) -> Self {
-        Self { hub, action, key, publish: None, targets: Vec::new(), first_result: None }
+        Self {
+            hub,
+            action,
+            key,
+            publish: None,
+            targets: Vec::new(),
+            first_result: None,
+        }
     }
 }
 
@@ -68,13 +77,21 @@ impl World {
         let (action, publish) = if self.random.permille(120) {
             // Ids are assigned before sessions are opened, and closing a session that doesn't exist tests
             // nothing.
-            let Some(connection_id) = self.recent_session(hub).filter(|id| self.session_exists(hub, id))
+            let Some(connection_id) = self
+                .recent_session(hub)
+                .filter(|id| self.session_exists(hub, id))
             else {
                 return;
             };
             self.closed_by_application.insert(connection_id.to_string());
             let selection = Selection::unfiltered(Audience::Connection(connection_id));
-            (Action::Close { selection, reason: "weather".to_owned() }, None)
+            (
+                Action::Close {
+                    selection,
+                    reason: "weather".to_owned(),
+                },
+                None,
+            )
         } else {
             let (sent, publish) = self.application_message();
             let name = format!("application-{number}");
@@ -85,21 +102,31 @@ impl World {
         let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
         self.submit_request(
             number,
-            ApplicationRequest { publish, ..ApplicationRequest::new(hub, action, key) },
+            ApplicationRequest {
+                publish,
+                ..ApplicationRequest::new(hub, action, key)
+            },
         );
     }
 
     /// Adds some sessions to the managed group, or removes them. Only one such request is in flight at a
     /// time, so that its effect can be checked.
     fn change_membership(&mut self, hub: usize, number: u64) {
-        let is_open =
-            |pending: &ApplicationRequest| !pending.targets.is_empty() && pending.first_result.is_none();
-        let Ok(lounge) = GroupName::new(MANAGED_GROUP) else { return };
+        let is_open = |pending: &ApplicationRequest| {
+            !pending.targets.is_empty() && pending.first_result.is_none()
+        };
+        let Ok(lounge) = GroupName::new(MANAGED_GROUP) else {
+            return;
+        };
         if self.application_requests.values().any(is_open) {
             return;
         }
-        let known: Vec<String> =
-            self.actors.iter().flatten().filter_map(|actor| actor.session_in(hub)).collect();
+        let known: Vec<String> = self
+            .actors
+            .iter()
+            .flatten()
+            .filter_map(|actor| actor.session_in(hub))
+            .collect();
         let mut targets: Vec<String> = (0..TARGETS_MAX)
             .filter_map(|_| known.get(self.random.index(known.len().max(1))).cloned())
             .collect();
@@ -110,17 +137,30 @@ impl World {
             Selection::unfiltered(Audience::Connection(ConnectionId::new(first)))
         } else {
             let filter = format!("connectionId in ('{}')", targets.join("', '"));
-            Selection { filter: Filter::parse(&filter).ok(), ..Selection::unfiltered(Audience::All) }
+            Selection {
+                filter: Filter::parse(&filter).ok(),
+                ..Selection::unfiltered(Audience::All)
+            }
         };
         let action = if self.random.permille(600) {
-            Action::Add { selection, groups: vec![lounge], rewind: None }
+            Action::Add {
+                selection,
+                groups: vec![lounge],
+                rewind: None,
+            }
         } else {
-            Action::Remove { selection, groups: vec![lounge] }
+            Action::Remove {
+                selection,
+                groups: vec![lounge],
+            }
         };
         let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
         self.submit_request(
             number,
-            ApplicationRequest { targets, ..ApplicationRequest::new(hub, action, key) },
+            ApplicationRequest {
+                targets,
+                ..ApplicationRequest::new(hub, action, key)
+            },
         );
     }
 
@@ -134,7 +174,9 @@ impl World {
     }
 
     fn application_message(&mut self) -> (Sent, Upstream) {
-        let lounge = GroupName::new(MANAGED_GROUP).ok().filter(|_| self.random.permille(300));
+        let lounge = GroupName::new(MANAGED_GROUP)
+            .ok()
+            .filter(|_| self.random.permille(300));
         let group = lounge.unwrap_or_else(|| self.random_group());
         let marker = self.fresh_marker();
         let mut payload = payload(&mut self.random, &marker, 10);
@@ -144,11 +186,24 @@ impl World {
             self.cover(Path::Filtered);
             // Receivers see no group name, so it goes into the payload for the recorder.
             let text = format!("#{marker}#{group}");
-            payload = Payload { kind: PayloadKind::Text, bytes: text.into() };
-            let filter = Filter::parse(&format!("'{group}' in groups and not (connectionId eq null)")).ok();
-            Selection { filter, ..Selection::unfiltered(Audience::All) }
+            payload = Payload {
+                kind: PayloadKind::Text,
+                bytes: text.into(),
+            };
+            let filter = Filter::parse(&format!(
+                "'{group}' in groups and not (connectionId eq null)"
+            ))
+            .ok();
+            Selection {
+                filter,
+                ..Selection::unfiltered(Audience::All)
+            }
         };
-        let ttl_seconds = if self.random.permille(100) { self.random.within((1, 5)) as u16 } else { 0 };
+        let ttl_seconds = if self.random.permille(100) {
+            self.random.within((1, 5)) as u16
+        } else {
+            0
+        };
         let publish = Upstream::SendToGroup {
             group,
             payload: payload.clone(),
@@ -157,35 +212,78 @@ impl World {
             no_echo: false,
             ttl_seconds,
         };
-        (Sent { selection, ttl_seconds, payload, metadata: Metadata::default() }, publish)
+        (
+            Sent {
+                selection,
+                ttl_seconds,
+                payload,
+                metadata: Metadata::default(),
+            },
+            publish,
+        )
     }
 
     /// Sends a request, for the first time or again.
     pub(crate) fn send_request(&mut self, number: u64) {
         let node = self.random_node();
-        let Some(pending) = self.application_requests.get(&number) else { return };
+        let Some(pending) = self.application_requests.get(&number) else {
+            return;
+        };
         if !self.nodes[node].is_up {
             return self.schedule_in((50, 1_000), Event::RetryRequest { number });
         }
-        let at = HubLocation { node, hub: pending.hub };
-        let (action, key, asked_of) = (pending.action.clone(), pending.key, pending.targets.clone());
+        let at = HubLocation {
+            node,
+            hub: pending.hub,
+        };
+        let (action, key, asked_of) =
+            (pending.action.clone(), pending.key, pending.targets.clone());
         if let Some((name, publish)) = &pending.publish
             && let Some(event) = self.recorder.request(self.checker_us(), name, publish)
         {
             self.record(event);
         }
         for connection in asked_of {
-            let change = Membership { connection, group: MANAGED_GROUP.to_owned(), ack_id: None };
+            let change = Membership {
+                connection,
+                group: MANAGED_GROUP.to_owned(),
+                ack_id: None,
+            };
             let is_add = matches!(action, Action::Add { .. });
-            self.record(if is_add { Seen::Join(change) } else { Seen::Leave(change) });
+            self.record(if is_add {
+                Seen::Join(change)
+            } else {
+                Seen::Leave(change)
+            });
         }
         let shard = match &action {
-            Action::Close { selection: Selection { audience: Audience::Connection(id), .. }, .. }
-            | Action::Add { selection: Selection { audience: Audience::Connection(id), .. }, .. }
-            | Action::Remove { selection: Selection { audience: Audience::Connection(id), .. }, .. } => {
-                self.nodes[at].shard_of(id)
+            Action::Close {
+                selection:
+                    Selection {
+                        audience: Audience::Connection(id),
+                        ..
+                    },
+                ..
             }
-            Action::ChangePermission { connection_id, .. } => self.nodes[at].shard_of(connection_id),
+            | Action::Add {
+                selection:
+                    Selection {
+                        audience: Audience::Connection(id),
+                        ..
+                    },
+                ..
+            }
+            | Action::Remove {
+                selection:
+                    Selection {
+                        audience: Audience::Connection(id),
+                        ..
+                    },
+                ..
+            } => self.nodes[at].shard_of(id),
+            Action::ChangePermission { connection_id, .. } => {
+                self.nodes[at].shard_of(connection_id)
+            }
             _ => number as usize % self.nodes[at].shards.len(),
         };
         self.send_command(at, shard, Some(number), Some(key), action, None);
@@ -194,16 +292,33 @@ impl World {
     /// Grants or revokes a permission of a random session.
     pub(crate) fn change_rule(&mut self) {
         let hub = self.random.index(self.hubs.len());
-        let at = HubLocation { node: self.random_node(), hub };
-        let Some(connection_id) = self.recent_session(hub).filter(|_| self.nodes[at.node].is_up) else {
+        let at = HubLocation {
+            node: self.random_node(),
+            hub,
+        };
+        let Some(connection_id) = self
+            .recent_session(hub)
+            .filter(|_| self.nodes[at.node].is_up)
+        else {
             return;
         };
         let allow = self.random.permille(600);
-        self.cover(if allow { Path::RuleGranted } else { Path::RuleRevoked });
-        let permission = self.random.pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
+        self.cover(if allow {
+            Path::RuleGranted
+        } else {
+            Path::RuleRevoked
+        });
+        let permission = self
+            .random
+            .pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
         let group = self.random_group();
         let shard = self.nodes[at].shard_of(&connection_id);
-        let action = Action::ChangePermission { connection_id, permission, group, allow };
+        let action = Action::ChangePermission {
+            connection_id,
+            permission,
+            group,
+            allow,
+        };
         if self.random.permille(500) {
             return self.send_command(at, shard, None, None, action, None);
         }
@@ -215,15 +330,25 @@ impl World {
 
     pub(crate) fn session_exists(&self, hub: usize, connection_id: &ConnectionId) -> bool {
         let alone = &self.nodes[HubLocation { node: 0, hub }];
-        let shard = alone.shards.get(alone.shard_of(connection_id)).map(|shard| shard.shard());
-        let fold = self.hubs[hub].observer.as_ref().map(|observer| &observer.fold).or(shard);
+        let shard = alone
+            .shards
+            .get(alone.shard_of(connection_id))
+            .map(|shard| shard.shard());
+        let fold = self.hubs[hub]
+            .observer
+            .as_ref()
+            .map(|observer| &observer.fold)
+            .or(shard);
         fold.is_some_and(|fold| fold.has_session_in(&Audience::Connection(connection_id.clone())))
     }
 
     fn recent_session(&mut self, hub: usize) -> Option<ConnectionId> {
         let known = self.hubs[hub].opened_sessions.len();
         let back = self.random.index(known.clamp(1, 8));
-        self.hubs[hub].opened_sessions.get(known.checked_sub(1 + back)?).cloned()
+        self.hubs[hub]
+            .opened_sessions
+            .get(known.checked_sub(1 + back)?)
+            .cloned()
     }
 
     pub(crate) fn send_command(
@@ -237,8 +362,12 @@ impl World {
     ) {
         self.next_command += 1;
         self.commands.insert(self.next_command, (at.node, pending));
-        let command =
-            Command { id: CommandId(self.next_command), idempotency_key: request, action, producer };
+        let command = Command {
+            id: CommandId(self.next_command),
+            idempotency_key: request,
+            action,
+            producer,
+        };
         self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 
@@ -252,7 +381,10 @@ impl World {
     ) {
         // To its caller, a hub that a subscription blocks is like one with a full disk.
         let outcome = match outcome {
-            Err(CommandError::BacklogFull(BacklogFull { limit: BacklogLimit::Bytes, .. })) => {
+            Err(CommandError::BacklogFull(BacklogFull {
+                limit: BacklogLimit::Bytes,
+                ..
+            })) => {
                 self.cover(Path::HubBlocked);
                 Err(CommandError::Unavailable)
             }
@@ -265,8 +397,12 @@ impl World {
                 }
             });
         }
-        let Some((_, Some(number))) = self.commands.remove(&command) else { return };
-        let Some(pending) = self.application_requests.get_mut(&number) else { return };
+        let Some((_, Some(number))) = self.commands.remove(&command) else {
+            return;
+        };
+        let Some(pending) = self.application_requests.get_mut(&number) else {
+            return;
+        };
         let answer = outcome.map(|_| ());
         match outcome {
             Ok(
@@ -283,7 +419,9 @@ impl World {
                 return;
             }
             Err(CommandError::IdConflict | CommandError::OutcomeUnknown) => {
-                return self.fail(Failure::Driver(format!("request {number} was answered {outcome:?}")));
+                return self.fail(Failure::Driver(format!(
+                    "request {number} was answered {outcome:?}"
+                )));
             }
             Err(_) if !pending.key.is_repeatable() => {
                 self.application_requests.remove(&number);
@@ -307,19 +445,31 @@ impl World {
             }
             _ => None,
         };
-        let targets =
-            if outcome == Ok(CommandOutcome::Executed) { pending.targets.clone() } else { Vec::new() };
+        let targets = if outcome == Ok(CommandOutcome::Executed) {
+            pending.targets.clone()
+        } else {
+            Vec::new()
+        };
         let is_add = matches!(pending.action, Action::Add { .. });
         let publisher = pending.publish.as_ref().map(|(name, _)| name.clone());
         let publisher = publisher.filter(|_| is_first && answer.is_ok());
         if let Some(audience) = closed {
             self.cover(Path::ClosedByApplication);
-            if self.nodes[at].shards[shard].shard().has_session_in(&audience) {
-                self.fail(Failure::Driver(format!("{audience:?} still exists after it was closed")));
+            if self.nodes[at].shards[shard]
+                .shard()
+                .has_session_in(&audience)
+            {
+                self.fail(Failure::Driver(format!(
+                    "{audience:?} still exists after it was closed"
+                )));
             }
         }
         if !targets.is_empty() {
-            self.cover(if is_add { Path::AddedByApplication } else { Path::RemovedByApplication });
+            self.cover(if is_add {
+                Path::AddedByApplication
+            } else {
+                Path::RemovedByApplication
+            });
             self.check_membership(at, shard, &targets, is_add);
         }
         if let Some(name) = publisher {
@@ -335,7 +485,9 @@ impl World {
 
     /// Checks that the targets on this shard are in the managed group if `is_in`, and otherwise not.
     fn check_membership(&mut self, at: HubLocation, shard: usize, targets: &[String], is_in: bool) {
-        let Ok(lounge) = GroupName::new(MANAGED_GROUP) else { return };
+        let Ok(lounge) = GroupName::new(MANAGED_GROUP) else {
+            return;
+        };
         let shard = self.nodes[at].shards[shard].shard();
         let members = shard.list_members(&lounge, None, usize::MAX);
         let is_wrong = |name: &&String| {
@@ -351,8 +503,9 @@ impl World {
 
     /// Drops the pending responses of a process that died, and schedules retries.
     pub(crate) fn lose_responses(&mut self, node: usize) {
-        let (lost, kept) =
-            std::mem::take(&mut self.commands).into_iter().partition(|(_, (at, _))| *at == node);
+        let (lost, kept) = std::mem::take(&mut self.commands)
+            .into_iter()
+            .partition(|(_, (at, _))| *at == node);
         self.commands = kept;
         for number in lost.into_values().filter_map(|(_, number)| number) {
             self.schedule_in((50, 1_000), Event::RetryRequest { number });
@@ -376,7 +529,10 @@ pub(crate) fn as_published(mut message: Message) -> Message {
             .next()
             .and_then(|n| std::str::from_utf8(n).ok());
         if let Some(group) = name.and_then(|name| GroupName::new(name).ok()) {
-            message.sender = Sender::Group { group, user_id: None };
+            message.sender = Sender::Group {
+                group,
+                user_id: None,
+            };
         }
     }
     message

@@ -18,7 +18,10 @@ impl World {
             // The log has lost history.
             state.oracle = Oracle::default();
         }
-        for (offset, record) in state.log.read(state.oracle.record_count, state.log.durable_count()) {
+        for (offset, record) in state
+            .log
+            .read(state.oracle.record_count, state.log.durable_count())
+        {
             match self.hubs[hub].oracle.apply(offset, &record, self.now_us) {
                 Ok(path) => path.into_iter().for_each(|path| self.cover(path)),
                 Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
@@ -43,10 +46,15 @@ impl World {
         if self.is_lagging(at, shard) {
             self.cover(Path::ResumedWhileLagging);
         }
-        let (boot, applied) = (self.nodes[at].boot(), self.nodes[at].shards[shard].shard().applied_offset());
+        let (boot, applied) = (
+            self.nodes[at].boot(),
+            self.nodes[at].shards[shard].shard().applied_offset(),
+        );
         let session = self.hubs[at.hub].oracle.sessions.get(id);
         if !session.is_some_and(|session| session.was_held_by(boot, arrived_at, applied)) {
-            let what = format!("{at} resumed {id}, which it never held from {arrived_at:?} to {applied:?}");
+            let what = format!(
+                "{at} resumed {id}, which it never held from {arrived_at:?} to {applied:?}"
+            );
             self.fail(Failure::Oracle(what));
         }
     }
@@ -67,8 +75,10 @@ impl World {
             counts += batch;
             cursor = next;
         }
-        let accounted = counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;
-        if counts.imbalance > 0 || counts.owed != counts.delivered || counts.delivered != accounted {
+        let accounted =
+            counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;
+        if counts.imbalance > 0 || counts.owed != counts.delivered || counts.delivered != accounted
+        {
             return self.fail(Failure::Imbalance(format!("{at}: {counts:?}")));
         }
         if !shard.is_live() || shard.has_pending_records() {
@@ -86,30 +96,47 @@ impl World {
 /// allowed only one value for `owed`, and that was not 0.
 fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
     let applied = shard.applied_offset();
-    let raises = &oracle.raised_at[..oracle.raised_at.partition_point(|offset| Some(*offset) <= applied)];
+    let raises = &oracle.raised_at[..oracle
+        .raised_at
+        .partition_point(|offset| Some(*offset) <= applied)];
     let raised_at = raises.first().copied();
     let level = shard.rules_status().level;
     if level != LEVEL_MIN + raises.len() as u8 {
-        return Err(format!("the level is {level} at {applied:?}, and was raised at {:?}", oracle.raised_at));
+        return Err(format!(
+            "the level is {level} at {applied:?}, and was raised at {:?}",
+            oracle.raised_at
+        ));
     }
     let count_until = |messages: &[Delivery], last: Option<Offset>| {
         messages.partition_point(|message| Some(message.offset) <= last) as u64
     };
-    let count_since_level =
-        |messages: &[Delivery]| count_until(messages, applied) - count_until(messages, raised_at.or(applied));
+    let count_since_level = |messages: &[Delivery]| {
+        count_until(messages, applied) - count_until(messages, raised_at.or(applied))
+    };
     let ShardId { index, count } = shard.id();
-    let (published, expected) = (shard.audit_hub().published, count_since_level(&oracle.published));
+    let (published, expected) = (
+        shard.audit_hub().published,
+        count_since_level(&oracle.published),
+    );
     if index == 0 && published != expected {
-        return Err(format!("{published} messages were published up to {applied:?}, not {expected}"));
+        return Err(format!(
+            "{published} messages were published up to {applied:?}, not {expected}"
+        ));
     }
     // Of the deliveries before the level, a gateway counts those that it had not seen acknowledged by then.
     let (mut owed_min, mut owed_max) = (0, 0);
-    for (_, session) in oracle.sessions.iter().filter(|(id, _)| ShardId::index_for(id, count) == index) {
+    for (_, session) in oracle
+        .sessions
+        .iter()
+        .filter(|(id, _)| ShardId::index_for(id, count) == index)
+    {
         owed_min += count_since_level(&session.deliveries);
         owed_max += count_until(&session.deliveries, applied);
     }
     if !(owed_min..=owed_max).contains(&owed) {
-        return Err(format!("shard {index} owes {owed} at {applied:?}, not {owed_min} to {owed_max}"));
+        return Err(format!(
+            "shard {index} owes {owed} at {applied:?}, not {owed_min} to {owed_max}"
+        ));
     }
     Ok(owed > 0 && owed_min == owed_max)
 }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{CheckpointLoader, CheckpointStep, Checkpointer, RestoredHub, ShardConfig};
+use oncewire_protocol::hub::{
+    CheckpointLoader, CheckpointStep, Checkpointer, RestoredHub, ShardConfig,
+};
 use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
 use oncewire_protocol::session::MemoryBudget;
 
@@ -26,12 +28,20 @@ impl World {
     /// Runs one checkpoint step on a shard. If that starts a round, schedules all shards of the hub.
     pub(crate) fn step_checkpoint(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
-        let HubNode { shards, checkpointer, .. } = &mut self.nodes[at];
+        let HubNode {
+            shards,
+            checkpointer,
+            ..
+        } = &mut self.nodes[at];
         let Some(rounds) = checkpointer else { return };
         let was_in_round = rounds.is_in_round();
         let changes = shards[shard].driver.checkpoint_step(|shard| {
             // The hub's clock has not started until the shard is live.
-            if shard.is_live() { rounds.step(now, shard) } else { CheckpointStep::Idle }
+            if shard.is_live() {
+                rounds.step(now, shard)
+            } else {
+                CheckpointStep::Idle
+            }
         });
         if rounds.is_in_round() && !was_in_round {
             (0..self.nodes[at].shards.len()).for_each(|shard| self.schedule_run(at, shard));
@@ -44,33 +54,54 @@ impl World {
     fn write_checkpoint(&mut self, at: HubLocation, shard: usize, changes: Vec<CheckpointChange>) {
         for change in &changes {
             match change {
-                CheckpointChange::Save { key: CheckpointKey::Message(_), .. } => {
-                    self.cover(Path::MessageCopied)
-                }
+                CheckpointChange::Save {
+                    key: CheckpointKey::Message(_),
+                    ..
+                } => self.cover(Path::MessageCopied),
                 CheckpointChange::Delete { .. } => self.cover(Path::CopyDeleted),
                 CheckpointChange::Save { .. } => {}
             }
         }
-        let is_ok = self.now_us >= self.outage_until && !self.random.permille(self.profile.checkpoint_failed);
+        let is_ok = self.now_us >= self.outage_until
+            && !self.random.permille(self.profile.checkpoint_failed);
         let is_stored = is_ok || self.random.permille(300);
         self.trace.line(self.now_us, || {
-            format!("  checkpoint by {at}/{shard}: {} {is_ok}", describe_keys(&changes))
+            format!(
+                "  checkpoint by {at}/{shard}: {} {is_ok}",
+                describe_keys(&changes)
+            )
         });
-        self.nodes[at].shards[shard].write = Some(CheckpointWrite { changes, is_stored, is_ok });
-        self.schedule_for(at, self.profile.checkpoint_ms, HubEvent::CheckpointWritten { shard });
+        self.nodes[at].shards[shard].write = Some(CheckpointWrite {
+            changes,
+            is_stored,
+            is_ok,
+        });
+        self.schedule_for(
+            at,
+            self.profile.checkpoint_ms,
+            HubEvent::CheckpointWritten { shard },
+        );
     }
 
     pub(crate) fn on_checkpoint_written(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at];
-        let Some(CheckpointWrite { changes, is_stored, is_ok }) = node.shards[shard].write.take() else {
+        let Some(CheckpointWrite {
+            changes,
+            is_stored,
+            is_ok,
+        }) = node.shards[shard].write.take()
+        else {
             return;
         };
         let (term, boot) = (node.shards[shard].shard().term(), node.boot());
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
-        let trim = node.checkpointer.as_mut().and_then(|state| state.on_write_done(now, shard as u16, is_ok));
+        let trim = node
+            .checkpointer
+            .as_mut()
+            .and_then(|state| state.on_write_done(now, shard as u16, is_ok));
         if !is_ok {
             self.cover(Path::CheckpointFailed);
         }
@@ -84,7 +115,9 @@ impl World {
                 .log_start
                 .is_some_and(|log_start| log_start < trimmed_before)
             {
-                self.fail(Failure::Log("the log is trimmed past its log start".to_owned()));
+                self.fail(Failure::Log(
+                    "the log is trimmed past its log start".to_owned(),
+                ));
             }
             self.hubs[at.hub].log.trim(trimmed_before);
             self.hubs[at.hub].log.remove_sets_before(term);
@@ -99,7 +132,9 @@ impl World {
     /// Stores a random part of each write that is in flight when a process dies.
     pub(crate) fn lose_checkpoint_writes(&mut self, at: HubLocation) {
         for shard in 0..self.nodes[at].shards.len() {
-            let Some(CheckpointWrite { mut changes, .. }) = self.nodes[at].shards[shard].write.take() else {
+            let Some(CheckpointWrite { mut changes, .. }) =
+                self.nodes[at].shards[shard].write.take()
+            else {
                 continue;
             };
             self.cover(Path::CrashWithCheckpoint);
@@ -120,12 +155,21 @@ impl World {
         budget: &Arc<MemoryBudget>,
     ) -> Option<(Vec<ShardNode>, Checkpointer)> {
         match self.try_restore(hub, settings, shards, boot, budget) {
-            Ok((RestoredHub { shards, checkpointer, applied }, cursor)) => {
+            Ok((
+                RestoredHub {
+                    shards,
+                    checkpointer,
+                    applied,
+                },
+                cursor,
+            )) => {
                 if applied.is_some() {
                     self.cover(Path::Restored);
                 }
                 if cursor < self.hubs[hub].log.first_index() {
-                    self.fail(Failure::Unrestorable("a record that must be replayed was trimmed".to_owned()));
+                    self.fail(Failure::Unrestorable(
+                        "a record that must be replayed was trimmed".to_owned(),
+                    ));
                     return None;
                 }
                 let steps = self.profile.fold_steps();
@@ -149,8 +193,14 @@ impl World {
         budget: &Arc<MemoryBudget>,
     ) -> Result<(RestoredHub, usize), CheckpointError> {
         let mut restoring = CheckpointLoader::default();
-        let checkpoints: Vec<_> = self.hubs[hub].log.checkpoints(self.profile.is_cluster).collect();
-        let applied = checkpoints.iter().find(|(key, ..)| key == "hub").map(|(_, covers, _)| *covers);
+        let checkpoints: Vec<_> = self.hubs[hub]
+            .log
+            .checkpoints(self.profile.is_cluster)
+            .collect();
+        let applied = checkpoints
+            .iter()
+            .find(|(key, ..)| key == "hub")
+            .map(|(_, covers, _)| *covers);
         for (key, covers, bytes) in checkpoints {
             if key.starts_with("chunk/") && Some(covers) > applied {
                 self.cover(Path::RestoredWithinRound);
@@ -166,21 +216,29 @@ impl World {
         let log = &self.hubs[hub].log;
         let mut resolving = restoring.into_resolver(settings, shards, boot, budget, log.end())?;
         while let Some(offset) = resolving.first_missing_offset() {
-            let Some(record) = log.record_at(offset) else { return Err(CheckpointError::MissingMessage) };
+            let Some(record) = log.record_at(offset) else {
+                return Err(CheckpointError::MissingMessage);
+            };
             resolving.read(offset, record);
             if resolving.first_missing_offset() == Some(offset) {
                 return Err(CheckpointError::MissingMessage);
             }
         }
         let restored = resolving.finish(self.profile.checkpoints)?;
-        let cursor = restored.applied.map_or(0, |applied| log.index_after(applied));
+        let cursor = restored
+            .applied
+            .map_or(0, |applied| log.index_after(applied));
         Ok((restored, cursor))
     }
 }
 
 fn describe_keys(changes: &[CheckpointChange]) -> String {
     let name = |change: &CheckpointChange| match change {
-        CheckpointChange::Save { key, covered_offset: covers, .. } => format!("{key}@{}", covers.0),
+        CheckpointChange::Save {
+            key,
+            covered_offset: covers,
+            ..
+        } => format!("{key}@{}", covers.0),
         CheckpointChange::Delete { key } => format!("-{key}"),
     };
     changes.iter().map(name).collect::<Vec<_>>().join(" ")

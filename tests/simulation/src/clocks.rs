@@ -61,14 +61,23 @@ pub struct HubClock {
 impl World {
     /// Reads the wall clock at the start of a process, which is the only time it is read.
     pub(crate) fn start_clock(&mut self, node: usize) {
-        let skew_ms = if self.profile.is_cluster { self.random.below(SKEW_MS_MAX) } else { 0 };
+        let skew_ms = if self.profile.is_cluster {
+            self.random.below(SKEW_MS_MAX)
+        } else {
+            0
+        };
         self.nodes[node].started = (self.wall_clock().plus_ms(skew_ms), self.now_us);
-        self.clocks.ttl_expiry_us.resize(self.hubs.len(), BTreeMap::new());
+        self.clocks
+            .ttl_expiry_us
+            .resize(self.hubs.len(), BTreeMap::new());
     }
 
     /// Resets a hub's clock for a new process.
     pub(crate) fn open_hub_clock(&mut self, at: HubLocation, shards: u16) {
-        let HubClock { previous_boot_end: before, .. } = self.nodes[at].clock;
+        let HubClock {
+            previous_boot_end: before,
+            ..
+        } = self.nodes[at].clock;
         self.nodes[at].clock = HubClock {
             time: None,
             shards_folding: shards,
@@ -97,7 +106,11 @@ impl World {
 
     /// Returns a hub's time. It is meaningful only after the hub's clock has started.
     pub(crate) fn hub_time(&self, at: HubLocation) -> Time {
-        self.nodes[at].clock.time.unwrap_or_default().at(self.boot_time(at))
+        self.nodes[at]
+            .clock
+            .time
+            .unwrap_or_default()
+            .at(self.boot_time(at))
     }
 
     /// Returns the time for the checker. No hub's time runs faster.
@@ -108,7 +121,11 @@ impl World {
     /// Handles the end of a shard's replay. After the last shard, starts the hub's clock and appends the boot
     /// record.
     pub(crate) fn on_shard_folded(&mut self, at: HubLocation, folded: ReplaySummary) {
-        let HubClock { shards_folding: folding, latest_log_time: last, .. } = &mut self.nodes[at].clock;
+        let HubClock {
+            shards_folding: folding,
+            latest_log_time: last,
+            ..
+        } = &mut self.nodes[at].clock;
         *folding -= 1;
         *last = folded.time.max(*last);
         if *folding == 0 {
@@ -134,12 +151,18 @@ impl World {
                 self.clocks.forward_jumps_ms += now.0 - expected.0;
             }
             let lost_us = expected.0.saturating_sub(now.0) * 1000;
-            let over_us = self.clocks.ttl_expiry_us[at.hub].values_mut().flat_map(BTreeMap::values_mut);
+            let over_us = self.clocks.ttl_expiry_us[at.hub]
+                .values_mut()
+                .flat_map(BTreeMap::values_mut);
             over_us.for_each(|over_us| *over_us += lost_us);
         }
         let node = &mut self.nodes[at];
         let takes_disconnected = self.profile.wants_disconnected[at.hub];
-        node.boot_record = Some(Arc::new(Shard::booted_record(node.boot(), now, takes_disconnected)));
+        node.boot_record = Some(Arc::new(Shard::booted_record(
+            node.boot(),
+            now,
+            takes_disconnected,
+        )));
         self.append_booted(at);
     }
 
@@ -151,8 +174,16 @@ impl World {
             _ => return,
         };
         if ttl_seconds > 0 {
-            let key = (record.key.append.boot.0, record.key.append.shard, record.key.append.counter);
-            let skew_us = if self.profile.is_cluster { (SKEW_MS_MAX + 10) * 1000 } else { 0 };
+            let key = (
+                record.key.append.boot.0,
+                record.key.append.shard,
+                record.key.append.counter,
+            );
+            let skew_us = if self.profile.is_cluster {
+                (SKEW_MS_MAX + 10) * 1000
+            } else {
+                0
+            };
             let over_us = self.now_us + skew_us + u64::from(ttl_seconds) * 1_000_000;
             // Reading a record again does not extend its time-to-live.
             self.clocks.ttl_expiry_us[hub]
@@ -189,8 +220,15 @@ impl World {
     ) -> IdempotencyKey {
         let has_leaps = self.profile.has(Fault::ClockForward);
         let key = IdempotencyKey {
-            digest: RequestDigest { id: u128::from(number), fingerprint: 0 },
-            window_seconds: if has_leaps { LONG_WINDOW_SECONDS } else { WINDOW_SECONDS },
+            digest: RequestDigest {
+                id: u128::from(number),
+                fingerprint: 0,
+            },
+            window_seconds: if has_leaps {
+                LONG_WINDOW_SECONDS
+            } else {
+                WINDOW_SECONDS
+            },
             window_size: if is_repeatable { 6 } else { 10_000 },
             is_strict: false,
             first_sent_at: is_repeatable.then_some(self.now_us / 1_000_000),
@@ -204,7 +242,10 @@ impl World {
         let is_known = |(hub, key): &&(usize, IdempotencyKey)| {
             let at = HubLocation { node: 0, hub: *hub };
             let now = self.hub_time(at);
-            self.nodes[at].shards.iter().any(|shard| shard.shard().is_duplicate_request(key, now))
+            self.nodes[at]
+                .shards
+                .iter()
+                .any(|shard| shard.shard().is_duplicate_request(key, now))
         };
         // Repeatable requests are evicted by count, not by age.
         let is_short = |(_, key): &&(usize, IdempotencyKey)| {
@@ -212,6 +253,9 @@ impl World {
         };
         let mut requests = self.clocks.requests.iter().filter(is_short);
         let (hub, key) = requests.find(is_known)?;
-        Some(format!("{}: request {} after its window", self.hubs[*hub].name, key.digest.id))
+        Some(format!(
+            "{}: request {} after its window",
+            self.hubs[*hub].name, key.digest.id
+        ))
     }
 }

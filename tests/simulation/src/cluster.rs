@@ -22,21 +22,38 @@ pub const SKEW_MS_MAX: u64 = 1_000;
 impl World {
     /// Picks a random gateway, like a load balancer without health checks.
     pub(crate) fn random_node(&mut self) -> usize {
-        if self.nodes.len() == 1 { 0 } else { self.random.index(self.nodes.len()) }
+        if self.nodes.len() == 1 {
+            0
+        } else {
+            self.random.index(self.nodes.len())
+        }
     }
 
     /// Picks the name of a starting gateway: usually its own, sometimes a new one or that of another gateway.
     pub(crate) fn assign_node_name(&mut self, node: usize) {
         let is_odd = !self.profile.is_healed && self.random.permille(self.profile.name_change);
-        self.nodes[node].name = if is_odd { self.random.index(2 * self.nodes.len()) } else { node };
+        self.nodes[node].name = if is_odd {
+            self.random.index(2 * self.nodes.len())
+        } else {
+            node
+        };
     }
 
     /// Appends the record with which a boot joins the cluster.
     pub(crate) fn append_node_started(&mut self, at: HubLocation) {
-        let Ok(name) = NodeName::new(&format!("n{}", self.nodes[at.node].name)) else { return };
-        let seen = self.nodes[at].shards[0].shard().applied_offset().map_or(0, |applied| applied.0 + 1);
-        let (boot, takes) = (self.nodes[at].boot(), self.profile.wants_disconnected[at.hub]);
-        let mut started = Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
+        let Ok(name) = NodeName::new(&format!("n{}", self.nodes[at.node].name)) else {
+            return;
+        };
+        let seen = self.nodes[at].shards[0]
+            .shard()
+            .applied_offset()
+            .map_or(0, |applied| applied.0 + 1);
+        let (boot, takes) = (
+            self.nodes[at].boot(),
+            self.profile.wants_disconnected[at.hub],
+        );
+        let mut started =
+            Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
         let rollout = self.rollout.as_ref().filter(|_| self.nodes[at.node].is_old);
         if let (Body::NodeStarted(started), Some(rollout)) = (&mut started.body, rollout) {
             started.record_version = rollout.old_version;
@@ -65,7 +82,9 @@ impl World {
                 Path::NodeAppendsBlocked
             }
             _ => {
-                self.nodes.iter_mut().for_each(|node| node.appends_blocked_until = until);
+                self.nodes
+                    .iter_mut()
+                    .for_each(|node| node.appends_blocked_until = until);
                 Path::Election
             }
         };
@@ -79,16 +98,19 @@ impl World {
             Event::AtHub { at, event, .. } => {
                 let node = &self.nodes[at.node];
                 match event {
-                    HubEvent::Append | HubEvent::CheckpointWritten { .. } => node.appends_blocked_until,
+                    HubEvent::Append | HubEvent::CheckpointWritten { .. } => {
+                        node.appends_blocked_until
+                    }
                     HubEvent::Tail { .. } | HubEvent::Scan { .. } => {
                         node.reads_blocked_until.max(node.frozen_until)
                     }
                     _ => node.frozen_until,
                 }
             }
-            Event::Upgrade { conn } | Event::Read { conn } | Event::Write { conn } => {
-                self.conns.get(conn).map_or(0, |state| self.nodes[state.at.node].frozen_until)
-            }
+            Event::Upgrade { conn } | Event::Read { conn } | Event::Write { conn } => self
+                .conns
+                .get(conn)
+                .map_or(0, |state| self.nodes[state.at.node].frozen_until),
             _ => 0,
         }
     }
@@ -98,7 +120,10 @@ impl World {
     pub(crate) fn check_peers(&mut self, at: HubLocation) {
         let own = self.nodes[at].boot();
         for other in self.nodes[at].shards[0].shard().nodes() {
-            let node = self.nodes.iter().find(|node| node.is_up && node.hubs[at.hub].boot() == other.boot);
+            let node = self
+                .nodes
+                .iter()
+                .find(|node| node.is_up && node.hubs[at.hub].boot() == other.boot);
             let often = match node {
                 None => 500,
                 Some(_) if self.profile.is_healed => 0,
@@ -118,18 +143,26 @@ impl World {
 
     /// Returns true if the cluster's log says that a boot is not live. The boot may not have read that yet.
     pub(crate) fn is_gone(&self, hub: usize, boot: BootId) -> bool {
-        self.hubs[hub].observer.as_ref().is_some_and(|observer| !observer.is_live(boot))
+        self.hubs[hub]
+            .observer
+            .as_ref()
+            .is_some_and(|observer| !observer.is_live(boot))
     }
 
     /// Returns true if a shard in a cluster has not applied all records of the log.
     pub(crate) fn is_lagging(&self, at: HubLocation, shard: usize) -> bool {
         let applied = self.nodes[at].shards[shard].shard().applied_offset();
-        self.hubs[at.hub].observer.as_ref().is_some_and(|observer| applied < observer.fold.applied_offset())
+        self.hubs[at.hub]
+            .observer
+            .as_ref()
+            .is_some_and(|observer| applied < observer.fold.applied_offset())
     }
 
     /// Passes a newly stored record to the hub's observer, if it has one.
     pub(crate) fn observe(&mut self, hub: usize, offset: Offset, record: &Arc<Record>) {
-        let Some(observer) = &mut self.hubs[hub].observer else { return };
+        let Some(observer) = &mut self.hubs[hub].observer else {
+            return;
+        };
         match observer.apply(offset, record) {
             Ok(Some(path)) => self.cover(path),
             Ok(None) => {}
@@ -139,14 +172,18 @@ impl World {
 
     /// Compares a shard with the observer, if both have folded the same records.
     pub(crate) fn compare_fold(&mut self, at: HubLocation, shard: usize) {
-        let Some(observer) = self.hubs[at.hub].observer.as_ref().filter(|_| !self.is_lagging(at, shard))
+        let Some(observer) = self.hubs[at.hub]
+            .observer
+            .as_ref()
+            .filter(|_| !self.is_lagging(at, shard))
         else {
             return;
         };
         let shard = self.nodes[at].shards[shard].shard();
-        let (Some(own), Some(observed)) =
-            (shard.comparable_state(shard.id()), observer.fold.comparable_state(shard.id()))
-        else {
+        let (Some(own), Some(observed)) = (
+            shard.comparable_state(shard.id()),
+            observer.fold.comparable_state(shard.id()),
+        ) else {
             return;
         };
         if shard.oldest_awaited_release().is_some() {
@@ -154,21 +191,31 @@ impl World {
         }
         self.cover(Path::FoldsCompared);
         if own != observed {
-            self.fail(Failure::FoldsDiffer(format!("{at} has {own:?}\nand the log says {observed:?}")));
+            self.fail(Failure::FoldsDiffer(format!(
+                "{at} has {own:?}\nand the log says {observed:?}"
+            )));
         }
     }
 
     /// Describes the cluster's unfinished work, if any.
     pub(crate) fn pending_cluster_work(&self) -> Option<String> {
-        let held_up = self
-            .nodes
-            .iter()
-            .map(|node| node.frozen_until.max(node.reads_blocked_until).max(node.appends_blocked_until));
+        let held_up = self.nodes.iter().map(|node| {
+            node.frozen_until
+                .max(node.reads_blocked_until)
+                .max(node.appends_blocked_until)
+        });
         if held_up.max() > Some(self.now_us) || self.late_landings > 0 {
             return Some("reads or appends are still blocked".to_owned());
         }
         self.hubs.iter().find_map(|hub| {
-            let live = hub.observer.as_ref()?.fold.nodes().iter().filter(|node| node.is_live).count();
+            let live = hub
+                .observer
+                .as_ref()?
+                .fold
+                .nodes()
+                .iter()
+                .filter(|node| node.is_live)
+                .count();
             (live != self.nodes.len()).then(|| format!("{}: {live} live gateways", hub.name))
         })
     }

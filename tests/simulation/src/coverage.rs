@@ -300,12 +300,18 @@ impl Coverage {
 
     /// Returns the descriptions of the paths that were never reached.
     pub fn missing(&self) -> Vec<&'static str> {
-        Path::ALL.iter().filter(|path| self.count(**path) == 0).map(|path| path.text()).collect()
+        Path::ALL
+            .iter()
+            .filter(|path| self.count(**path) == 0)
+            .map(|path| path.text())
+            .collect()
     }
 }
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Path::ALL.iter().try_for_each(|path| writeln!(f, "{:60} {:>12}", path.text(), self.count(*path)))
+        Path::ALL
+            .iter()
+            .try_for_each(|path| writeln!(f, "{:60} {:>12}", path.text(), self.count(*path)))
     }
 }

@@ -4,8 +4,8 @@ use std::task::Waker;
 
 use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{
-    Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest, SessionKey,
-    SocketEnd,
+    Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
+    SessionKey, SocketEnd,
 };
 use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::session::CloseRequest;
@@ -47,8 +47,10 @@ pub fn token(connection_id: &str, epoch: u64) -> ReconnectionToken {
 
 impl World {
     pub(crate) fn upgrade(&mut self, conn: u64) {
-        let Some(state) =
-            self.conns.get_mut(&conn).filter(|state| matches!(state.gateway, GatewayEnd::AwaitingUpgrade))
+        let Some(state) = self
+            .conns
+            .get_mut(&conn)
+            .filter(|state| matches!(state.gateway, GatewayEnd::AwaitingUpgrade))
         else {
             return;
         };
@@ -61,11 +63,21 @@ impl World {
         let (at, open, upgrade) = (state.at, OpenId(conn), state.upgrade.clone());
         let epoch = self.hubs[at.hub].log.epoch;
         match upgrade {
-            Upgrade::Open { subprotocol, roles, groups, publishes_to: _, producer, rewind } => {
+            Upgrade::Open {
+                subprotocol,
+                roles,
+                groups,
+                publishes_to: _,
+                producer,
+                rewind,
+            } => {
                 let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
-                self.hubs[at.hub].opened_sessions.push(connection_id.clone());
-                let reconnection_token =
-                    subprotocol.is_reliable().then(|| token(connection_id.as_str(), epoch));
+                self.hubs[at.hub]
+                    .opened_sessions
+                    .push(connection_id.clone());
+                let reconnection_token = subprotocol
+                    .is_reliable()
+                    .then(|| token(connection_id.as_str(), epoch));
                 let shard = self.nodes[at].shard_of(&connection_id);
                 let state = self.accept(at.hub, &connection_id);
                 let session = NewSession {
@@ -82,9 +94,23 @@ impl World {
                     producer,
                     token_lifetime_ms: None,
                 };
-                self.send(at, shard, OpenRequest { open_id: open, session, rewind }.into(), None);
+                self.send(
+                    at,
+                    shard,
+                    OpenRequest {
+                        open_id: open,
+                        session,
+                        rewind,
+                    }
+                    .into(),
+                    None,
+                );
             }
-            Upgrade::Resume { connection_id, token: proof, subprotocol } => {
+            Upgrade::Resume {
+                connection_id,
+                token: proof,
+                subprotocol,
+            } => {
                 let is_old = proof != token(&connection_id, epoch);
                 let is_bad = !proof.0.starts_with(&format!("{connection_id}|"));
                 if is_bad {
@@ -125,8 +151,10 @@ impl World {
         conn: u64,
         outcome: Result<Attachment, OpenError>,
     ) {
-        let is_waiting =
-            self.conns.get(&conn).is_some_and(|state| matches!(state.gateway, GatewayEnd::Attaching));
+        let is_waiting = self
+            .conns
+            .get(&conn)
+            .is_some_and(|state| matches!(state.gateway, GatewayEnd::Attaching));
         match outcome {
             Ok(attachment) if is_waiting => {
                 let bound = self.profile.settings[at.hub].outbox.messages_max;
@@ -137,7 +165,15 @@ impl World {
             }
             Ok(Attachment { session, outbox }) => {
                 // The socket went away while its session was being opened.
-                self.send(at, shard, Input::SocketClosed { session, end: SocketEnd::Lost }, Some(outbox));
+                self.send(
+                    at,
+                    shard,
+                    Input::SocketClosed {
+                        session,
+                        end: SocketEnd::Lost,
+                    },
+                    Some(outbox),
+                );
             }
             Err(_) if !is_waiting => {}
             Err(OpenError::Refused) => self.refuse(conn),
@@ -156,16 +192,24 @@ impl World {
     }
 
     fn start_serving(&mut self, conn: u64, shard: usize, attachment: Attachment) {
-        let Some(state) = self.conns.get(&conn) else { return };
+        let Some(state) = self.conns.get(&conn) else {
+            return;
+        };
         let hub = &self.hubs[state.at.hub];
         let name = match &state.upgrade {
-            Upgrade::Open { subprotocol, publishes_to, .. } => {
+            Upgrade::Open {
+                subprotocol,
+                publishes_to,
+                ..
+            } => {
                 let connection_id = ConnectionId::new(&session_name(hub.name, conn));
                 (connection_id, *subprotocol, publishes_to.clone())
             }
-            Upgrade::Resume { connection_id, subprotocol, .. } => {
-                (ConnectionId::new(connection_id), *subprotocol, None)
-            }
+            Upgrade::Resume {
+                connection_id,
+                subprotocol,
+                ..
+            } => (ConnectionId::new(connection_id), *subprotocol, None),
         };
         self.serve(conn, shard, attachment, name);
         self.reply(conn, UpgradeResponse::Switched);
@@ -177,13 +221,18 @@ impl World {
         at: HubLocation,
         connection_id: &ConnectionId,
     ) -> Option<SessionKey> {
-        self.conns.values().filter(|state| state.at == at).find_map(|state| {
-            let GatewayEnd::Serving(serving) = &state.gateway else { return None };
-            let Attachment { session, outbox } = &serving.attachment;
-            let is_it =
-                serving.connection_id == *connection_id && outbox.lock().is_current(session.attach_id);
-            is_it.then_some(session.key)
-        })
+        self.conns
+            .values()
+            .filter(|state| state.at == at)
+            .find_map(|state| {
+                let GatewayEnd::Serving(serving) = &state.gateway else {
+                    return None;
+                };
+                let Attachment { session, outbox } = &serving.attachment;
+                let is_it = serving.connection_id == *connection_id
+                    && outbox.lock().is_current(session.attach_id);
+                is_it.then_some(session.key)
+            })
     }
 
     /// Handles the gateway detecting that a socket is dead.
@@ -197,7 +246,9 @@ impl World {
 
     /// Closes the gateway's end. Bytes that it has written may still arrive.
     pub(crate) fn close_gateway_end(&mut self, conn: u64) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
         if matches!(state.gateway, GatewayEnd::Closed) {
             return;
         }
@@ -213,8 +264,11 @@ impl World {
         self.nodes[node].is_accepting = false;
         for state in self.conns.values().filter(|state| state.at.node == node) {
             if let GatewayEnd::Serving(serving) = &state.gateway {
-                let writer =
-                    serving.attachment.outbox.lock().close(CloseRequest::AfterFlush(Close::GOING_AWAY));
+                let writer = serving
+                    .attachment
+                    .outbox
+                    .lock()
+                    .close(CloseRequest::AfterFlush(Close::GOING_AWAY));
                 writer.into_iter().for_each(Waker::wake);
             }
         }
@@ -226,9 +280,14 @@ impl World {
         // In a fast world, a client that noticed late could not keep up.
         let is_machine = self.random.permille(200) && !self.profile.is_fast;
         for conn in all {
-            let Some(state) = self.conns.get_mut(&conn) else { continue };
+            let Some(state) = self.conns.get_mut(&conn) else {
+                continue;
+            };
             if state.at.node != node
-                || matches!(state.gateway, GatewayEnd::AwaitingUpgrade | GatewayEnd::Closed)
+                || matches!(
+                    state.gateway,
+                    GatewayEnd::AwaitingUpgrade | GatewayEnd::Closed
+                )
             {
                 continue;
             }

@@ -175,8 +175,9 @@ impl FaultProfile {
             }
         }
         let store_is_bad = random.permille(550);
-        let often =
-            |random: &mut Random, is_on: bool, most: u64| if is_on { random.within((1, most)) } else { 0 };
+        let often = |random: &mut Random, is_on: bool, most: u64| {
+            if is_on { random.within((1, most)) } else { 0 }
+        };
         let is_slow = random.permille(400);
         let turn_ms = random.pick(&[1, 2, 30, 150]);
         Self {
@@ -211,7 +212,11 @@ impl FaultProfile {
             pause_ms: (5, random.pick(&[100, 300, 800])),
             shards: [random.pick(&[1, 2]), random.pick(&[1, 2, 2])],
             settings: [settings(random), settings(random)],
-            budget_bytes: if random.permille(850) { BUDGET_BYTES } else { 60_000 },
+            budget_bytes: if random.permille(850) {
+                BUDGET_BYTES
+            } else {
+                60_000
+            },
             clients: random.within((2, 4)),
             has_malicious_client: random.permille(500),
             has_unreliable_client: random.permille(350),
@@ -221,7 +226,11 @@ impl FaultProfile {
     /// Turns this into a fast world: the gateway crashes or shuts down, but the network and clocks have no
     /// faults.
     pub fn make_fast(&mut self, random: &mut Random) {
-        let restart = if random.permille(700) { Fault::Crash } else { Fault::ShutDown };
+        let restart = if random.permille(700) {
+            Fault::Crash
+        } else {
+            Fault::ShutDown
+        };
         self.is_fast = true;
         self.faults = vec![(restart, FAST_RESTART_MS)];
         self.fault_phase_ms = random.within((40_000, 60_000));
@@ -236,9 +245,15 @@ impl FaultProfile {
         self.clients = 4;
         (self.has_malicious_client, self.has_unreliable_client) = (false, false);
         for settings in &mut self.settings {
-            settings.outbox = OutboxLimits { messages_max: FAST_MESSAGES_MAX, bytes_max: BYTES_MAX };
-            settings.requests =
-                RequestLimits { requests_max: 1024, request_bytes_max: 4 << 20, reply_bytes_max: 65_536 };
+            settings.outbox = OutboxLimits {
+                messages_max: FAST_MESSAGES_MAX,
+                bytes_max: BYTES_MAX,
+            };
+            settings.requests = RequestLimits {
+                requests_max: 1024,
+                request_bytes_max: 4 << 20,
+                reply_bytes_max: 65_536,
+            };
             settings.session_retention_seconds = RETENTION_SECONDS as u32;
             settings.groups_per_session_max = 100;
             settings.closes_on_event_failure = false;
@@ -248,7 +263,8 @@ impl FaultProfile {
     /// Adapts this to a world that rises to level 4. Such a world exists for its workloads, which don't run
     /// where history may be lost.
     pub fn make_level_4(&mut self, random: &mut Random) {
-        self.faults.retain(|(fault, _)| *fault != Fault::HistoryLoss);
+        self.faults
+            .retain(|(fault, _)| *fault != Fault::HistoryLoss);
         for settings in &mut self.settings {
             settings.retention_after_close_seconds =
                 random.pick(&[2, RETENTION_SECONDS as u32, RETENTION_SECONDS as u32]);
@@ -269,7 +285,11 @@ impl FaultProfile {
         if self.is_fast {
             return;
         }
-        let never = [Fault::HistoryLoss, Fault::ClockForward, Fault::ClockBackward];
+        let never = [
+            Fault::HistoryLoss,
+            Fault::ClockForward,
+            Fault::ClockBackward,
+        ];
         self.faults.retain(|(fault, _)| !never.contains(fault));
         let its_own = [
             (Fault::Freeze, 6_000),
@@ -277,10 +297,12 @@ impl FaultProfile {
             (Fault::AppendsBlocked, 4_000),
             (Fault::Election, 12_000),
         ];
-        self.faults.extend(its_own.into_iter().filter(|_| random.permille(450)));
+        self.faults
+            .extend(its_own.into_iter().filter(|_| random.permille(450)));
         if !self.has(Fault::Cut) {
             // Sessions move only when their sockets end.
-            self.faults.push((Fault::Cut, random.pick(&[150, 500, 3_000])));
+            self.faults
+                .push((Fault::Cut, random.pick(&[150, 500, 3_000])));
         }
         self.checkpoints.shared_pause_ms = random.pick(&[200, 2_000, 5_000]);
         self.false_suspicion = random.pick(&[0, 0, 30]);
@@ -310,7 +332,10 @@ impl FaultProfile {
 
     /// Returns true if the hub's limits never force it to end a session.
     pub fn has_capacity(&self, hub: usize) -> bool {
-        let OutboxLimits { messages_max, bytes_max } = self.settings[hub].outbox;
+        let OutboxLimits {
+            messages_max,
+            bytes_max,
+        } = self.settings[hub].outbox;
         if self.is_fast {
             return true;
         }
@@ -319,9 +344,13 @@ impl FaultProfile {
 
     /// Returns true if the hub has no reason to end a session whose client keeps resuming.
     pub fn keeps_sessions(&self, hub: usize) -> bool {
-        let ShardConfig { session_retention_seconds, retention_after_close_seconds, .. } = self.settings[hub];
-        let is_patient =
-            session_retention_seconds.min(retention_after_close_seconds) == RETENTION_SECONDS as u32;
+        let ShardConfig {
+            session_retention_seconds,
+            retention_after_close_seconds,
+            ..
+        } = self.settings[hub];
+        let is_patient = session_retention_seconds.min(retention_after_close_seconds)
+            == RETENTION_SECONDS as u32;
         let forgives = !self.settings[hub].closes_on_event_failure;
         self.has_capacity(hub) && is_patient && forgives && !self.has(Fault::HistoryLoss)
     }
@@ -362,7 +391,11 @@ fn checkpoints(random: &mut Random) -> CheckpointConfig {
 fn settings(random: &mut Random) -> ShardConfig {
     let is_generous = random.permille(500);
     let draw = |random: &mut Random, small: &[usize], large| {
-        if is_generous || random.permille(500) { large } else { random.pick(small) }
+        if is_generous || random.permille(500) {
+            large
+        } else {
+            random.pick(small)
+        }
     };
     ShardConfig {
         outbox: OutboxLimits {

@@ -20,8 +20,15 @@ impl World {
     }
 
     pub(crate) fn inject_fault(&mut self, fault: Fault) {
-        let mean = self.profile.faults.iter().find(|(on, _)| *on == fault).map(|(_, mean)| *mean);
-        let (Some(mean), Stage::Faulty) = (mean, self.stage) else { return };
+        let mean = self
+            .profile
+            .faults
+            .iter()
+            .find(|(on, _)| *on == fault)
+            .map(|(_, mean)| *mean);
+        let (Some(mean), Stage::Faulty) = (mean, self.stage) else {
+            return;
+        };
         self.trace.line(self.now_us, || format!("fault {fault:?}"));
         self.schedule_fault(fault, mean);
         match fault {
@@ -41,10 +48,20 @@ impl World {
                 if self.nodes[node].is_accepting {
                     self.cover(Path::ShutDown);
                     // In a cluster, clients move to other gateways before the last ack floors are written.
-                    let ack_ms = if self.profile.is_cluster { CRASH_ACK_MS } else { STOP_ACK_MS };
+                    let ack_ms = if self.profile.is_cluster {
+                        CRASH_ACK_MS
+                    } else {
+                        STOP_ACK_MS
+                    };
                     self.ended_at = self.ack_durability_window(ack_ms);
                     self.close_all_sockets(node);
-                    self.schedule_in((10, 2_000), Event::Stop { node, process: self.nodes[node].process });
+                    self.schedule_in(
+                        (10, 2_000),
+                        Event::Stop {
+                            node,
+                            process: self.nodes[node].process,
+                        },
+                    );
                 }
             }
             Fault::StoreOutage => {
@@ -77,20 +94,29 @@ impl World {
 
     /// Picks a random socket of an honest client or a workload.
     fn random_socket(&mut self) -> Option<u64> {
-        let used = self.actors.iter().flatten().filter_map(|actor| match actor {
-            Actor::Honest(client) => client.conn(),
-            Actor::Workload(client) => client.conn(),
-            Actor::Malicious(_) | Actor::Raw(_) => None,
-        });
+        let used = self
+            .actors
+            .iter()
+            .flatten()
+            .filter_map(|actor| match actor {
+                Actor::Honest(client) => client.conn(),
+                Actor::Workload(client) => client.conn(),
+                Actor::Malicious(_) | Actor::Raw(_) => None,
+            });
         let used: Vec<u64> = used.filter(|conn| self.conns.contains_key(conn)).collect();
         (!used.is_empty()).then(|| self.random.pick(&used))
     }
 
     /// Cuts a random socket. The ranges are the delays until each end notices, in milliseconds.
     fn cut(&mut self, gateway_ms: (u64, u64), client_ms: (u64, u64), path: Path) {
-        let Some(conn) = self.random_socket() else { return };
+        let Some(conn) = self.random_socket() else {
+            return;
+        };
         self.cover(path);
-        let (up, down) = (self.random.below(300) as usize, self.random.below(300) as usize);
+        let (up, down) = (
+            self.random.below(300) as usize,
+            self.random.below(300) as usize,
+        );
         let arrives_late = self.random.permille(450);
         if arrives_late {
             // Bytes in flight still reach the gateway, after the client has reconnected.
@@ -100,30 +126,51 @@ impl World {
         } else {
             self.sever(conn, up, down);
         }
-        self.schedule_in(if arrives_late { (0, 60) } else { client_ms }, Event::ClientDetectsLoss { conn });
         self.schedule_in(
-            if arrives_late { (3_000, 25_000) } else { gateway_ms },
+            if arrives_late { (0, 60) } else { client_ms },
+            Event::ClientDetectsLoss { conn },
+        );
+        self.schedule_in(
+            if arrives_late {
+                (3_000, 25_000)
+            } else {
+                gateway_ms
+            },
             Event::GatewayDetectsLoss { conn },
         );
     }
 
     fn stall(&mut self, is_upstream: bool) {
-        let Some(conn) = self.random_socket() else { return };
-        self.cover(if is_upstream { Path::StallUp } else { Path::StallDown });
+        let Some(conn) = self.random_socket() else {
+            return;
+        };
+        self.cover(if is_upstream {
+            Path::StallUp
+        } else {
+            Path::StallDown
+        });
         self.stall_pipe(conn, is_upstream, (100, 6_000));
     }
 
     fn stall_pipe(&mut self, conn: u64, is_upstream: bool, range_ms: (u64, u64)) {
         let until = self.now_us + self.random.within(range_ms) * 1000;
         if let Some(state) = self.conns.get_mut(&conn) {
-            let pipe = if is_upstream { &mut state.up } else { &mut state.down };
+            let pipe = if is_upstream {
+                &mut state.up
+            } else {
+                &mut state.down
+            };
             pipe.stalled_until = pipe.stalled_until.max(until);
         }
     }
 
     /// Resumes an attached session on a second socket, like a delayed attempt that the client has abandoned.
     fn second_upgrade(&mut self) {
-        let sessions: Vec<_> = self.conns.values().filter_map(|state| self.resumable(state)).collect();
+        let sessions: Vec<_> = self
+            .conns
+            .values()
+            .filter_map(|state| self.resumable(state))
+            .collect();
         if sessions.is_empty() {
             return;
         }
@@ -133,18 +180,27 @@ impl World {
     }
 
     fn resumable(&self, state: &Conn) -> Option<(usize, Upgrade)> {
-        let GatewayEnd::Serving(serving) = &state.gateway else { return None };
+        let GatewayEnd::Serving(serving) = &state.gateway else {
+            return None;
+        };
         let subprotocol = serving.subprotocol();
         let connection_id = serving.connection_id.to_string();
         let token = token(&connection_id, self.hubs[state.at.hub].log.epoch);
-        subprotocol
-            .is_reliable()
-            .then_some((state.at.hub, Upgrade::Resume { connection_id, token, subprotocol }))
+        subprotocol.is_reliable().then_some((
+            state.at.hub,
+            Upgrade::Resume {
+                connection_id,
+                token,
+                subprotocol,
+            },
+        ))
     }
 
     /// Returns the current time and `ack_ms`, if sequence acks older than `ack_ms` must be in the log.
     fn ack_durability_window(&self, ack_ms: u64) -> Option<(u64, u64)> {
-        self.profile.guarantees_ack_floors().then(|| (self.now_ms(), ack_ms))
+        self.profile
+            .guarantees_ack_floors()
+            .then(|| (self.now_ms(), ack_ms))
     }
 
     fn crash(&mut self) {

@@ -7,8 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_checker::{Called, Event as Seen, Handled as Answered, Notified};
-use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, Shard, UserEvent};
-use oncewire_protocol::log::{BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
+use oncewire_protocol::hub::{
+    CallId, ConnectedEvent, EventError, HandlerResponse, Input, Shard, UserEvent,
+};
+use oncewire_protocol::log::{
+    BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState,
+};
 use oncewire_protocol::wire::{ConnectionId, Metadata};
 use oncewire_recorder::marker_in;
 
@@ -59,22 +63,46 @@ struct AcceptedSession {
 
 impl World {
     /// Runs the `connect` handler, and returns the connection state that it sets.
-    pub(crate) fn accept(&mut self, hub: usize, connection_id: &ConnectionId) -> Option<HandlerState> {
+    pub(crate) fn accept(
+        &mut self,
+        hub: usize,
+        connection_id: &ConnectionId,
+    ) -> Option<HandlerState> {
         let state = self.random.permille(300).then(|| self.fresh_state());
-        let accepted =
-            AcceptedSession { state: state.clone(), epoch: self.hubs[hub].log.epoch, is_connected: false };
-        self.handlers.accepted.insert(connection_id.clone(), accepted);
+        let accepted = AcceptedSession {
+            state: state.clone(),
+            epoch: self.hubs[hub].log.epoch,
+            is_connected: false,
+        };
+        self.handlers
+            .accepted
+            .insert(connection_id.clone(), accepted);
         state
     }
 
     fn fresh_state(&mut self) -> HandlerState {
-        let text = if self.random.permille(200) { String::new() } else { self.fresh_marker() };
+        let text = if self.random.permille(200) {
+            String::new()
+        } else {
+            self.fresh_marker()
+        };
         HandlerState(text.into())
     }
 
     /// Starts a handler call for a user event.
-    pub(crate) fn call_handler(&mut self, at: HubLocation, shard: usize, call: CallId, event: UserEvent) {
-        let UserEvent { subject: EventSubject { identity, state }, id, payload, .. } = event;
+    pub(crate) fn call_handler(
+        &mut self,
+        at: HubLocation,
+        shard: usize,
+        call: CallId,
+        event: UserEvent,
+    ) {
+        let UserEvent {
+            subject: EventSubject { identity, state },
+            id,
+            payload,
+            ..
+        } = event;
         let connection_id = identity.connection_id;
         let Some(marker) = marker_in(&payload) else {
             return self.fail(Failure::Handlers(format!(
@@ -91,11 +119,15 @@ impl World {
             self.cover(Path::EventCalledAgain);
         }
         let mut others = self.handlers.calls.values_mut();
-        if let Some(other) = others.find(|other| other.connection_id == connection_id && !other.is_dropped) {
+        if let Some(other) =
+            others.find(|other| other.connection_id == connection_id && !other.is_dropped)
+        {
             other.is_dropped = true;
             self.cover(Path::CallDropped);
             if !self.profile.is_cluster {
-                self.fail(Failure::Handlers(format!("{connection_id}: two concurrent handler calls")));
+                self.fail(Failure::Handlers(format!(
+                    "{connection_id}: two concurrent handler calls"
+                )));
             }
         }
         self.record(Seen::Called(Called {
@@ -106,25 +138,62 @@ impl World {
         }));
         self.handlers.last_call += 1;
         let number = self.handlers.last_call;
-        self.handlers
-            .calls
-            .insert(number, PendingCall { at, is_dropped: false, shard, call, connection_id, marker });
+        self.handlers.calls.insert(
+            number,
+            PendingCall {
+                at,
+                is_dropped: false,
+                shard,
+                call,
+                connection_id,
+                marker,
+            },
+        );
         self.schedule_in(self.profile.handler_ms, Event::HandlerResponse { number });
     }
 
     pub(crate) fn on_handler_response(&mut self, number: u64) {
-        let Some(calling) = self.handlers.calls.remove(&number) else { return };
-        let PendingCall { at, is_dropped, shard, call, connection_id, marker } = calling;
+        let Some(calling) = self.handlers.calls.remove(&number) else {
+            return;
+        };
+        let PendingCall {
+            at,
+            is_dropped,
+            shard,
+            call,
+            connection_id,
+            marker,
+        } = calling;
         let answer = self.draw_response();
         if is_dropped {
-            return self.send(at, shard, Input::CallDone { call, response: answer }, None);
+            return self.send(
+                at,
+                shard,
+                Input::CallDone {
+                    call,
+                    response: answer,
+                },
+                None,
+            );
         }
         if self.session_exists(at.hub, &connection_id) {
             self.cover(match &answer {
-                Ok(HandlerResponse { reply: None, state: None }) => Path::HandledWithNothing,
-                Ok(HandlerResponse { reply: Some(_), state: None }) => Path::HandledWithReply,
-                Ok(HandlerResponse { reply: None, state: Some(_) }) => Path::HandledWithState,
-                Ok(HandlerResponse { reply: Some(_), state: Some(_) }) => Path::HandledWithBoth,
+                Ok(HandlerResponse {
+                    reply: None,
+                    state: None,
+                }) => Path::HandledWithNothing,
+                Ok(HandlerResponse {
+                    reply: Some(_),
+                    state: None,
+                }) => Path::HandledWithReply,
+                Ok(HandlerResponse {
+                    reply: None,
+                    state: Some(_),
+                }) => Path::HandledWithState,
+                Ok(HandlerResponse {
+                    reply: Some(_),
+                    state: Some(_),
+                }) => Path::HandledWithBoth,
                 Err(EventError::Failed | EventError::UnusableResponse) => Path::EventFailed,
                 Err(EventError::Busy) => Path::HandlerBusy,
                 Err(EventError::NoHandler) => Path::NoHandler,
@@ -140,19 +209,35 @@ impl World {
             reply: given.and_then(|given| marker_in(&given.reply.as_ref()?.payload)),
             state: state_text(given.and_then(|given| given.state.as_ref())),
         }));
-        self.send(at, shard, Input::CallDone { call, response: answer }, None);
+        self.send(
+            at,
+            shard,
+            Input::CallDone {
+                call,
+                response: answer,
+            },
+            None,
+        );
     }
 
     pub(crate) fn draw_response(&mut self) -> Result<HandlerResponse, EventError> {
         if self.random.permille(self.profile.handler_failed) {
-            let errors = [EventError::Failed, EventError::Failed, EventError::Busy, EventError::NoHandler];
+            let errors = [
+                EventError::Failed,
+                EventError::Failed,
+                EventError::Busy,
+                EventError::NoHandler,
+            ];
             return Err(self.random.pick(&errors));
         }
         let reply = self.random.permille(600).then(|| {
             let padding = self.random.pick(&[0, 10, 200, 1500]);
             let marker = self.fresh_marker();
             let payload = payload(&mut self.random, &marker, padding);
-            HandlerReply { payload, metadata: Metadata::default() }
+            HandlerReply {
+                payload,
+                metadata: Metadata::default(),
+            }
         });
         let state = self.random.permille(400).then(|| self.fresh_state());
         Ok(HandlerResponse { reply, state })
@@ -162,7 +247,10 @@ impl World {
     pub(crate) fn connected(&mut self, connected: ConnectedEvent) {
         let ConnectedEvent { subject, id, .. } = connected;
         self.cover(Path::ConnectedNotified);
-        let accepted = self.handlers.accepted.get_mut(&subject.identity.connection_id);
+        let accepted = self
+            .handlers
+            .accepted
+            .get_mut(&subject.identity.connection_id);
         let is_first = accepted.is_some_and(|accepted| {
             accepted.state == subject.state && !std::mem::replace(&mut accepted.is_connected, true)
         });
@@ -185,7 +273,12 @@ impl World {
     }
 
     /// Handles a `disconnected` event from a shard.
-    pub(crate) fn disconnected(&mut self, at: HubLocation, shard: usize, disconnected: &Disconnected) {
+    pub(crate) fn disconnected(
+        &mut self,
+        at: HubLocation,
+        shard: usize,
+        disconnected: &Disconnected,
+    ) {
         let id = disconnected.subject.identity.connection_id.clone();
         let node = &self.nodes[at];
         let state = node.shards[shard].shard();
@@ -193,14 +286,19 @@ impl World {
             // The leader must send the event, regardless of what this boot still does.
             return;
         }
-        let earlier =
-            self.handlers.notifiers.insert(id.clone(), node.boot()).filter(|_| self.profile.is_cluster);
+        let earlier = self
+            .handlers
+            .notifiers
+            .insert(id.clone(), node.boot())
+            .filter(|_| self.profile.is_cluster);
         let wrong = if !self.profile.wants_disconnected[at.hub] {
             Some("`disconnected` was sent, but no handler subscribes to it")
         } else if self.session_exists(at.hub, &id) {
             Some("`disconnected` was sent, but the session still exists")
         } else if !self.profile.is_cluster
-            && state.applied_offset().is_none_or(|applied| self.hubs[at.hub].log.has_notified(&id, applied))
+            && state
+                .applied_offset()
+                .is_none_or(|applied| self.hubs[at.hub].log.has_notified(&id, applied))
         {
             Some("`disconnected` was sent again after it was confirmed")
         } else if earlier.is_some_and(|notifier| !self.is_gone(at.hub, notifier)) {
@@ -221,18 +319,30 @@ impl World {
         });
         // After history loss, the log no longer shows which events were sent.
         let epoch = self.hubs[at.hub].log.epoch;
-        if self.handlers.accepted.get(&id).is_some_and(|accepted| accepted.epoch == epoch) {
+        if self
+            .handlers
+            .accepted
+            .get(&id)
+            .is_some_and(|accepted| accepted.epoch == epoch)
+        {
             self.record_notification("disconnected", &disconnected.subject, disconnected.id());
         }
-        self.handlers.pending_disconnects.insert(id.clone(), (at, shard));
+        self.handlers
+            .pending_disconnects
+            .insert(id.clone(), (at, shard));
         if self.profile.is_healed || self.random.permille(700) {
-            self.schedule_in(self.profile.notification_ms, Event::DisconnectConfirmed { connection_id: id });
+            self.schedule_in(
+                self.profile.notification_ms,
+                Event::DisconnectConfirmed { connection_id: id },
+            );
         }
     }
 
     /// Confirms a `disconnected` event, and sometimes all other pending ones of its shard.
     pub(crate) fn on_disconnect_confirmed(&mut self, connection_id: ConnectionId) {
-        let Some((at, shard)) = self.handlers.pending_disconnects.remove(&connection_id) else { return };
+        let Some((at, shard)) = self.handlers.pending_disconnects.remove(&connection_id) else {
+            return;
+        };
         let mut confirmed = vec![connection_id];
         if self.random.permille(300) {
             self.handlers.pending_disconnects.retain(|id, notifier| {
@@ -243,34 +353,56 @@ impl World {
                 is_another
             });
         }
-        self.handlers.confirmed_disconnects.extend(confirmed.iter().cloned());
+        self.handlers
+            .confirmed_disconnects
+            .extend(confirmed.iter().cloned());
         self.send(at, shard, Input::Notified(confirmed), None);
     }
 
     /// Drops the calls and notifications in flight of a process that died.
     pub(crate) fn lose_calls(&mut self, node: usize) {
-        if self.handlers.calls.values().any(|calling| calling.at.node == node) {
+        if self
+            .handlers
+            .calls
+            .values()
+            .any(|calling| calling.at.node == node)
+        {
             self.cover(Path::CallLost);
         }
-        if self.handlers.pending_disconnects.values().any(|(at, _)| at.node == node) {
+        if self
+            .handlers
+            .pending_disconnects
+            .values()
+            .any(|(at, _)| at.node == node)
+        {
             self.cover(Path::EndUnconfirmed);
         }
-        self.handlers.calls.retain(|_, calling| calling.at.node != node);
-        self.handlers.pending_disconnects.retain(|_, (at, _)| at.node != node);
+        self.handlers
+            .calls
+            .retain(|_, calling| calling.at.node != node);
+        self.handlers
+            .pending_disconnects
+            .retain(|_, (at, _)| at.node != node);
     }
 
     /// Schedules the confirmation of all pending `disconnected` events.
     pub(crate) fn heal_handlers(&mut self) {
         let waiting: Vec<_> = self.handlers.pending_disconnects.keys().cloned().collect();
         for connection_id in waiting {
-            self.schedule_in(self.profile.notification_ms, Event::DisconnectConfirmed { connection_id });
+            self.schedule_in(
+                self.profile.notification_ms,
+                Event::DisconnectConfirmed { connection_id },
+            );
         }
     }
 
     /// Describes a pending call or notification, if any.
     pub(crate) fn pending_handler_work(&self) -> Option<String> {
         if let Some(calling) = self.handlers.calls.values().next() {
-            return Some(format!("{}: a handler call is in flight", calling.connection_id));
+            return Some(format!(
+                "{}: a handler call is in flight",
+                calling.connection_id
+            ));
         }
         let at = HubLocation::all(self.nodes.len())
             .find(|at| self.nodes[*at].sum(Shard::pending_notifications) > 0)?;
@@ -279,9 +411,16 @@ impl World {
 
     /// Finds an ended session whose `disconnected` event the application never confirmed.
     pub(crate) fn find_unnotified_session(&self) -> Option<String> {
-        let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.profile.wants_disconnected[*index]);
+        let hubs = self
+            .hubs
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| self.profile.wants_disconnected[*index]);
         let mut over = hubs.flat_map(|(index, hub)| {
-            hub.oracle.sessions.keys().filter(move |id| !self.session_exists(index, id))
+            hub.oracle
+                .sessions
+                .keys()
+                .filter(move |id| !self.session_exists(index, id))
         });
         over.find(|id| !self.handlers.confirmed_disconnects.contains(*id))
             .map(|id| format!("{id} ended without a confirmed `disconnected` event"))

@@ -53,7 +53,10 @@ impl World {
                             client.sessions_lost = 0;
                         }
                     }
-                    self.stage = Stage::Idle { probes: 0, until_ms: 0 };
+                    self.stage = Stage::Idle {
+                        probes: 0,
+                        until_ms: 0,
+                    };
                     self.probe(0);
                     return;
                 }
@@ -74,11 +77,14 @@ impl World {
     }
 
     fn heal(&mut self) {
-        self.trace.line(self.now_us, || "fault injection ends".to_owned());
+        self.trace
+            .line(self.now_us, || "fault injection ends".to_owned());
         self.profile.heal();
         self.outage_until = 0;
         self.heal_handlers();
-        self.stage = Stage::Healing { until_ms: self.now_ms() + SETTLE_MS_MAX };
+        self.stage = Stage::Healing {
+            until_ms: self.now_ms() + SETTLE_MS_MAX,
+        };
         for state in self.conns.values_mut() {
             state.up.stalled_until = state.up.stalled_until.min(self.now_us);
         }
@@ -97,12 +103,17 @@ impl World {
             });
         }
         let pause = IDLE_MS / IDLE_PROBES;
-        self.stage = Stage::Idle { probes: probes + 1, until_ms: self.now_ms() + pause + SETTLE_MS_MAX };
+        self.stage = Stage::Idle {
+            probes: probes + 1,
+            until_ms: self.now_ms() + pause + SETTLE_MS_MAX,
+        };
         self.schedule_in((pause, pause), Event::CheckProgress);
     }
 
     fn has_settled(&mut self, until_ms: u64) -> bool {
-        let Some(what) = self.pending_work() else { return true };
+        let Some(what) = self.pending_work() else {
+            return true;
+        };
         if self.now_ms() > until_ms {
             self.fail(Failure::Unsettled(what));
         }
@@ -113,8 +124,12 @@ impl World {
         if self.nodes.iter().any(|node| !node.is_accepting) {
             return Some("a gateway is down".to_owned());
         }
-        let hubs = HubLocation::all(self.nodes.len())
-            .find_map(|at| Some(format!("{at}: {}", self.nodes[at].pending_work(&self.hubs[at.hub].log)?)));
+        let hubs = HubLocation::all(self.nodes.len()).find_map(|at| {
+            Some(format!(
+                "{at}: {}",
+                self.nodes[at].pending_work(&self.hubs[at.hub].log)?
+            ))
+        });
         let clients = || {
             self.actors.iter().flatten().find_map(|actor| match actor {
                 Actor::Honest(client) => client.pending_work(),
@@ -123,12 +138,18 @@ impl World {
             })
         };
         let sockets = || {
-            let busy = self.conns.iter().find(|(_, state)| state.actor.is_some() && !state.is_idle());
+            let busy = self
+                .conns
+                .iter()
+                .find(|(_, state)| state.actor.is_some() && !state.is_idle());
             busy.map(|(conn, _)| format!("socket {conn} is busy"))
         };
         let commands = || {
-            let command =
-                self.commands.keys().next().map(|command| format!("command {command} is not answered"));
+            let command = self
+                .commands
+                .keys()
+                .next()
+                .map(|command| format!("command {command} is not answered"));
             command.or_else(|| {
                 self.application_requests
                     .keys()
@@ -150,7 +171,9 @@ impl World {
     fn finish(&mut self) {
         self.stage = Stage::Finished;
         let lost = self.actors.iter().flatten().find_map(|actor| match actor {
-            Actor::Honest(client) if client.sessions_lost > 0 && self.profile.has_capacity(client.hub) => {
+            Actor::Honest(client)
+                if client.sessions_lost > 0 && self.profile.has_capacity(client.hub) =>
+            {
                 Some(format!("client {:?}", client.conn()))
             }
             _ => None,
@@ -199,14 +222,21 @@ impl World {
             // short. A distant timer may be left from a rule that has since been removed.
             let rules = &self.hubs[at.hub].oracle.rules;
             let limits = rules.history.iter().map(|rule| rule.seconds);
-            let shortest = limits.chain(rules.log_retention.map(|rule| rule.seconds)).min();
+            let shortest = limits
+                .chain(rules.log_retention.map(|rule| rule.seconds))
+                .min();
             let is_expiry = |deadline: Time| {
                 let is_far = deadline > self.hub_time(at).plus_seconds(u64::from(LONG_SECONDS / 2));
-                (is_far && self.has_level(4)) || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
+                (is_far && self.has_level(4))
+                    || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
             };
             // The leader keeps a subscription's timer even if the message that needed it has ended.
             let has_subscriptions = hub.sum(Shard::subscription_count) > 0;
-            if !has_subscriptions && hub.first_timer().is_some_and(|deadline| !is_expiry(deadline)) {
+            if !has_subscriptions
+                && hub
+                    .first_timer()
+                    .is_some_and(|deadline| !is_expiry(deadline))
+            {
                 return Some(format!("{at}: a timer"));
             }
             let held: usize = self
@@ -215,11 +245,17 @@ impl World {
                 .map(|node| node.hubs[at.hub].sum(|shard| shard.holder_counts().local))
                 .sum();
             if held != clients {
-                return Some(format!("{at}: the gateways hold {held} sessions of {clients} clients"));
+                return Some(format!(
+                    "{at}: the gateways hold {held} sessions of {clients} clients"
+                ));
             }
         }
         self.conns.clear();
-        let budgets: Vec<_> = self.nodes.drain(..).filter_map(|node| node.budget).collect();
+        let budgets: Vec<_> = self
+            .nodes
+            .drain(..)
+            .filter_map(|node| node.budget)
+            .collect();
         let bytes: usize = budgets.iter().map(|budget| budget.used_bytes()).sum();
         (bytes > 0).then(|| format!("{bytes} bytes in the memory budget"))
     }

@@ -9,8 +9,8 @@ use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, QUICK_ACK_JUMP, SocketId,
 };
 use oncewire_protocol::wire::{
-    AckId, CloseCode, Downstream, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode, Payload,
-    PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream, decode_upstream,
+    AckId, CloseCode, Downstream, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode,
+    Payload, PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
 use oncewire_recorder::{acked, closed, dropped, message, opened, resumed};
 
@@ -92,7 +92,9 @@ impl HonestClient {
             },
             ack_timeout_ms: settings.ack_timeout_ms.map(|_| random.pick(&[700, 5_000])),
             request_retry_ms: random.pick(&[50, 1_000]),
-            ping_interval_ms: settings.ping_interval_ms.map(|_| random.within((500, 3_000))),
+            ping_interval_ms: settings
+                .ping_interval_ms
+                .map(|_| random.within((500, 3_000))),
             requests_before_connected: random.permille(700),
             resend_to_new_session: random.permille(300),
             auto_rejoin: random.permille(800),
@@ -100,9 +102,16 @@ impl HonestClient {
             ..settings
         };
         let everything = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
-        let something =
-            ["webpubsub.joinLeaveGroups.g*", "webpubsub.sendToGroup.g0", "webpubsub.sendToGroup.g1"];
-        let roles: &[&str] = if random.permille(800) { &everything } else { &something };
+        let something = [
+            "webpubsub.joinLeaveGroups.g*",
+            "webpubsub.sendToGroup.g0",
+            "webpubsub.sendToGroup.g1",
+        ];
+        let roles: &[&str] = if random.permille(800) {
+            &everything
+        } else {
+            &something
+        };
         let groups = groups.iter().filter(|_| random.permille(250));
         Self {
             index,
@@ -130,8 +139,14 @@ impl HonestClient {
     /// Sets the client's role in a fast world.
     pub fn set_role(&mut self, role: Role, group: &GroupName) {
         self.role = role;
-        self.roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned).to_vec();
-        self.groups = if role == Role::Subscriber { vec![group.clone()] } else { Vec::new() };
+        self.roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]
+            .map(str::to_owned)
+            .to_vec();
+        self.groups = if role == Role::Subscriber {
+            vec![group.clone()]
+        } else {
+            Vec::new()
+        };
         self.settings.sequence_ack_ms = self.settings.sequence_ack_ms.max(1_000);
         self.settings.resend_to_new_session = false;
         self.client = Client::new(self.settings.clone());
@@ -149,18 +164,27 @@ impl HonestClient {
 
     /// Describes what the client is waiting for, if anything.
     pub fn pending_work(&self) -> Option<String> {
-        let description =
-            match (self.is_open && self.knows_session, self.pending.is_empty() && self.retries.is_empty()) {
-                (false, _) => "has no session",
-                (true, false) => "waits for acks",
-                (true, true) if self.client.pending_requests() > 0 => "waits for its groups",
-                (true, true) => return None,
-            };
-        Some(format!("client {} {description} ({:?}, {:?})", self.index, self.session, self.pending.keys()))
+        let description = match (
+            self.is_open && self.knows_session,
+            self.pending.is_empty() && self.retries.is_empty(),
+        ) {
+            (false, _) => "has no session",
+            (true, false) => "waits for acks",
+            (true, true) if self.client.pending_requests() > 0 => "waits for its groups",
+            (true, true) => return None,
+        };
+        Some(format!(
+            "client {} {description} ({:?}, {:?})",
+            self.index,
+            self.session,
+            self.pending.keys()
+        ))
     }
 
     pub fn on_opened(&mut self, world: &mut World, conn: u64) {
-        let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else { return };
+        let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else {
+            return;
+        };
         self.is_open = true;
         self.last_close_code = None;
         let event = match &self.session {
@@ -168,7 +192,13 @@ impl HonestClient {
             None => {
                 let name = session_name(world.hubs[self.hub].name, conn);
                 let reliable = self.settings.subprotocol.is_reliable();
-                let event = opened(&name, world.hubs[self.hub].name, reliable, &self.groups, true);
+                let event = opened(
+                    &name,
+                    world.hubs[self.hub].name,
+                    reliable,
+                    &self.groups,
+                    true,
+                );
                 self.session = Some(name);
                 self.knows_session = false;
                 self.largest_sequence_id = 0;
@@ -188,22 +218,39 @@ impl HonestClient {
     }
 
     pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
-        let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else { return };
+        let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else {
+            return;
+        };
         self.last_close_code = code;
         self.drop_socket(world);
         self.handle(world, Input::Closed { socket, code });
     }
 
     pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
-        let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else { return };
-        let Some(session) = self.session.clone() else { return };
-        let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
+        let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else {
+            return;
+        };
+        let Some(session) = self.session.clone() else {
+            return;
+        };
+        let kind = if frame.opcode == Opcode::Text as u8 {
+            FrameKind::Text
+        } else {
+            FrameKind::Binary
+        };
         let encoding = self.settings.subprotocol.encoding();
         match decode_downstream(encoding, kind, &frame.payload) {
-            Ok(ServerMessage::Message { message: body, sequence_id }) => {
+            Ok(ServerMessage::Message {
+                message: body,
+                sequence_id,
+            }) => {
                 self.count_message(world, sequence_id);
                 world.check_ttl(self.hub, conn, &body.payload.bytes);
-                world.record(Seen::Received(message(&session, &as_published(body), sequence_id)));
+                world.record(Seen::Received(message(
+                    &session,
+                    &as_published(body),
+                    sequence_id,
+                )));
             }
             Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => {
                 world.cover(match error.as_ref().map(|error| error.name) {
@@ -217,8 +264,9 @@ impl HonestClient {
                         | ErrorName::IdleTimeout
                         | ErrorName::UserError),
                     ) => {
-                        return world
-                            .fail(Failure::Driver(format!("{session}: {ack_id} was answered {name:?}")));
+                        return world.fail(Failure::Driver(format!(
+                            "{session}: {ack_id} was answered {name:?}"
+                        )));
                     }
                     None => Path::Success,
                     Some(ErrorName::Duplicate) => Path::Duplicate,
@@ -233,9 +281,20 @@ impl HonestClient {
                 world.record(acked(&session, ack_id, error.as_ref()));
             }
             Ok(_) => {}
-            Err(error) => world.fail(Failure::Driver(format!("a client can't read a frame: {error}"))),
+            Err(error) => world.fail(Failure::Driver(format!(
+                "a client can't read a frame: {error}"
+            ))),
         }
-        self.handle(world, Input::Frame { socket, frame: Frame { kind, data: frame.payload.clone() } });
+        self.handle(
+            world,
+            Input::Frame {
+                socket,
+                frame: Frame {
+                    kind,
+                    data: frame.payload.clone(),
+                },
+            },
+        );
     }
 
     fn count_message(&mut self, world: &mut World, sequence_id: Option<SequenceId>) {
@@ -256,9 +315,16 @@ impl HonestClient {
 
     /// Checks that a message is not redelivered if it was acknowledged well before the last process ended.
     fn check_redelivery(&self, world: &mut World, id: SequenceId) {
-        let Some((ended_ms, ack_ms)) = world.ended_at else { return };
+        let Some((ended_ms, ack_ms)) = world.ended_at else {
+            return;
+        };
         let is_early = |(at_ms, _): &&(u64, SequenceId)| at_ms + ack_ms <= ended_ms;
-        let early = self.sequence_acks.iter().filter(is_early).map(|(_, id)| *id).max();
+        let early = self
+            .sequence_acks
+            .iter()
+            .filter(is_early)
+            .map(|(_, id)| *id)
+            .max();
         if early.is_some_and(|early| id <= early) {
             let session = self.session.as_deref().unwrap_or_default();
             world.fail(Failure::RedeliveredAfterAck(format!("{id} in {session}")));
@@ -301,7 +367,11 @@ impl HonestClient {
             43..55 => self.send_event(world),
             55..62 => {
                 for _ in 0..world.random.within((3, 12)) {
-                    if world.random.permille(850) { self.publish(world) } else { self.send_event(world) }
+                    if world.random.permille(850) {
+                        self.publish(world)
+                    } else {
+                        self.send_event(world)
+                    }
                 }
             }
             62..78 => self.change_membership(world, true),
@@ -347,8 +417,11 @@ impl HonestClient {
         let marker = world.fresh_marker();
         let is_storm = world.stage == Stage::Faulty;
         let no_echo = is_storm && world.random.permille(200);
-        let ttl_seconds =
-            if is_storm && world.random.permille(150) { world.random.within((1, 5)) as u16 } else { 0 };
+        let ttl_seconds = if is_storm && world.random.permille(150) {
+            world.random.within((1, 5)) as u16
+        } else {
+            0
+        };
         if no_echo {
             world.cover(Path::NoEcho);
         }
@@ -366,7 +439,11 @@ impl HonestClient {
         let ack_id = self.ack_id(world);
         let group = world.random_group();
         let request = if is_join {
-            Upstream::JoinGroup { group, ack_id, rewind: None }
+            Upstream::JoinGroup {
+                group,
+                ack_id,
+                rewind: None,
+            }
         } else {
             Upstream::LeaveGroup { group, ack_id }
         };
@@ -374,7 +451,10 @@ impl HonestClient {
     }
 
     fn ack_id(&mut self, world: &mut World) -> Option<AckId> {
-        world.random.permille(850).then(|| self.client.allocate_ack_id())
+        world
+            .random
+            .permille(850)
+            .then(|| self.client.allocate_ack_id())
     }
 
     fn submit(&mut self, world: &mut World, request: Upstream) {
@@ -382,7 +462,11 @@ impl HonestClient {
         if ack_id.is_some() && self.pending.len() >= PENDING_MAX {
             return;
         }
-        if self.client.request(ClientTime(world.now_ms()), request.clone()).is_ok() {
+        if self
+            .client
+            .request(ClientTime(world.now_ms()), request.clone())
+            .is_ok()
+        {
             match ack_id {
                 Some(ack_id) => drop(self.pending.insert(ack_id, request)),
                 None => world.cover(Path::WithoutAckId),
@@ -400,7 +484,10 @@ impl HonestClient {
         while let Some(output) = self.client.poll_output() {
             self.handle_output(world, output);
         }
-        let timer_us = self.client.poll_timeout().map(|at| (at.0 * 1000).max(world.now_us + 1));
+        let timer_us = self
+            .client
+            .poll_timeout()
+            .map(|at| (at.0 * 1000).max(world.now_us + 1));
         if self.timer_us.is_none_or(|at| at <= world.now_us) || self.timer_us != timer_us {
             self.timer_us = timer_us;
             if let Some(at_us) = timer_us {
@@ -442,21 +529,33 @@ impl HonestClient {
             Output::Connected { connection_id, .. } => {
                 self.knows_session = true;
                 if self.session.as_deref() != Some(connection_id.as_str()) {
-                    world.fail(Failure::Driver(format!("{:?} was named {connection_id}", self.session)));
+                    world.fail(Failure::Driver(format!(
+                        "{:?} was named {connection_id}",
+                        self.session
+                    )));
                 }
             }
             Output::SessionLost { .. } => {
                 self.sessions_lost += 1;
                 self.clear_session(world);
             }
-            Output::Deliver { message: body, sequence_id } => {
+            Output::Deliver {
+                message: body,
+                sequence_id,
+            } => {
                 if let Some(session) = &self.session {
-                    world.record(Seen::Delivered(message(session, &as_published(body), sequence_id)));
+                    world.record(Seen::Delivered(message(
+                        session,
+                        &as_published(body),
+                        sequence_id,
+                    )));
                 }
             }
             Output::Outcome { ack_id, outcome } => self.on_outcome(world, ack_id, outcome),
             Output::Undecodable(error) => {
-                world.fail(Failure::Driver(format!("a client can't read a frame: {error}")));
+                world.fail(Failure::Driver(format!(
+                    "a client can't read a frame: {error}"
+                )));
             }
             Output::Recovered
             | Output::RejoinFailed { .. }
@@ -466,9 +565,15 @@ impl HonestClient {
     }
 
     fn send(&mut self, world: &mut World, socket: SocketId, frame: &Frame) {
-        let Some((_, conn)) = self.socket.filter(|(current, _)| *current == socket) else { return };
+        let Some((_, conn)) = self.socket.filter(|(current, _)| *current == socket) else {
+            return;
+        };
         let Some(session) = &self.session else { return };
-        match decode_upstream(self.settings.subprotocol.encoding(), frame.kind, &frame.data) {
+        match decode_upstream(
+            self.settings.subprotocol.encoding(),
+            frame.kind,
+            &frame.data,
+        ) {
             Ok(message) => {
                 if let Upstream::SequenceAck { sequence_id } = &message {
                     self.sequence_acks.push((world.now_ms(), *sequence_id));
@@ -484,19 +589,29 @@ impl HonestClient {
                     }
                     _ => {}
                 }
-                let event = world.recorder.request(world.checker_us(), session, &message);
+                let event = world
+                    .recorder
+                    .request(world.checker_us(), session, &message);
                 if let Some(event) = event {
                     world.record(event);
                 }
             }
-            Err(error) => world.fail(Failure::Driver(format!("a client sent an undecodable frame: {error}"))),
+            Err(error) => world.fail(Failure::Driver(format!(
+                "a client sent an undecodable frame: {error}"
+            ))),
         }
-        let opcode = if frame.kind == FrameKind::Text { Opcode::Text } else { Opcode::Binary };
+        let opcode = if frame.kind == FrameKind::Text {
+            Opcode::Text
+        } else {
+            Opcode::Binary
+        };
         world.client_write(conn, &frame_bytes(opcode, &frame.data));
     }
 
     fn on_outcome(&mut self, world: &mut World, ack_id: AckId, outcome: Outcome) {
-        let Some(request) = self.pending.remove(&ack_id) else { return };
+        let Some(request) = self.pending.remove(&ack_id) else {
+            return;
+        };
         let is_lost = self.session.is_none();
         match outcome {
             Outcome::Done | Outcome::Duplicate => {}
@@ -537,13 +652,16 @@ impl HonestClient {
     }
 
     fn clear_session(&mut self, world: &mut World) {
-        let Some(session) = self.session.take() else { return };
+        let Some(session) = self.session.take() else {
+            return;
+        };
         let by = match self.last_close_code {
             Some(code) if code == CloseCode::PolicyViolation as u16 => ClosedBy::Server,
             _ => ClosedBy::Client,
         };
         self.knows_session = false;
-        let is_kept = self.settings.subprotocol.is_reliable() && world.profile.keeps_sessions(self.hub);
+        let is_kept =
+            self.settings.subprotocol.is_reliable() && world.profile.keeps_sessions(self.hub);
         let is_closed = world.closed_by_application.contains(&session);
         if by == ClosedBy::Server && is_kept && !is_closed {
             world.fail(Failure::SessionRefused(session.clone()));
@@ -557,10 +675,16 @@ pub(crate) fn payload(random: &mut Random, marker: &str, padding: usize) -> Payl
     let padding = "x".repeat(padding);
     let (kind, text) = match random.below(3) {
         0 => (PayloadKind::Text, format!("#{marker}#{padding}")),
-        1 => (PayloadKind::Json, format!("{{\"n\": \"#{marker}#\",\"p\":\"{padding}\"}}")),
+        1 => (
+            PayloadKind::Json,
+            format!("{{\"n\": \"#{marker}#\",\"p\":\"{padding}\"}}"),
+        ),
         _ => (PayloadKind::Binary, format!("\u{0}#{marker}#{padding}")),
     };
-    Payload { kind, bytes: Bytes::from(text) }
+    Payload {
+        kind,
+        bytes: Bytes::from(text),
+    }
 }
 
 /// Creates a user event with a new marker.
@@ -568,7 +692,12 @@ pub(crate) fn event(world: &mut World, ack_id: Option<AckId>) -> Upstream {
     world.cover(Path::EventSent);
     let marker = world.fresh_marker();
     let payload = payload(&mut world.random, &marker, 10);
-    Upstream::Event { event: EventName::raw(), payload, metadata: Metadata::default(), ack_id }
+    Upstream::Event {
+        event: EventName::raw(),
+        payload,
+        metadata: Metadata::default(),
+        ack_id,
+    }
 }
 
 fn with_ack_id(mut request: Upstream, ack_id: Option<AckId>) -> Upstream {

@@ -26,15 +26,22 @@ impl World {
     }
 
     /// Counts the rare paths that an input is about to take.
-    pub(crate) fn count_input(&mut self, at: HubLocation, input: &Input, outbox: Option<&SharedOutbox>) {
+    pub(crate) fn count_input(
+        &mut self,
+        at: HubLocation,
+        input: &Input,
+        outbox: Option<&SharedOutbox>,
+    ) {
         let is_stale = |epoch| outbox.is_some_and(|outbox| !outbox.lock().is_current(epoch));
         match input {
             Input::Requests { session, requests } => {
                 if is_stale(session.attach_id) {
                     self.cover(Path::StaleRequests);
                 }
-                let mut ids: Vec<_> =
-                    requests.iter().filter_map(|request| request.message.ack_id()).collect();
+                let mut ids: Vec<_> = requests
+                    .iter()
+                    .filter_map(|request| request.message.ack_id())
+                    .collect();
                 ids.sort_unstable();
                 if ids.windows(2).any(|pair| pair[0] == pair[1]) {
                     self.cover(Path::DuplicateInRead);
@@ -44,7 +51,9 @@ impl World {
                 self.cover(Path::StaleClose)
             }
             Input::Resume(resuming) => {
-                let Some(key) = self.attached_session(at, &resuming.connection_id) else { return };
+                let Some(key) = self.attached_session(at, &resuming.connection_id) else {
+                    return;
+                };
                 self.cover(Path::Takeover);
                 let is_its = |id: &AppendId| matches!(id, AppendId::Batch { session, .. } if *session == key);
                 let has_its = |append: &Append| match &append.appender {

@@ -21,25 +21,43 @@ pub type CalledInvocations = BTreeSet<(ConnectionId, u64)>;
 impl World {
     /// Starts the handler call for an invocation, and checks that its response is not in the log already. An
     /// aborted call responds too, since a real abort may come too late.
-    pub(crate) fn invoke_handler(&mut self, at: HubLocation, shard: usize, call: CallId, event: &UserEvent) {
+    pub(crate) fn invoke_handler(
+        &mut self,
+        at: HubLocation,
+        shard: usize,
+        call: CallId,
+        event: &UserEvent,
+    ) {
         let (id, payload) = (&event.subject.identity.connection_id, &event.payload.bytes);
         let is_honest = payload.starts_with(INVOCATION_ID_PREFIX.as_bytes());
         let hash = match event.id {
             EventId::FromInvocation(hash) if !is_honest || hash == xxh3_64(payload) => hash,
             other => {
-                return self.fail(Failure::Handlers(format!("{id}: {payload:?} has the event id {other}")));
+                return self.fail(Failure::Handlers(format!(
+                    "{id}: {payload:?} has the event id {other}"
+                )));
             }
         };
         let session = self.hubs[at.hub].oracle.sessions.get(id);
         let is_stored = session.is_some_and(|session| session.invocations.contains_key(&hash));
         // A boot that is gone may not have read the record yet.
         if is_stored && !self.is_gone(at.hub, self.nodes[at].boot()) {
-            return self.fail(Failure::Handlers(format!("{id}: {payload:?} was invoked after its response")));
+            return self.fail(Failure::Handlers(format!(
+                "{id}: {payload:?} was invoked after its response"
+            )));
         }
         if !self.called_invocations.insert((id.clone(), hash)) {
             self.cover(Path::InvocationCalledAgain);
         }
-        self.schedule_for(at, self.profile.handler_ms, HubEvent::InvocationDone { shard, call, is_honest });
+        self.schedule_for(
+            at,
+            self.profile.handler_ms,
+            HubEvent::InvocationDone {
+                shard,
+                call,
+                is_honest,
+            },
+        );
     }
 
     pub(crate) fn on_invocation_done(

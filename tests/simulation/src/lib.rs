@@ -122,7 +122,9 @@ impl fmt::Display for Failure {
             Self::Unsettled(what) => write!(f, "the healed world does not settle: {what}"),
             Self::SessionRefused(session) => write!(f, "{session} was ended for no reason"),
             Self::SessionLostWhileIdle(who) => write!(f, "the healed world lost a session: {who}"),
-            Self::RedeliveredAfterAck(what) => write!(f, "sent again although acknowledged: {what}"),
+            Self::RedeliveredAfterAck(what) => {
+                write!(f, "sent again although acknowledged: {what}")
+            }
             Self::Leak(what) => write!(f, "the gateway leaks state: {what}"),
             Self::Panicked(what) => write!(f, "panicked: {what}"),
             Self::Unreadable(what) => write!(f, "a record can't be read back: {what}"),
@@ -175,9 +177,18 @@ fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
     let statistics = verdict.statistics.clone();
     let failure = world.failure.take();
     let is_imbalance = matches!(failure, Some(Failure::Imbalance(_)));
-    let failure =
-        if verdict.is_ok() || is_imbalance { failure } else { Some(Failure::Verdict(Box::new(verdict))) };
-    Outcome { seed, trace_hash: world.trace.finish(), coverage: world.coverage, statistics, failure }
+    let failure = if verdict.is_ok() || is_imbalance {
+        failure
+    } else {
+        Some(Failure::Verdict(Box::new(verdict)))
+    };
+    Outcome {
+        seed,
+        trace_hash: world.trace.finish(),
+        coverage: world.coverage,
+        statistics,
+        failure,
+    }
 }
 
 /// Returns the command that reproduces a world.
@@ -191,17 +202,28 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_trace() {
-        let single = (0..8)
-            .chain([LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM].into_iter().flat_map(|from| from..from + 2));
+        let single = (0..8).chain(
+            [LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM]
+                .into_iter()
+                .flat_map(|from| from..from + 2),
+        );
         for seed in single.flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
             let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
-            assert_eq!(first.trace_hash, second.trace_hash, "{}", reproduce_command(seed));
+            assert_eq!(
+                first.trace_hash,
+                second.trace_hash,
+                "{}",
+                reproduce_command(seed)
+            );
             assert_eq!(first.coverage, second.coverage);
         }
     }
 
     #[test]
     fn different_seeds_give_different_traces() {
-        assert_ne!(run(1, Trace::default()).trace_hash, run(2, Trace::default()).trace_hash);
+        assert_ne!(
+            run(1, Trace::default()).trace_hash,
+            run(2, Trace::default()).trace_hash
+        );
     }
 }

@@ -92,7 +92,11 @@ impl Log {
     pub fn land(&mut self, record: &Arc<Record>, gap: u64) -> bool {
         let offset = Offset(self.next_offset + gap);
         self.next_offset = offset.0 + 1;
-        self.stored.push(StoredRecord { offset, record: Arc::clone(record), bytes: record.encode() });
+        self.stored.push(StoredRecord {
+            offset,
+            record: Arc::clone(record),
+            bytes: record.encode(),
+        });
         let key = record.key.append;
         !self.keys.insert((key.boot.0, key.shard, key.counter))
     }
@@ -137,7 +141,8 @@ impl Log {
 
     /// Returns the index of the first record after an offset.
     pub fn index_after(&self, offset: Offset) -> usize {
-        self.stored.partition_point(|stored| stored.offset <= offset)
+        self.stored
+            .partition_point(|stored| stored.offset <= offset)
     }
 
     /// The offset of a record, trimmed or not.
@@ -147,7 +152,10 @@ impl Log {
 
     /// The record at an offset, if it is not trimmed.
     pub fn record_at(&self, offset: Offset) -> Option<&Record> {
-        let at = self.stored.binary_search_by_key(&offset, |stored| stored.offset).ok()?;
+        let at = self
+            .stored
+            .binary_search_by_key(&offset, |stored| stored.offset)
+            .ok()?;
         (at >= self.first_index).then(|| &*self.stored[at].record)
     }
 
@@ -159,11 +167,20 @@ impl Log {
 
     /// Stores checkpoints and deletes others.
     pub fn change_checkpoints(&mut self, term: Offset, changes: Vec<CheckpointChange>) {
-        self.backups.push((self.durable_count, self.first_index, self.checkpoints.clone()));
+        self.backups.push((
+            self.durable_count,
+            self.first_index,
+            self.checkpoints.clone(),
+        ));
         for change in changes {
             match change {
-                CheckpointChange::Save { key, covered_offset: covers, bytes } => {
-                    self.checkpoints.insert((term, key.to_string()), (covers, bytes));
+                CheckpointChange::Save {
+                    key,
+                    covered_offset: covers,
+                    bytes,
+                } => {
+                    self.checkpoints
+                        .insert((term, key.to_string()), (covers, bytes));
                 }
                 CheckpointChange::Delete { key } => {
                     self.checkpoints.remove(&(term, key.to_string()));
@@ -180,19 +197,33 @@ impl Log {
     /// Returns the key, covered offset and bytes of each checkpoint. For a shared log, returns only the
     /// newest finished set.
     pub fn checkpoints(&self, is_shared: bool) -> impl Iterator<Item = (String, Offset, Bytes)> {
-        let finished = self.checkpoints.keys().rev().find(|(_, key)| key == "hub").map(|(term, _)| *term);
-        let set = self.checkpoints.iter().filter(move |((term, _), _)| !is_shared || Some(*term) == finished);
+        let finished = self
+            .checkpoints
+            .keys()
+            .rev()
+            .find(|(_, key)| key == "hub")
+            .map(|(term, _)| *term);
+        let set = self
+            .checkpoints
+            .iter()
+            .filter(move |((term, _), _)| !is_shared || Some(*term) == finished);
         set.map(|((_, key), (covers, bytes))| (key.clone(), *covers, bytes.clone()))
     }
 
     /// The records between two indexes.
     pub fn read(&self, from: usize, to: usize) -> Vec<(Offset, Arc<Record>)> {
-        self.stored[from..to].iter().map(|stored| (stored.offset, Arc::clone(&stored.record))).collect()
+        self.stored[from..to]
+            .iter()
+            .map(|stored| (stored.offset, Arc::clone(&stored.record)))
+            .collect()
     }
 
     /// Returns true if a record up to `up_to` says that the application was notified of the session's end.
     pub fn has_notified(&self, connection_id: &ConnectionId, up_to: Offset) -> bool {
-        let mut stored = self.stored.iter().take_while(|stored| stored.offset <= up_to);
+        let mut stored = self
+            .stored
+            .iter()
+            .take_while(|stored| stored.offset <= up_to);
         stored.any(|stored| match &stored.record.body {
             Body::Notified { connection_ids } => connection_ids.contains(connection_id),
             _ => false,
@@ -208,11 +239,14 @@ impl Log {
         while self.durable_count > kept_records
             && let Some((durable, first, checkpoints)) = self.backups.pop()
         {
-            (self.durable_count, self.first_index, self.checkpoints) = (durable, first, checkpoints);
+            (self.durable_count, self.first_index, self.checkpoints) =
+                (durable, first, checkpoints);
         }
         self.durable_count = self.stored.len();
         let keys = self.stored.iter().map(|stored| stored.record.key.append);
-        self.keys = keys.map(|key| (key.boot.0, key.shard, key.counter)).collect();
+        self.keys = keys
+            .map(|key| (key.boot.0, key.shard, key.counter))
+            .collect();
     }
 
     /// Reads everything back from its bytes, as a new process does.
@@ -223,7 +257,9 @@ impl Log {
         for stored in &mut self.stored {
             let read = Record::decode(&stored.bytes)?;
             if read != *stored.record {
-                return Err(RecordError::Damaged("it decodes to a different record".to_owned()));
+                return Err(RecordError::Damaged(
+                    "it decodes to a different record".to_owned(),
+                ));
             }
             stored.record = Arc::new(read);
         }

@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
 use oncewire_simulation::{
-    CLUSTER_SEEDS_FROM, Coverage, Failure, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace, reproduce_command,
-    run,
+    CLUSTER_SEEDS_FROM, Coverage, Failure, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace,
+    reproduce_command, run,
 };
 
 #[global_allocator]
@@ -50,7 +50,10 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 fn run_one(seed: u64) -> anyhow::Result<ExitCode> {
-    let outcome = run(seed, Trace::with_output(Box::new(BufWriter::new(std::io::stdout()))));
+    let outcome = run(
+        seed,
+        Trace::with_output(Box::new(BufWriter::new(std::io::stdout()))),
+    );
     let mut out = std::io::stdout();
     writeln!(out, "seed {seed}: trace {:016x}", outcome.trace_hash)?;
     if let Some(failure) = &outcome.failure {
@@ -60,7 +63,11 @@ fn run_one(seed: u64) -> anyhow::Result<ExitCode> {
 }
 
 fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let from = arguments.from.saturating_add(if arguments.cluster { CLUSTER_SEEDS_FROM } else { 0 });
+    let from = arguments.from.saturating_add(if arguments.cluster {
+        CLUSTER_SEEDS_FROM
+    } else {
+        0
+    });
     let ranges: &[u64] = match arguments.level {
         Some(3) => &[0],
         Some(4) => &[LEVEL_4_SEEDS_FROM],
@@ -76,12 +83,14 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             if number >= end {
                 return;
             }
-            let seed = from.saturating_add(ranges[(number % range_count) as usize] + number / range_count);
+            let seed =
+                from.saturating_add(ranges[(number % range_count) as usize] + number / range_count);
             let outcome = run(seed, Trace::default());
             let mut total = total.lock().unwrap_or_else(PoisonError::into_inner);
             total.0.add(&outcome.coverage);
-            let counts =
-                |failure: &Failure| !arguments.audit_only || matches!(failure, Failure::Imbalance(_));
+            let counts = |failure: &Failure| {
+                !arguments.audit_only || matches!(failure, Failure::Imbalance(_))
+            };
             if let Some(failure) = outcome.failure.filter(counts) {
                 total.1.push((seed, failure.to_string()));
                 if total.1.len() >= arguments.failures {
@@ -99,7 +108,11 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let mut out = std::io::stdout();
     writeln!(out, "{coverage}")?;
     for (seed, failure) in &failures {
-        writeln!(out, "seed {seed}: {failure}\nrepeat: {}\n", reproduce_command(*seed))?;
+        writeln!(
+            out,
+            "seed {seed}: {failure}\nrepeat: {}\n",
+            reproduce_command(*seed)
+        )?;
     }
     if failures.is_empty() {
         writeln!(out, "{end} worlds passed")?;
@@ -108,5 +121,9 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
 }
 
 fn exit_code(has_passed: bool) -> ExitCode {
-    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if has_passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

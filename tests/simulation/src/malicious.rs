@@ -6,8 +6,9 @@
 use bytes::Bytes;
 use oncewire_checker::{ClosedBy, Event as Seen};
 use oncewire_protocol::wire::{
-    AckId, CloseCode, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode,
-    ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream, encode_upstream,
+    AckId, CloseCode, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName, Metadata,
+    Opcode, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream,
+    encode_upstream,
 };
 use oncewire_recorder::{acked, closed, dropped, message, opened, resumed};
 
@@ -121,39 +122,63 @@ impl MaliciousClient {
         if std::mem::take(&mut self.is_probe) {
             return;
         }
-        let finals = [CloseCode::PolicyViolation, CloseCode::InvalidMessage, CloseCode::WrongFrameType];
+        let finals = [
+            CloseCode::PolicyViolation,
+            CloseCode::InvalidMessage,
+            CloseCode::WrongFrameType,
+        ];
         let is_final = finals.iter().any(|known| code == Some(*known as u16));
         if let Some(session) = &self.session {
             world.record(dropped(session));
         }
         if is_final || self.token.is_none() || world.random.permille(200) {
-            self.abandon_session(world, code, if is_final { ClosedBy::Server } else { ClosedBy::Client });
+            self.abandon_session(
+                world,
+                code,
+                if is_final {
+                    ClosedBy::Server
+                } else {
+                    ClosedBy::Client
+                },
+            );
         }
     }
 
     fn abandon_session(&mut self, world: &mut World, code: Option<u16>, by: ClosedBy) {
-        let Some(session) = self.session.take() else { return };
+        let Some(session) = self.session.take() else {
+            return;
+        };
         self.is_stale_abandoned = true;
         world.record(closed(&session, code, by));
-        self.ended_sessions.extend(self.token.take().map(|token| (session, token)));
+        self.ended_sessions
+            .extend(self.token.take().map(|token| (session, token)));
     }
 
     pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
         if self.conn != Some(conn) || self.is_probe {
             return;
         }
-        let Some(session) = self.session.clone() else { return };
+        let Some(session) = self.session.clone() else {
+            return;
+        };
         match decode_downstream(Encoding::Json, FrameKind::Text, &frame.payload) {
-            Ok(ServerMessage::Message { message: body, sequence_id }) => {
+            Ok(ServerMessage::Message {
+                message: body,
+                sequence_id,
+            }) => {
                 let id = sequence_id.unwrap_or(0);
                 if id > self.largest_sequence_id {
                     self.largest_sequence_id = id;
-                    world.record(Seen::Delivered(message(&session, &as_published(body), sequence_id)));
+                    world.record(Seen::Delivered(message(
+                        &session,
+                        &as_published(body),
+                        sequence_id,
+                    )));
                 }
             }
-            Ok(ServerMessage::Control(Downstream::Connected { reconnection_token, .. })) => {
-                self.token = reconnection_token
-            }
+            Ok(ServerMessage::Control(Downstream::Connected {
+                reconnection_token, ..
+            })) => self.token = reconnection_token,
             Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => {
                 match error.as_ref().map(|error| error.name) {
                     Some(ErrorName::Duplicate) => world.cover(Path::Duplicate),
@@ -167,9 +192,9 @@ impl MaliciousClient {
                 }
             }
             Ok(_) => {}
-            Err(error) => {
-                world.fail(Failure::Driver(format!("the malicious client can't read a frame: {error}")))
-            }
+            Err(error) => world.fail(Failure::Driver(format!(
+                "the malicious client can't read a frame: {error}"
+            ))),
         }
     }
 
@@ -178,7 +203,9 @@ impl MaliciousClient {
             return self.leave(world);
         }
         world.schedule_in((5, 150), Event::Act { actor: self.index });
-        let Some(conn) = self.conn else { return self.connect(world) };
+        let Some(conn) = self.conn else {
+            return self.connect(world);
+        };
         if !self.is_open || self.is_probe || self.session.is_none() {
             return;
         }
@@ -202,12 +229,18 @@ impl MaliciousClient {
             91..94 => self.send_unsupported_request(world, conn),
             94..96 => {
                 let garbage: &[u8] =
-                    world.random.pick(&[b"{", b"{\"type\":\"nothing\"}", b"\xff\xfe", b"[]", b""]);
+                    world
+                        .random
+                        .pick(&[b"{", b"{\"type\":\"nothing\"}", b"\xff\xfe", b"[]", b""]);
                 world.client_write(conn, &frame_bytes(Opcode::Text, garbage));
             }
-            96..97 => world.client_write(conn, &frame_bytes(Opcode::Binary, b"{\"type\":\"ping\"}")),
+            96..97 => {
+                world.client_write(conn, &frame_bytes(Opcode::Binary, b"{\"type\":\"ping\"}"))
+            }
             _ => {
-                let code = world.random.pick(&[Some(1000), Some(1001), Some(4000), None]);
+                let code = world
+                    .random
+                    .pick(&[Some(1000), Some(1001), Some(4000), None]);
                 world.client_close(conn, code);
                 self.on_ended(world, conn, None);
                 if code == Some(1000) {
@@ -219,7 +252,10 @@ impl MaliciousClient {
 
     /// Disconnects at the end of the fault phase, so that the world can settle.
     fn leave(&mut self, world: &mut World) {
-        for conn in [self.conn.take(), self.stale_conn.take()].into_iter().flatten() {
+        for conn in [self.conn.take(), self.stale_conn.take()]
+            .into_iter()
+            .flatten()
+        {
             world.client_close(conn, Some(CloseCode::Normal as u16));
         }
         if std::mem::take(&mut self.is_open)
@@ -244,8 +280,11 @@ impl MaliciousClient {
                 self.forged_resume(world)
             }
             _ => {
-                let roles =
-                    ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup.g0", "webpubsub.sendToGroup.g1"];
+                let roles = [
+                    "webpubsub.joinLeaveGroup",
+                    "webpubsub.sendToGroup.g0",
+                    "webpubsub.sendToGroup.g1",
+                ];
                 Upgrade::Open {
                     subprotocol: Subprotocol::JsonReliable,
                     roles: roles.iter().map(|role| (*role).to_owned()).collect(),
@@ -270,7 +309,9 @@ impl MaliciousClient {
         let token = self
             .ended_sessions
             .first()
-            .map_or(ReconnectionToken("nothing".to_owned()), |(_, token)| token.clone());
+            .map_or(ReconnectionToken("nothing".to_owned()), |(_, token)| {
+                token.clone()
+            });
         resume(victim, token)
     }
 
@@ -278,8 +319,15 @@ impl MaliciousClient {
         let ack_id = Some(self.next_ack_id);
         self.next_ack_id += world.random.within((1, 3));
         match world.random.below(6) {
-            0 => Upstream::JoinGroup { group: world.random_group(), ack_id, rewind: None },
-            1 => Upstream::LeaveGroup { group: world.random_group(), ack_id },
+            0 => Upstream::JoinGroup {
+                group: world.random_group(),
+                ack_id,
+                rewind: None,
+            },
+            1 => Upstream::LeaveGroup {
+                group: world.random_group(),
+                ack_id,
+            },
             2 => event(world, ack_id),
             _ => self.publish(world, ack_id),
         }
@@ -300,7 +348,10 @@ impl MaliciousClient {
 
     fn send_request(&mut self, world: &mut World, conn: u64, request: Upstream) {
         let Some(session) = &self.session else { return };
-        if let Some(event) = world.recorder.request(world.checker_us(), session, &request) {
+        if let Some(event) = world
+            .recorder
+            .request(world.checker_us(), session, &request)
+        {
             world.record(event);
         }
         write(world, conn, &request);
@@ -363,7 +414,9 @@ impl MaliciousClient {
 
     /// Resumes its own session over a second socket and keeps the first one.
     fn take_over(&mut self, world: &mut World, conn: u64) {
-        let (Some(session), Some(token)) = (self.session.clone(), self.token.clone()) else { return };
+        let (Some(session), Some(token)) = (self.session.clone(), self.token.clone()) else {
+            return;
+        };
         self.is_stale_abandoned = false;
         if let Some(stale) = self.stale_conn.replace(conn) {
             world.client_close(stale, None);
@@ -387,7 +440,13 @@ impl MaliciousClient {
         let Some(stale) = self.stale_conn else { return };
         world.cover(Path::StaleWrite);
         match world.random.below(5) {
-            0 => write(world, stale, &Upstream::SequenceAck { sequence_id: self.largest_sequence_id }),
+            0 => write(
+                world,
+                stale,
+                &Upstream::SequenceAck {
+                    sequence_id: self.largest_sequence_id,
+                },
+            ),
             1 => {
                 world.client_close(stale, Some(CloseCode::Normal as u16));
                 self.stale_conn = None;
@@ -397,7 +456,10 @@ impl MaliciousClient {
                 write(world, stale, &request);
             }
             _ => {
-                let ack_id = world.random.permille(500).then_some(UNRECORDED_ACK_IDS_FROM + 1);
+                let ack_id = world
+                    .random
+                    .permille(500)
+                    .then_some(UNRECORDED_ACK_IDS_FROM + 1);
                 let mut request = self.publish(world, ack_id);
                 if let Upstream::SendToGroup { group, .. } = &mut request {
                     *group = self.group.clone();
@@ -408,7 +470,9 @@ impl MaliciousClient {
     }
 
     fn send_unsupported_request(&mut self, world: &mut World, conn: u64) {
-        let Ok(event) = EventName::new("anything") else { return };
+        let Ok(event) = EventName::new("anything") else {
+            return;
+        };
         let payload = payload(&mut world.random, "none", 5);
         let request = match world.random.below(2) {
             0 => {
@@ -420,9 +484,10 @@ impl MaliciousClient {
                     metadata: Metadata::default(),
                 }
             }
-            _ => {
-                Upstream::GroupState { group: self.group.clone(), ack_id: Some(UNRECORDED_ACK_IDS_FROM + 3) }
-            }
+            _ => Upstream::GroupState {
+                group: self.group.clone(),
+                ack_id: Some(UNRECORDED_ACK_IDS_FROM + 3),
+            },
         };
         write(world, conn, &request);
     }
@@ -432,7 +497,11 @@ impl MaliciousClient {
 const UNRECORDED_ACK_IDS_FROM: AckId = 1 << 60;
 
 fn resume(connection_id: String, token: ReconnectionToken) -> Upgrade {
-    Upgrade::Resume { connection_id, token, subprotocol: Subprotocol::JsonReliable }
+    Upgrade::Resume {
+        connection_id,
+        token,
+        subprotocol: Subprotocol::JsonReliable,
+    }
 }
 
 fn write(world: &mut World, conn: u64, message: &Upstream) {

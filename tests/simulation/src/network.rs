@@ -111,7 +111,9 @@ impl World {
             self.schedule_in((1_000, 9_000), Event::Upgrade { conn });
         }
         if (self.profile.response_lost / 2..self.profile.response_lost).contains(&draw) {
-            self.conns.entry(conn).and_modify(|state| state.is_response_lost = true);
+            self.conns
+                .entry(conn)
+                .and_modify(|state| state.is_response_lost = true);
         }
         conn
     }
@@ -119,10 +121,18 @@ impl World {
     fn add_conn(&mut self, actor: Option<usize>, hub: usize, upgrade: Upgrade) -> u64 {
         self.next_conn += 1;
         let conn = self.next_conn;
-        let at = HubLocation { node: self.random_node(), hub };
-        self.trace
-            .line(self.now_us, || format!("socket {conn} of {actor:?} for {at}: {}", describe(&upgrade)));
-        let pipe = |world: &mut Self| Pipe::new(world.random.within(world.profile.pipe_bytes) as usize);
+        let at = HubLocation {
+            node: self.random_node(),
+            hub,
+        };
+        self.trace.line(self.now_us, || {
+            format!(
+                "socket {conn} of {actor:?} for {at}: {}",
+                describe(&upgrade)
+            )
+        });
+        let pipe =
+            |world: &mut Self| Pipe::new(world.random.within(world.profile.pipe_bytes) as usize);
         let state = Conn {
             actor,
             at,
@@ -155,25 +165,41 @@ impl World {
 
     /// Sends the gateway's response to an upgrade.
     pub(crate) fn reply(&mut self, conn: u64, reply: UpgradeResponse) {
-        let is_lost = self.conns.get(&conn).is_none_or(|state| state.is_response_lost);
+        let is_lost = self
+            .conns
+            .get(&conn)
+            .is_none_or(|state| state.is_response_lost);
         if is_lost {
             self.cover(Path::ResponseLost);
             self.sever(conn, 0, 0);
             self.schedule_in((100, 15_000), Event::GatewayDetectsLoss { conn });
             return;
         }
-        let delay_us =
-            self.random.within((self.profile.latency_ms.0 * 1000, self.profile.latency_ms.1 * 1000));
+        let delay_us = self.random.within((
+            self.profile.latency_ms.0 * 1000,
+            self.profile.latency_ms.1 * 1000,
+        ));
         let at_us = self.now_us + delay_us;
         if let Some(state) = self.conns.get_mut(&conn) {
             state.down.stalled_until = state.down.stalled_until.max(at_us + 1);
         }
-        self.schedule_at(at_us, Event::UpgradeResponse { conn, response: reply });
+        self.schedule_at(
+            at_us,
+            Event::UpgradeResponse {
+                conn,
+                response: reply,
+            },
+        );
     }
 
     pub(crate) fn on_upgrade_response(&mut self, conn: u64, response: UpgradeResponse) {
-        let waiting = self.conns.get_mut(&conn).filter(|state| state.client == ClientEnd::Waiting);
-        let Some(state) = waiting else { return self.reap(conn) };
+        let waiting = self
+            .conns
+            .get_mut(&conn)
+            .filter(|state| state.client == ClientEnd::Waiting);
+        let Some(state) = waiting else {
+            return self.reap(conn);
+        };
         let actor = state.actor;
         state.client = match response {
             UpgradeResponse::Switched => ClientEnd::Open,
@@ -200,7 +226,9 @@ impl World {
 
     /// Closes a client's socket, or abandons its attempt. The client gets no more events for it.
     pub(crate) fn client_close(&mut self, conn: u64, code: Option<u16>) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
         if state.client == ClientEnd::Open {
             state.backlog.extend_from_slice(&close_frame(code));
         }
@@ -209,7 +237,9 @@ impl World {
 
     /// Closes the client's end. Bytes that it has written may still arrive.
     fn close_client_end(&mut self, conn: u64) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
         state.client = ClientEnd::Closed;
         state.is_client_closing = true;
         state.down.cut(0);
@@ -220,7 +250,9 @@ impl World {
     }
 
     fn flush(&mut self, conn: u64) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
         let written = state.up.write(&state.backlog);
         let _ = state.backlog.split_to(written);
         if state.is_client_closing && state.backlog.is_empty() {
@@ -231,7 +263,9 @@ impl World {
 
     /// Writes bytes from the gateway, and returns how many the pipe accepted.
     pub(crate) fn gateway_write(&mut self, conn: u64, data: &[u8]) -> usize {
-        let Some(state) = self.conns.get_mut(&conn) else { return 0 };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return 0;
+        };
         let written = state.down.write(data);
         self.pump(conn, false);
         written
@@ -239,8 +273,14 @@ impl World {
 
     /// Schedules the arrival of the bytes in a pipe.
     pub(crate) fn pump(&mut self, conn: u64, is_upstream: bool) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
-        let pipe = if is_upstream { &mut state.up } else { &mut state.down };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
+        let pipe = if is_upstream {
+            &mut state.up
+        } else {
+            &mut state.down
+        };
         if !pipe.has_pending_arrival() || pipe.is_arrival_scheduled {
             return;
         }
@@ -248,17 +288,29 @@ impl World {
         let stalled_until = pipe.stalled_until;
         let (low, high) = self.profile.latency_ms;
         let at_us = self.now_us + self.random.within((low * 500, high * 1000));
-        self.schedule_at(at_us.max(stalled_until), Event::Arrive { conn, is_upstream });
+        self.schedule_at(
+            at_us.max(stalled_until),
+            Event::Arrive { conn, is_upstream },
+        );
     }
 
     pub(crate) fn arrive(&mut self, conn: u64, is_upstream: bool) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
-        let pipe = if is_upstream { &mut state.up } else { &mut state.down };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
+        let pipe = if is_upstream {
+            &mut state.up
+        } else {
+            &mut state.down
+        };
         pipe.is_arrival_scheduled = false;
         if pipe.stalled_until <= self.now_us {
             let all = pipe.in_transit();
-            let bytes =
-                if self.random.permille(500) { all } else { self.random.below(all as u64 + 1) as usize };
+            let bytes = if self.random.permille(500) {
+                all
+            } else {
+                self.random.below(all as u64 + 1) as usize
+            };
             pipe.arrive(bytes);
         }
         if is_upstream {
@@ -277,13 +329,18 @@ impl World {
 
     fn client_read(&mut self, conn: u64) {
         loop {
-            let Some(state) = self.conns.get_mut(&conn).filter(|state| state.client == ClientEnd::Open)
+            let Some(state) = self
+                .conns
+                .get_mut(&conn)
+                .filter(|state| state.client == ClientEnd::Open)
             else {
                 return;
             };
             let bytes = state.down.read(usize::MAX);
             state.partial.unsplit(bytes);
-            let Some(frame) = take_frame(&mut state.partial) else { break };
+            let Some(frame) = take_frame(&mut state.partial) else {
+                break;
+            };
             let actor = state.actor;
             if frame.opcode == Opcode::Close as u8 {
                 self.client_detects_close(conn, close_code(&frame.payload));
@@ -296,35 +353,55 @@ impl World {
             }
         }
         self.schedule_blocked_write(conn);
-        if self.conns.get(&conn).is_some_and(|state| state.down.is_at_end()) {
+        if self
+            .conns
+            .get(&conn)
+            .is_some_and(|state| state.down.is_at_end())
+        {
             self.client_detects_close(conn, None);
         }
     }
 
     fn client_receive_frame(&mut self, actor: usize, conn: u64, frame: &RawFrame) {
         self.trace.bytes(&frame.payload);
-        self.trace
-            .line(self.now_us, || format!("{actor} < {conn}: {}", String::from_utf8_lossy(&frame.payload)));
+        self.trace.line(self.now_us, || {
+            format!(
+                "{actor} < {conn}: {}",
+                String::from_utf8_lossy(&frame.payload)
+            )
+        });
         self.with_actor(actor, |actor, world| actor.frame(world, conn, frame));
     }
 
     /// Notifies the client that its socket closed or its attempt failed.
     pub(crate) fn client_detects_close(&mut self, conn: u64, code: Option<u16>) {
-        let Some(state) = self.conns.get(&conn).filter(|state| state.client != ClientEnd::Closed) else {
+        let Some(state) = self
+            .conns
+            .get(&conn)
+            .filter(|state| state.client != ClientEnd::Closed)
+        else {
             return;
         };
         let (actor, was_open) = (state.actor, state.client == ClientEnd::Open);
         self.close_client_end(conn);
-        self.trace.line(self.now_us, || format!("{actor:?} sees the end of {conn}: {code:?}"));
+        self.trace.line(self.now_us, || {
+            format!("{actor:?} sees the end of {conn}: {code:?}")
+        });
         let Some(actor) = actor else { return };
         self.with_actor(actor, |actor, world| {
-            if was_open { actor.on_ended(world, conn, code) } else { actor.on_failed(world, conn) }
+            if was_open {
+                actor.on_ended(world, conn, code)
+            } else {
+                actor.on_failed(world, conn)
+            }
         });
     }
 
     /// Cuts both directions without notifying either end. The given numbers of bytes still arrive.
     pub(crate) fn sever(&mut self, conn: u64, up_bytes: usize, down_bytes: usize) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
         state.up.cut(up_bytes);
         self.schedule_read(conn);
         self.cut_down(conn, down_bytes);
@@ -332,7 +409,9 @@ impl World {
 
     /// Cuts the direction towards the client. Up to `bytes` still arrive.
     pub(crate) fn cut_down(&mut self, conn: u64, bytes: usize) {
-        let Some(state) = self.conns.get_mut(&conn) else { return };
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return;
+        };
         state.down.cut(bytes);
         self.client_read(conn);
     }
@@ -352,7 +431,11 @@ impl World {
 
 fn describe(upgrade: &Upgrade) -> String {
     match upgrade {
-        Upgrade::Open { subprotocol, groups, .. } => format!("open {subprotocol:?} in {groups:?}"),
+        Upgrade::Open {
+            subprotocol,
+            groups,
+            ..
+        } => format!("open {subprotocol:?} in {groups:?}"),
         Upgrade::Resume { connection_id, .. } => format!("resume {connection_id}"),
     }
 }

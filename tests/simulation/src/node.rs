@@ -121,7 +121,11 @@ impl IndexMut<HubLocation> for Vec<Node> {
 impl HubNode {
     /// Resets everything except the clock for a new process.
     pub fn start_boot(&mut self, boot: BootId) {
-        *self = Self { boot: boot.0, clock: std::mem::take(&mut self.clock), ..Self::default() };
+        *self = Self {
+            boot: boot.0,
+            clock: std::mem::take(&mut self.clock),
+            ..Self::default()
+        };
     }
 
     /// The boot of the current or last process.
@@ -141,7 +145,10 @@ impl HubNode {
 
     /// Returns the earliest deadline of the shards' timers.
     pub fn first_timer(&self) -> Option<Time> {
-        self.shards.iter().filter_map(|shard| shard.driver.poll_timeout(None)).min()
+        self.shards
+            .iter()
+            .filter_map(|shard| shard.driver.poll_timeout(None))
+            .min()
     }
 
     /// Describes the hub's unfinished work, if any.

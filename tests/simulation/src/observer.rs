@@ -25,18 +25,29 @@ impl Observer {
     pub fn new(settings: ShardConfig) -> Self {
         let budget = Arc::new(MemoryBudget::new(usize::MAX / 4));
         let fold = Shard::new(settings, ShardId::UNSHARDED, BootId(0), budget);
-        Self { fold, started_boots: BTreeSet::new(), attachments: BTreeMap::new() }
+        Self {
+            fold,
+            started_boots: BTreeSet::new(),
+            attachments: BTreeMap::new(),
+        }
     }
 
     pub fn is_live(&self, boot: BootId) -> bool {
-        self.fold.nodes().iter().any(|node| node.is_live && node.boot == boot)
+        self.fold
+            .nodes()
+            .iter()
+            .any(|node| node.is_live && node.boot == boot)
     }
 
     /// Applies a newly stored record, and returns the coverage path that it took, if any.
     ///
     /// # Errors
     /// A description of the invariant that was violated.
-    pub fn apply(&mut self, offset: Offset, record: &Arc<Record>) -> Result<Option<Path>, &'static str> {
+    pub fn apply(
+        &mut self,
+        offset: Offset,
+        record: &Arc<Record>,
+    ) -> Result<Option<Path>, &'static str> {
         let boot = record.key.append.boot;
         let has_session = |fold: &Shard| {
             record
@@ -45,9 +56,13 @@ impl Observer {
                 .is_some_and(|id| fold.has_session_in(&Audience::Connection(id.clone())))
         };
         let (was_live, had_session) = (self.is_live(boot), has_session(&self.fold));
-        let (orphans, leader, time) =
-            (self.fold.holder_counts().orphans, self.fold.leader(), self.fold.time());
-        self.fold.handle(Time(0), Input::Records(vec![(offset, Arc::clone(record))]));
+        let (orphans, leader, time) = (
+            self.fold.holder_counts().orphans,
+            self.fold.leader(),
+            self.fold.time(),
+        );
+        self.fold
+            .handle(Time(0), Input::Records(vec![(offset, Arc::clone(record))]));
         if self.fold.time() < time {
             return Err("the fold's time went back");
         }
@@ -64,17 +79,33 @@ impl Observer {
             (Body::Released { .. }, _) => Some(Path::Released),
             (Body::Opened(_) | Body::Attached { .. }, Some(id)) if has_session(&self.fold) => {
                 let attachments = self.attachments.entry(id.clone()).or_default();
-                attachments.entry((boot, record.key.append.counter)).or_insert(offset);
+                attachments
+                    .entry((boot, record.key.append.counter))
+                    .or_insert(offset);
                 is_orphan.then_some(Path::OrphanResumed)
             }
             (Body::Ended { .. }, _) if has_session(&self.fold) => Some(Path::EndOvertaken),
-            (Body::Ended { reason, attach_offset: attached, .. }, Some(id)) if had_session => {
-                let attachments = self.attachments.get(id).ok_or("a session ended that was never opened")?;
+            (
+                Body::Ended {
+                    reason,
+                    attach_offset: attached,
+                    ..
+                },
+                Some(id),
+            ) if had_session => {
+                let attachments = self
+                    .attachments
+                    .get(id)
+                    .ok_or("a session ended that was never opened")?;
                 if leader != Some(boot) && attachments.keys().all(|(holder, _)| *holder != boot) {
-                    return Err("a session was ended by a boot that never held it and does not lead");
+                    return Err(
+                        "a session was ended by a boot that never held it and does not lead",
+                    );
                 }
                 let is_expired = *reason == EndReason::Expired;
-                if (is_expired || attached.is_some()) && attachments.values().max() != attached.as_ref() {
+                if (is_expired || attached.is_some())
+                    && attachments.values().max() != attached.as_ref()
+                {
                     return Err("a gateway ended a session although its client had resumed");
                 }
                 (is_expired && is_orphan).then_some(Path::OrphanExpired)

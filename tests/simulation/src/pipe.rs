@@ -120,8 +120,14 @@ pub struct RawFrame {
 /// Returns the header and payload lengths of the first frame.
 fn frame_lengths(bytes: &[u8]) -> Option<(usize, usize)> {
     Some(match *bytes.get(1)? {
-        126 => (4, usize::from(u16::from_be_bytes(*bytes.get(2..4)?.first_chunk()?))),
-        127 => (10, u64::from_be_bytes(*bytes.get(2..10)?.first_chunk()?) as usize),
+        126 => (
+            4,
+            usize::from(u16::from_be_bytes(*bytes.get(2..4)?.first_chunk()?)),
+        ),
+        127 => (
+            10,
+            u64::from_be_bytes(*bytes.get(2..10)?.first_chunk()?) as usize,
+        ),
         short => (2, usize::from(short)),
     })
 }
@@ -134,7 +140,10 @@ pub fn take_frame(buffer: &mut BytesMut) -> Option<RawFrame> {
         return None;
     }
     buffer.advance(header);
-    Some(RawFrame { opcode: first & 0x0F, payload: buffer.split_to(length).freeze() })
+    Some(RawFrame {
+        opcode: first & 0x0F,
+        payload: buffer.split_to(length).freeze(),
+    })
 }
 
 /// Returns the length of the first message with all its frames, or of the available part of it.
@@ -143,7 +152,9 @@ pub fn message_bytes(bytes: &[u8]) -> usize {
     let mut end = 0;
     while let Some(first) = bytes.get(end) {
         let lengths = frame_lengths(&bytes[end..]);
-        end = lengths.map_or(bytes.len(), |(header, length)| bytes.len().min(end + header + length));
+        end = lengths.map_or(bytes.len(), |(header, length)| {
+            bytes.len().min(end + header + length)
+        });
         if first & FINAL != 0 {
             break;
         }
@@ -161,7 +172,12 @@ pub fn frame_bytes(opcode: Opcode, payload: &[u8]) -> BytesMut {
 
 /// A close frame, with or without a code.
 pub fn close_frame(code: Option<u16>) -> BytesMut {
-    frame_bytes(Opcode::Close, &code.map(u16::to_be_bytes).map_or(Vec::new(), |bytes| bytes.to_vec()))
+    frame_bytes(
+        Opcode::Close,
+        &code
+            .map(u16::to_be_bytes)
+            .map_or(Vec::new(), |bytes| bytes.to_vec()),
+    )
 }
 
 /// The code in a close frame's payload.

@@ -16,31 +16,71 @@ pub type ReceivedEvents = BTreeMap<MembershipChange, String>;
 
 impl World {
     /// Checks an event from a shard, and schedules the handler's response.
-    pub(crate) fn on_presence_event(&mut self, at: HubLocation, shard: usize, event: &PresenceNotification) {
-        let (session, id) = (&event.subject.identity.connection_id, event.event_id().to_string());
-        let change = (session.clone(), event.offset, event.group.clone(), event.kind == PresenceKind::Joined);
-        let (expected, received) = (&self.hubs[at.hub].oracle.presence.events, &mut self.presence_events);
+    pub(crate) fn on_presence_event(
+        &mut self,
+        at: HubLocation,
+        shard: usize,
+        event: &PresenceNotification,
+    ) {
+        let (session, id) = (
+            &event.subject.identity.connection_id,
+            event.event_id().to_string(),
+        );
+        let change = (
+            session.clone(),
+            event.offset,
+            event.group.clone(),
+            event.kind == PresenceKind::Joined,
+        );
+        let (expected, received) = (
+            &self.hubs[at.hub].oracle.presence.events,
+            &mut self.presence_events,
+        );
         let is_repeated = received.contains_key(&change);
-        let mut earlier = expected.range(..change.clone()).rev().take_while(|(other, ..)| other == session);
-        let has_overtaken = earlier.any(|other| other.1 < event.offset && !received.contains_key(other));
-        let has_id_of_other = received
-            .iter()
-            .any(|(other, other_id)| other.0 == *session && (*other == change) != (*other_id == id));
-        if !expected.contains(&change) || has_id_of_other || (has_overtaken && self.profile.has_memory()) {
-            return self
-                .fail(Failure::Handlers(format!("{change:?} is made up, early, or has the wrong id")));
+        let mut earlier = expected
+            .range(..change.clone())
+            .rev()
+            .take_while(|(other, ..)| other == session);
+        let has_overtaken =
+            earlier.any(|other| other.1 < event.offset && !received.contains_key(other));
+        let has_id_of_other = received.iter().any(|(other, other_id)| {
+            other.0 == *session && (*other == change) != (*other_id == id)
+        });
+        if !expected.contains(&change)
+            || has_id_of_other
+            || (has_overtaken && self.profile.has_memory())
+        {
+            return self.fail(Failure::Handlers(format!(
+                "{change:?} is made up, early, or has the wrong id"
+            )));
         }
         received.insert(change, id);
-        self.cover(if is_repeated { Path::PresenceEventRepeated } else { Path::PresenceEventSent });
+        self.cover(if is_repeated {
+            Path::PresenceEventRepeated
+        } else {
+            Path::PresenceEventSent
+        });
         let delay_ms = (0, self.profile.handler_ms.1);
-        self.schedule_for(at, delay_ms, HubEvent::PresenceEventDone { shard, key: event.key() });
+        self.schedule_for(
+            at,
+            delay_ms,
+            HubEvent::PresenceEventDone {
+                shard,
+                key: event.key(),
+            },
+        );
     }
 
     /// Describes a change that the watchers or the handler have not been told of, if any.
     pub(crate) fn pending_presence_work(&self) -> Option<String> {
         let change = self.hubs.iter().find_map(|hub| {
             // Events are dropped when their memory is full.
-            let mut events = hub.oracle.presence.events.iter().filter(|_| self.profile.has_memory());
+            let mut events = hub
+                .oracle
+                .presence
+                .events
+                .iter()
+                .filter(|_| self.profile.has_memory());
             let event = events.find(|change| !self.presence_events.contains_key(change));
             event.or_else(|| hub.oracle.presence.first_unsent())
         })?;

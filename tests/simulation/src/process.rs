@@ -55,8 +55,13 @@ impl ShardNode {
     /// Creates a shard that reads the log from index `cursor`, and yields after `fold_steps` steps.
     pub fn new(mut shard: Shard, log: &Log, cursor: usize, fold_steps: usize) -> Self {
         shard.set_fold_steps_max(fold_steps);
-        let from = shard.applied_offset().map_or(Offset(0), |applied| Offset(applied.0 + 1));
-        let last = log.landed_count().checked_sub(1).and_then(|index| log.offset_at(index));
+        let from = shard
+            .applied_offset()
+            .map_or(Offset(0), |applied| Offset(applied.0 + 1));
+        let last = log
+            .landed_count()
+            .checked_sub(1)
+            .and_then(|index| log.offset_at(index));
         let end = last.map_or(Offset(0), |last| Offset(last.0 + 1));
         Self {
             driver: ShardDriver::new(shard, from, end, true),
@@ -96,14 +101,16 @@ impl World {
         state.is_accepting = true;
         let budget = Arc::new(MemoryBudget::new(self.profile.budget_bytes));
         state.budget = Some(Arc::clone(&budget));
-        self.trace.line(self.now_us, || format!("gateway n{node} starts"));
+        self.trace
+            .line(self.now_us, || format!("gateway n{node} starts"));
         self.start_clock(node);
         if self.profile.is_cluster {
             self.assign_node_name(node);
         }
         self.assign_record_version(node);
         for at in HubLocation::all_on_node(node) {
-            let boot = BootId(u128::from(self.random.number()) << 64 | u128::from(self.random.number()));
+            let boot =
+                BootId(u128::from(self.random.number()) << 64 | u128::from(self.random.number()));
             // Sometimes restart with a different number of shards.
             let count = if self.random.permille(150) {
                 3 - self.profile.shards[at.hub]
@@ -112,14 +119,19 @@ impl World {
             };
             // Existing sessions keep the window that they were opened with.
             let ack_window_ids = ack_window_ids(&mut self.random);
-            let settings = ShardConfig { ack_window_ids, ..self.profile.settings[at.hub].clone() };
+            let settings = ShardConfig {
+                ack_window_ids,
+                ..self.profile.settings[at.hub].clone()
+            };
             if let Err(error) = self.hubs[at.hub].log.reopen() {
                 self.failure = Some(Failure::Unreadable(error.to_string()));
                 return;
             }
             self.nodes[at].start_boot(boot);
             self.open_hub_clock(at, count);
-            let Some((shards, checkpointer)) = self.restore(at.hub, &settings, count, boot, &budget) else {
+            let Some((shards, checkpointer)) =
+                self.restore(at.hub, &settings, count, boot, &budget)
+            else {
                 return;
             };
             self.nodes[at].shards = shards;
@@ -144,8 +156,13 @@ impl World {
     }
 
     /// Stops a process. `kept_records` returns the number of records that survive in each log.
-    pub(crate) fn stop_process(&mut self, node: usize, kept_records: impl Fn(&mut Self, usize) -> usize) {
-        self.trace.line(self.now_us, || format!("gateway n{node} ends"));
+    pub(crate) fn stop_process(
+        &mut self,
+        node: usize,
+        kept_records: impl Fn(&mut Self, usize) -> usize,
+    ) {
+        self.trace
+            .line(self.now_us, || format!("gateway n{node} ends"));
         let state = &mut self.nodes[node];
         state.process += 1;
         state.is_up = false;
@@ -172,13 +189,19 @@ impl World {
         }
         self.drop_all_sockets(node);
         let stays_away = self.nodes.len() > 1 && !self.profile.is_fast && self.random.permille(400);
-        self.schedule_in((1, if stays_away { 10_000 } else { 1500 }), Event::Start { node });
+        self.schedule_in(
+            (1, if stays_away { 10_000 } else { 1500 }),
+            Event::Start { node },
+        );
     }
 
     /// Stops a process once its ack floors are in the log, or after a timeout. In a cluster, its last record
     /// announces that it is gone.
     pub(crate) fn stop_gracefully(&mut self, node: usize) {
-        let retry = Event::Stop { node, process: self.nodes[node].process };
+        let retry = Event::Stop {
+            node,
+            process: self.nodes[node].process,
+        };
         let Some(since_ms) = self.nodes[node].draining_since_ms else {
             self.nodes[node].draining_since_ms = Some(self.now_ms());
             for at in HubLocation::all_on_node(node) {
@@ -189,7 +212,10 @@ impl World {
             return self.schedule_in((1, 20), retry);
         };
         let has_ended = |shard: &ShardNode| shard.is_drained && shard.shard().is_live();
-        let is_done = self.nodes[node].hubs.iter().all(|hub| hub.shards.iter().all(has_ended));
+        let is_done = self.nodes[node]
+            .hubs
+            .iter()
+            .all(|hub| hub.shards.iter().all(has_ended));
         if (is_done && !self.profile.is_cluster) || self.now_ms() - since_ms > DRAIN_TIMEOUT_MS {
             return self.end_process(node);
         }
@@ -206,7 +232,13 @@ impl World {
     }
 
     /// Puts an input into a shard's inbox.
-    pub(crate) fn send(&mut self, at: HubLocation, shard: usize, input: Input, outbox: Option<SharedOutbox>) {
+    pub(crate) fn send(
+        &mut self,
+        at: HubLocation,
+        shard: usize,
+        input: Input,
+        outbox: Option<SharedOutbox>,
+    ) {
         self.enqueue(at, shard, InboxItem::Input(input, outbox));
     }
 
@@ -225,7 +257,9 @@ impl World {
         appending: AppendHandle,
         outcome: Result<(), FailureCertainty>,
     ) {
-        self.nodes[at].shards[shard].finished_appends.push_back((appending, outcome));
+        self.nodes[at].shards[shard]
+            .finished_appends
+            .push_back((appending, outcome));
         self.schedule_run(at, shard);
     }
 
@@ -252,7 +286,9 @@ impl World {
             self.cover(Path::RecordsWaited);
         } else if !node.batch.is_empty() {
             let batch = std::mem::take(&mut node.batch);
-            self.trace.line(self.now_us, || format!("  {at}/{shard} <- {}", summarize_batch(&batch)));
+            self.trace.line(self.now_us, || {
+                format!("  {at}/{shard} <- {}", summarize_batch(&batch))
+            });
             node.driver.handle(now, Input::Records(batch));
         }
         let node = &mut self.nodes[at].shards[shard];
@@ -260,7 +296,9 @@ impl World {
             node.driver.append_done(now, appending, outcome);
         }
         for _ in 0..self.random.within((1, self.profile.turn_inputs)) {
-            let Some(item) = self.nodes[at].shards[shard].inbox.pop_front() else { break };
+            let Some(item) = self.nodes[at].shards[shard].inbox.pop_front() else {
+                break;
+            };
             self.handle_item(at, shard, now, item);
         }
         self.nodes[at].shards[shard].driver.run_due_work(now);
@@ -289,13 +327,20 @@ impl World {
 
     fn handle_item(&mut self, at: HubLocation, shard: usize, now: Time, item: InboxItem) {
         let node = &mut self.nodes[at].shards[shard];
-        let InboxItem::Input(input, outbox) = item else { return node.driver.drain(now) };
+        let InboxItem::Input(input, outbox) = item else {
+            return node.driver.drain(now);
+        };
         if let Input::Resume(resuming) = &input {
             let arrived_at = node.shard().applied_offset();
-            node.resuming.insert(resuming.open_id.0, (resuming.connection_id.clone(), arrived_at));
+            node.resuming.insert(
+                resuming.open_id.0,
+                (resuming.connection_id.clone(), arrived_at),
+            );
         }
         self.count_input(at, &input, outbox.as_ref());
-        self.trace.line(self.now_us, || format!("  {at}/{shard} <- {}", describe(&input)));
+        self.trace.line(self.now_us, || {
+            format!("  {at}/{shard} <- {}", describe(&input))
+        });
         self.nodes[at].shards[shard].driver.handle(now, input);
     }
 
@@ -308,9 +353,9 @@ impl World {
                     self.cover(Path::TooOld);
                     return self.end_process(at.node);
                 }
-                ShardOutput::TooOld(_) => {
-                    self.fail(Failure::Driver(format!("{at} is new, but exits as too old")))
-                }
+                ShardOutput::TooOld(_) => self.fail(Failure::Driver(format!(
+                    "{at} is new, but exits as too old"
+                ))),
                 ShardOutput::Replayed(folded) => self.on_shard_folded(at, folded),
                 ShardOutput::Live if shard == 0 => self.check_rules_soon(at),
                 ShardOutput::Live => {}
@@ -325,7 +370,15 @@ impl World {
                     if let Some((connection_id, arrived_at)) = resume.filter(|_| outcome.is_ok()) {
                         self.check_resume(at, shard, &connection_id, arrived_at);
                     }
-                    self.schedule_for(at, (0, 1), HubEvent::Attached { shard, conn, outcome });
+                    self.schedule_for(
+                        at,
+                        (0, 1),
+                        HubEvent::Attached {
+                            shard,
+                            conn,
+                            outcome,
+                        },
+                    );
                 }
                 ShardOutput::CommandDone(CommandId(command), outcome) => {
                     self.on_command_done(at, shard, command, outcome);
@@ -335,7 +388,9 @@ impl World {
                 }
                 ShardOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
                 ShardOutput::Connected(connected) => self.connected(*connected),
-                ShardOutput::Disconnected(disconnected) => self.disconnected(at, shard, &disconnected),
+                ShardOutput::Disconnected(disconnected) => {
+                    self.disconnected(at, shard, &disconnected)
+                }
                 ShardOutput::Ended(_) => {}
                 ShardOutput::Pulled(CommandId(pull), outcome) => self.on_pulled(pull, outcome),
                 ShardOutput::Scan(scan) => self.start_scan(at, shard, scan),
@@ -358,7 +413,11 @@ impl World {
         let mut context = Context::from_waker(Waker::noop());
         for at in HubLocation::all(self.nodes.len()) {
             for shard in 0..self.nodes[at].shards.len() {
-                if self.nodes[at].shards[shard].driver.poll_wakeup(&mut context).is_ready() {
+                if self.nodes[at].shards[shard]
+                    .driver
+                    .poll_wakeup(&mut context)
+                    .is_ready()
+                {
                     self.send(at, shard, Input::Wakeup, None);
                 }
             }
@@ -367,21 +426,34 @@ impl World {
 
     fn set_timer(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
-        let HubNode { shards, checkpointer, .. } = &mut self.nodes[at];
+        let HubNode {
+            shards,
+            checkpointer,
+            ..
+        } = &mut self.nodes[at];
         let node = &mut shards[shard];
-        let step = checkpointer.as_ref().and_then(|rounds| rounds.poll_timeout(node.driver.shard()));
+        let step = checkpointer
+            .as_ref()
+            .and_then(|rounds| rounds.poll_timeout(node.driver.shard()));
         let timeout = node.driver.poll_timeout(step);
         if node.timer != timeout {
             node.timer = timeout;
             if let Some(deadline) = timeout {
                 let at_us = self.now_us + deadline.0.saturating_sub(now.0) * 1000;
-                self.schedule_at(at_us, self.event_for(at, HubEvent::Timer { shard, deadline }));
+                self.schedule_at(
+                    at_us,
+                    self.event_for(at, HubEvent::Timer { shard, deadline }),
+                );
             }
         }
     }
 
     pub(crate) fn fire_timer(&mut self, at: HubLocation, shard: usize, deadline: Time) {
-        if self.nodes[at].shards[shard].timer.take_if(|timer| *timer == deadline).is_some() {
+        if self.nodes[at].shards[shard]
+            .timer
+            .take_if(|timer| *timer == deadline)
+            .is_some()
+        {
             self.schedule_run(at, shard);
         }
     }
@@ -392,7 +464,10 @@ fn describe(input: &Input) -> String {
         Input::Open(opening) => format!("open {}", opening.session.identity.connection_id),
         Input::Resume(resuming) => format!("resume {}", resuming.connection_id),
         Input::Requests { session, requests } => {
-            let ids: Vec<_> = requests.iter().map(|request| request.message.ack_id()).collect();
+            let ids: Vec<_> = requests
+                .iter()
+                .map(|request| request.message.ack_id())
+                .collect();
             format!("requests {:?} {ids:?}", session)
         }
         other => format!("{other:?}"),
@@ -400,5 +475,10 @@ fn describe(input: &Input) -> String {
 }
 
 fn summarize_batch(batch: &[(Offset, Arc<Record>)]) -> String {
-    summary(&batch.iter().map(|(_, record)| Arc::clone(record)).collect::<Vec<_>>())
+    summary(
+        &batch
+            .iter()
+            .map(|(_, record)| Arc::clone(record))
+            .collect::<Vec<_>>(),
+    )
 }

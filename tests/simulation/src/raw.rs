@@ -4,8 +4,8 @@
 use oncewire_checker::{ClosedBy, Event as Seen};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{
-    CloseCode, Encoding, FrameKind, GroupName, Message, Metadata, Opcode, Sender, ServerMessage, Subprotocol,
-    Upstream, decode_downstream, encode_upstream,
+    CloseCode, Encoding, FrameKind, GroupName, Message, Metadata, Opcode, Sender, ServerMessage,
+    Subprotocol, Upstream, decode_downstream, encode_upstream,
 };
 use oncewire_recorder::{closed, dropped, message, opened};
 
@@ -36,7 +36,14 @@ pub struct RawClient {
 impl RawClient {
     /// A client that has not started.
     pub fn new(index: usize, hub: usize, group: GroupName) -> Self {
-        Self { index, hub, group, target: None, open: None, opening: None }
+        Self {
+            index,
+            hub,
+            group,
+            target: None,
+            open: None,
+            opening: None,
+        }
     }
 
     pub fn on_opened(&mut self, world: &mut World, conn: u64) {
@@ -45,7 +52,13 @@ impl RawClient {
         }
         let hub = world.hubs[self.hub].name;
         let session = session_name(hub, conn);
-        world.record(opened(&session, hub, false, std::slice::from_ref(&self.group), false));
+        world.record(opened(
+            &session,
+            hub,
+            false,
+            std::slice::from_ref(&self.group),
+            false,
+        ));
         self.open = Some((session, conn));
     }
 
@@ -61,16 +74,35 @@ impl RawClient {
     }
 
     pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
-        let Some((session, _)) = self.open.as_ref().filter(|(_, open)| *open == conn) else { return };
-        let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
+        let Some((session, _)) = self.open.as_ref().filter(|(_, open)| *open == conn) else {
+            return;
+        };
+        let kind = if frame.opcode == Opcode::Text as u8 {
+            FrameKind::Text
+        } else {
+            FrameKind::Binary
+        };
         match decode_downstream(Encoding::Raw, kind, &frame.payload) {
-            Ok(ServerMessage::Message { message: Message { payload, .. }, .. }) => {
-                let sender = Sender::Group { group: self.group.clone(), user_id: None };
-                let received =
-                    Message { sender, payload, metadata: Metadata::default(), revision: None, detail: None };
+            Ok(ServerMessage::Message {
+                message: Message { payload, .. },
+                ..
+            }) => {
+                let sender = Sender::Group {
+                    group: self.group.clone(),
+                    user_id: None,
+                };
+                let received = Message {
+                    sender,
+                    payload,
+                    metadata: Metadata::default(),
+                    revision: None,
+                    detail: None,
+                };
                 world.record(Seen::Delivered(message(session, &received, None)));
             }
-            other => world.fail(Failure::Driver(format!("a raw client can't read a frame: {other:?}"))),
+            other => world.fail(Failure::Driver(format!(
+                "a raw client can't read a frame: {other:?}"
+            ))),
         }
     }
 
@@ -94,8 +126,15 @@ impl RawClient {
 
     fn connect(&mut self, world: &mut World) {
         // It may publish to its group only.
-        let group = if world.random.permille(850) { self.group.clone() } else { world.random_group() };
-        let target = RawTarget { group, no_echo: world.random.permille(300) };
+        let group = if world.random.permille(850) {
+            self.group.clone()
+        } else {
+            world.random_group()
+        };
+        let target = RawTarget {
+            group,
+            no_echo: world.random.permille(300),
+        };
         self.target = world.random.permille(600).then_some(target);
         let upgrade = Upgrade::Open {
             subprotocol: Subprotocol::Raw,
@@ -125,11 +164,17 @@ impl RawClient {
             }
             None => (event(world, None), Path::RawEvent),
         };
-        if let Some(event) = world.recorder.request(world.checker_us(), session, &request) {
+        if let Some(event) = world
+            .recorder
+            .request(world.checker_us(), session, &request)
+        {
             world.record(event);
         }
         world.cover(path);
-        world.client_write(conn, &frame_bytes(kind, &encode_upstream(Encoding::Raw, &request)));
+        world.client_write(
+            conn,
+            &frame_bytes(kind, &encode_upstream(Encoding::Raw, &request)),
+        );
     }
 
     fn leave(&mut self, world: &mut World) {

@@ -38,7 +38,12 @@ impl Recorder {
     }
 
     /// Builds the event for a request that is about to be sent at `checker_us`.
-    pub(crate) fn request(&self, checker_us: u64, connection: &str, message: &Upstream) -> Option<Event> {
+    pub(crate) fn request(
+        &self,
+        checker_us: u64,
+        connection: &str,
+        message: &Upstream,
+    ) -> Option<Event> {
         oncewire_recorder::request(connection, message, Some(checker_us / 1000))
     }
 }

@@ -51,8 +51,16 @@ impl Rollout {
         let is_late = !is_fast && random.permille(400);
         let mut rollout = Self {
             level,
-            old_version: if level >= 4 { random.pick(&[LEVEL_MIN, level - 1, level - 1]) } else { LEVEL_MIN },
-            upgrade_at_ms: if is_late { random.within((300, 8_000)) } else { 0 },
+            old_version: if level >= 4 {
+                random.pick(&[LEVEL_MIN, level - 1, level - 1])
+            } else {
+                LEVEL_MIN
+            },
+            upgrade_at_ms: if is_late {
+                random.within((300, 8_000))
+            } else {
+                0
+            },
             rules_change: random.pick(&[0, 0, 100]),
             retry_guard_seconds: random.pick(&[2, 10, 20]),
             window_seconds: random.pick(&[2, 60]),
@@ -64,23 +72,40 @@ impl Rollout {
 
     fn draw_rules(&self, random: &mut Random) -> Rules {
         let message_ids = MessageIdRules {
-            metadata_key: if random.permille(900) { MESSAGE_ID_KEY } else { "other-id" }.to_owned(),
+            metadata_key: if random.permille(900) {
+                MESSAGE_ID_KEY
+            } else {
+                "other-id"
+            }
+            .to_owned(),
             window_seconds: self.window_seconds,
             messages_max: random.pick(&[4, 1_000, 1_000]),
         };
         let rules = Rules {
-            retry_guard_seconds: if random.permille(850) { self.retry_guard_seconds } else { 0 },
+            retry_guard_seconds: if random.permille(850) {
+                self.retry_guard_seconds
+            } else {
+                0
+            },
             message_ids: random.permille(850).then_some(message_ids),
             ..Rules::default()
         };
-        if self.level >= 4 { with_level_4_rules(random, rules) } else { rules }
+        if self.level >= 4 {
+            with_level_4_rules(random, rules)
+        } else {
+            rules
+        }
     }
 }
 
 /// Adds random rules for history, log retention and presence. Their limits are small enough to be reached.
 fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
     // The honest clients and the worker expect no rewind.
-    for (groups, rewinds) in [("g?", &[""][..]), ("results", &[""]), ("room?", &["", "", "3", "2s"])] {
+    for (groups, rewinds) in [
+        ("g?", &[""][..]),
+        ("results", &[""]),
+        ("room?", &["", "", "3", "2s"]),
+    ] {
         let rule = HistoryRule {
             groups: groups.to_owned(),
             messages_max: random.pick(&[3, 10, 100]),
@@ -89,8 +114,11 @@ fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
         };
         rules.history.extend(random.permille(900).then_some(rule));
     }
-    rules.history_bytes_max =
-        if rules.history.is_empty() { 0 } else { random.pick(&[8_000, 1 << 20, 1 << 20]) };
+    rules.history_bytes_max = if rules.history.is_empty() {
+        0
+    } else {
+        random.pick(&[8_000, 1 << 20, 1 << 20])
+    };
     let retention = LogRetention {
         seconds: random.pick(&[2, 10, LONG_SECONDS]),
         bytes_max: random.pick(&[20_000, 1 << 30]),
@@ -98,18 +126,30 @@ fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
     rules.log_retention = random.permille(500).then_some(retention);
     for groups in ["g?", "room?"] {
         let (groups, suffix) = (groups.to_owned(), PRESENCE_SUFFIX.to_owned());
-        let rule = PresenceRule { groups, suffix, members_max: random.pick(&[2, 4, 1_000, 1_000]) };
+        let rule = PresenceRule {
+            groups,
+            suffix,
+            members_max: random.pick(&[2, 4, 1_000, 1_000]),
+        };
         rules.presence.extend(random.permille(800).then_some(rule));
     }
-    let events = PresenceEventRule { groups: "g?".to_owned(), joined: random.permille(800), left: true };
-    rules.presence_events.extend(random.permille(500).then_some(events));
+    let events = PresenceEventRule {
+        groups: "g?".to_owned(),
+        joined: random.permille(800),
+        left: true,
+    };
+    rules
+        .presence_events
+        .extend(random.permille(500).then_some(events));
     rules
 }
 
 impl World {
     /// Picks the record version of a starting gateway. Just after the upgrade, it may still be the old one.
     pub(crate) fn assign_record_version(&mut self, node: usize) {
-        let Some(upgrade_at_ms) = self.rollout.as_ref().map(|rollout| rollout.upgrade_at_ms) else { return };
+        let Some(upgrade_at_ms) = self.rollout.as_ref().map(|rollout| rollout.upgrade_at_ms) else {
+            return;
+        };
         let old_permille = match self.now_ms() {
             _ if upgrade_at_ms == 0 || self.profile.is_healed => 0,
             now_ms if now_ms < upgrade_at_ms => 800,
@@ -129,12 +169,21 @@ impl World {
     /// Upgrades an old gateway when that is due, and proposes the hub's next level or rules, if any.
     pub(crate) fn check_rules(&mut self, at: HubLocation) {
         let (now_ms, is_healed) = (self.now_ms(), self.profile.is_healed);
-        let Some(rollout) = &mut self.rollout else { return };
+        let Some(rollout) = &mut self.rollout else {
+            return;
+        };
         if !is_healed && self.random.permille(rollout.rules_change) {
             rollout.rules[at.hub] = rollout.draw_rules(&mut self.random);
         }
-        let (rules, level, old_version) = (rollout.rules[at.hub].clone(), rollout.level, rollout.old_version);
-        if self.nodes[at.node].is_old && now_ms >= rollout.upgrade_at_ms && self.random.permille(300) {
+        let (rules, level, old_version) = (
+            rollout.rules[at.hub].clone(),
+            rollout.level,
+            rollout.old_version,
+        );
+        if self.nodes[at.node].is_old
+            && now_ms >= rollout.upgrade_at_ms
+            && self.random.permille(300)
+        {
             if self.profile.is_cluster {
                 self.cover(Path::GatewayUpgraded);
                 return self.end_process(at.node);
@@ -142,14 +191,25 @@ impl World {
             self.nodes[at.node].is_old = false;
         }
         let knows_peers = self.random.permille(300);
-        let mut known = self.nodes.iter().enumerate().filter(|(node, _)| knows_peers || *node == at.node);
+        let mut known = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(node, _)| knows_peers || *node == at.node);
         let wanted = WantedRules {
-            level: if known.any(|(_, node)| node.is_old) { old_version } else { level },
+            level: if known.any(|(_, node)| node.is_old) {
+                old_version
+            } else {
+                level
+            },
             rules,
             is_agreed: is_healed || self.random.permille(800),
             may_delete: is_healed || self.random.permille(500),
         };
-        let action = self.nodes[at].shards[0].shard().rules_status().next_action(&wanted);
+        let action = self.nodes[at].shards[0]
+            .shard()
+            .rules_status()
+            .next_action(&wanted);
         let is_raising = matches!(action, Some(Action::RaiseLevel(_)));
         let is_due = action.is_some() || self.hubs[at.hub].oracle.level() < level;
         if let Some(action) = action {
@@ -168,8 +228,9 @@ impl World {
     pub(crate) fn pending_rollout_work(&self) -> Option<String> {
         let rollout = self.rollout.as_ref()?;
         let mut hubs = self.hubs.iter().zip(&rollout.rules);
-        let (hub, _) =
-            hubs.find(|(hub, rules)| hub.oracle.level() < rollout.level || hub.oracle.rules != **rules)?;
+        let (hub, _) = hubs.find(|(hub, rules)| {
+            hub.oracle.level() < rollout.level || hub.oracle.rules != **rules
+        })?;
         Some(format!("{} lacks its level or rules", hub.name))
     }
 }

@@ -6,8 +6,8 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::driver::socket::{
-    CLOSE_WAIT_MS, CloseHandshake, CloseMode, Connection, Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd,
-    ReaderGuard, Scratch, SocketReader, SocketWriter, WriterGuard, submit,
+    CLOSE_WAIT_MS, CloseHandshake, CloseMode, Connection, Link, NotifyOrder, PeerClose, ReadBatch,
+    ReadEnd, ReaderGuard, Scratch, SocketReader, SocketWriter, WriterGuard, submit,
 };
 use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
 use oncewire_protocol::log::Time;
@@ -61,7 +61,10 @@ enum ReaderState {
 /// The state of a socket's writer.
 enum WriterState {
     Active(Box<SocketWriter>, WriterGuard),
-    Goodbye { goodbye: Box<CloseHandshake>, _guard: WriterGuard },
+    Goodbye {
+        goodbye: Box<CloseHandshake>,
+        _guard: WriterGuard,
+    },
     Done,
 }
 
@@ -82,7 +85,10 @@ impl AttachedSocket {
             connection_id,
             shard,
             subprotocol,
-            reader: SocketReader { encoding: subprotocol.encoding(), raw_target: publishes_to },
+            reader: SocketReader {
+                encoding: subprotocol.encoding(),
+                raw_target: publishes_to,
+            },
             reader_waker,
             reader_state: ReaderState::Active(link.reader_guard()),
             is_read_scheduled: false,
@@ -104,7 +110,8 @@ impl AttachedSocket {
 
     /// Returns true if there is nothing to write.
     pub fn is_idle(&self) -> bool {
-        let is_waiting = |writer: &SocketWriter| writer.is_blocked() || writer.poll_timeout().is_some();
+        let is_waiting =
+            |writer: &SocketWriter| writer.is_blocked() || writer.poll_timeout().is_some();
         !self.is_write_scheduled
             && !matches!(&self.writer_state, WriterState::Active(writer, _) if is_waiting(writer))
     }
@@ -139,8 +146,11 @@ impl Wire<'_> {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let all = bytes.len();
-        let most =
-            if self.random.permille(self.partial_write_permille) { self.random.index(all) + 1 } else { all };
+        let most = if self.random.permille(self.partial_write_permille) {
+            self.random.index(all) + 1
+        } else {
+            all
+        };
         match self.pipe.write(&bytes[..most]) {
             0 => Poll::Pending,
             taken => {
@@ -184,7 +194,10 @@ impl Connection for Wire<'_> {
         _: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
+        let bytes: Vec<u8> = pieces
+            .iter()
+            .flat_map(|piece| piece.iter().copied())
+            .collect();
         self.write_remainder(&bytes)
     }
 
@@ -207,8 +220,14 @@ impl World {
         (connection_id, subprotocol, publishes_to): (ConnectionId, Subprotocol, Option<RawTarget>),
     ) {
         let wakers = [Task::Reader, Task::Writer].map(|task| self.waker(conn, task));
-        let serving =
-            AttachedSocket::new(attachment, connection_id, shard, subprotocol, publishes_to, wakers);
+        let serving = AttachedSocket::new(
+            attachment,
+            connection_id,
+            shard,
+            subprotocol,
+            publishes_to,
+            wakers,
+        );
         if let Some(state) = self.conns.get_mut(&conn) {
             state.gateway = GatewayEnd::Serving(Box::new(serving));
             self.schedule_read(conn);
@@ -248,11 +267,13 @@ impl World {
 
     /// Schedules a blocked writer, since the socket may have capacity again.
     pub(crate) fn schedule_blocked_write(&mut self, conn: u64) {
-        let is_blocked = self.attached_socket_mut(conn).is_some_and(|serving| match &serving.writer_state {
-            WriterState::Active(writer, _) => writer.is_blocked(),
-            WriterState::Goodbye { .. } => true,
-            WriterState::Done => false,
-        });
+        let is_blocked =
+            self.attached_socket_mut(conn)
+                .is_some_and(|serving| match &serving.writer_state {
+                    WriterState::Active(writer, _) => writer.is_blocked(),
+                    WriterState::Goodbye { .. } => true,
+                    WriterState::Done => false,
+                });
         if is_blocked {
             self.schedule_write(conn);
         }
@@ -269,7 +290,12 @@ impl World {
 
     pub(crate) fn run_reader(&mut self, conn: u64) {
         let most = self.random.pick(&[1, 100, 5_000, usize::MAX]);
-        let Some(Conn { at, gateway: GatewayEnd::Serving(serving), up, .. }) = self.conns.get_mut(&conn)
+        let Some(Conn {
+            at,
+            gateway: GatewayEnd::Serving(serving),
+            up,
+            ..
+        }) = self.conns.get_mut(&conn)
         else {
             return;
         };
@@ -292,7 +318,10 @@ impl World {
             ReaderState::Done => return,
         }
         let Attachment { session, outbox } = &serving.attachment;
-        if !outbox.lock().may_read(session.attach_id, &serving.reader_waker) {
+        if !outbox
+            .lock()
+            .may_read(session.attach_id, &serving.reader_waker)
+        {
             self.cover(Path::ReadingStopped);
             return;
         }
@@ -310,14 +339,28 @@ impl World {
                 break;
             }
             if frame.opcode == Opcode::Pong as u8 {
-                batch.pong = serving.attachment.receive_pong(&frame.payload).or(batch.pong);
+                batch.pong = serving
+                    .attachment
+                    .receive_pong(&frame.payload)
+                    .or(batch.pong);
                 continue;
             }
-            let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
+            let kind = if frame.opcode == Opcode::Text as u8 {
+                FrameKind::Text
+            } else {
+                FrameKind::Binary
+            };
             // An invalid frame is recorded as the end of the batch.
-            let _ = serving.reader.decode_into(&serving.attachment, kind, &frame.payload, &mut batch);
+            let _ =
+                serving
+                    .reader
+                    .decode_into(&serving.attachment, kind, &frame.payload, &mut batch);
         }
-        let ReadBatch { requests, pong, mut end } = batch;
+        let ReadBatch {
+            requests,
+            pong,
+            mut end,
+        } = batch;
         if up.is_at_end() {
             end.get_or_insert(ReadEnd::Lost);
         }
@@ -328,7 +371,8 @@ impl World {
             let input = submit(&serving.attachment, requests);
             self.send(at, shard, input, Some(outbox));
         }
-        pong.into_iter().for_each(|pong| self.send(at, shard, pong, None));
+        pong.into_iter()
+            .for_each(|pong| self.send(at, shard, pong, None));
         self.refill(conn);
         match end {
             Some(end) => self.end_reading(conn, end),
@@ -338,8 +382,11 @@ impl World {
     }
 
     fn end_reading(&mut self, conn: u64, end: ReadEnd) {
-        let Some(serving) = self.attached_socket_mut(conn) else { return };
-        let ReaderState::Active(guard) = std::mem::replace(&mut serving.reader_state, ReaderState::Done)
+        let Some(serving) = self.attached_socket_mut(conn) else {
+            return;
+        };
+        let ReaderState::Active(guard) =
+            std::mem::replace(&mut serving.reader_state, ReaderState::Done)
         else {
             return;
         };
@@ -352,13 +399,18 @@ impl World {
                 drop(guard);
             }
             NotifyOrder::BeforeDrain => {
-                serving.reader_state = ReaderState::Discarding { _guard: guard, pending_end: None };
+                serving.reader_state = ReaderState::Discarding {
+                    _guard: guard,
+                    pending_end: None,
+                };
                 self.report_end(conn, Some(pending_end));
                 self.schedule_read(conn);
             }
             NotifyOrder::AfterDrain => {
-                serving.reader_state =
-                    ReaderState::Discarding { _guard: guard, pending_end: Some(pending_end) };
+                serving.reader_state = ReaderState::Discarding {
+                    _guard: guard,
+                    pending_end: Some(pending_end),
+                };
                 self.schedule_read(conn);
             }
         }
@@ -366,14 +418,25 @@ impl World {
 
     /// Reports `end` to the shard, if set, and closes the socket once its reader and writer are both done.
     fn report_end(&mut self, conn: u64, end: Option<SocketEnd>) {
-        let Some(state) = self.conns.get(&conn) else { return };
-        let GatewayEnd::Serving(serving) = &state.gateway else { return };
-        let is_over =
-            matches!((&serving.reader_state, &serving.writer_state), (ReaderState::Done, WriterState::Done));
+        let Some(state) = self.conns.get(&conn) else {
+            return;
+        };
+        let GatewayEnd::Serving(serving) = &state.gateway else {
+            return;
+        };
+        let is_over = matches!(
+            (&serving.reader_state, &serving.writer_state),
+            (ReaderState::Done, WriterState::Done)
+        );
         let (at, shard) = (state.at, serving.shard);
         let Attachment { session, outbox } = serving.attachment.clone();
         if let Some(end) = end {
-            self.send(at, shard, Input::SocketClosed { session, end }, Some(outbox));
+            self.send(
+                at,
+                shard,
+                Input::SocketClosed { session, end },
+                Some(outbox),
+            );
         }
         if is_over {
             self.close_gateway_end(conn);
@@ -382,9 +445,16 @@ impl World {
 
     pub(crate) fn run_writer(&mut self, conn: u64) {
         let write_bytes_max = self.random.within(self.profile.write_budget_bytes) as usize;
-        let Some(at) = self.conns.get(&conn).map(|state| state.at) else { return };
+        let Some(at) = self.conns.get(&conn).map(|state| state.at) else {
+            return;
+        };
         let now = self.hub_time(at);
-        let Some(Conn { gateway: GatewayEnd::Serving(serving), down, .. }) = self.conns.get_mut(&conn) else {
+        let Some(Conn {
+            gateway: GatewayEnd::Serving(serving),
+            down,
+            ..
+        }) = self.conns.get_mut(&conn)
+        else {
             return;
         };
         serving.is_write_scheduled = false;
@@ -408,10 +478,13 @@ impl World {
                 was_blocked = writer.is_blocked();
                 writer.update_waker(&serving.writer_waker);
                 let mut scratch = Scratch::with_write_limit(write_bytes_max);
-                if let Poll::Ready(ended) = writer.poll(now, &mut wire, &mut scratch, &mut context) {
+                if let Poll::Ready(ended) = writer.poll(now, &mut wire, &mut scratch, &mut context)
+                {
                     ending = Some(ended);
                 }
-                timeout = writer.poll_timeout().filter(|at| *at > now && serving.write_timeout != Some(*at));
+                timeout = writer
+                    .poll_timeout()
+                    .filter(|at| *at > now && serving.write_timeout != Some(*at));
                 serving.write_timeout = timeout.or(serving.write_timeout);
             }
             WriterState::Goodbye { goodbye, .. } => {
@@ -419,12 +492,19 @@ impl World {
             }
             WriterState::Done => {}
         }
-        let WireStats { has_written, is_partial, is_rewound, has_mismatch } = wire.stats;
+        let WireStats {
+            has_written,
+            is_partial,
+            is_rewound,
+            has_mismatch,
+        } = wire.stats;
         if let Some(at) = timeout {
             self.schedule_in((at.0 - now.0, at.0 - now.0), Event::WriteTimeout { conn });
         }
         if has_mismatch {
-            self.fail(Failure::Driver("a partial write continued with the wrong bytes".to_owned()));
+            self.fail(Failure::Driver(
+                "a partial write continued with the wrong bytes".to_owned(),
+            ));
         }
         if is_partial {
             self.cover(Path::PartialWrite);
@@ -447,7 +527,9 @@ impl World {
         if let CloseMode::Close(frame) = &ending {
             self.count_close(conn, frame);
         }
-        let Some(serving) = self.attached_socket_mut(conn) else { return };
+        let Some(serving) = self.attached_socket_mut(conn) else {
+            return;
+        };
         let WriterState::Active(writer, guard) =
             std::mem::replace(&mut serving.writer_state, WriterState::Done)
         else {
@@ -455,8 +537,14 @@ impl World {
         };
         match writer.end(ending) {
             Some(goodbye) => {
-                serving.writer_state = WriterState::Goodbye { goodbye: Box::new(goodbye), _guard: guard };
-                self.schedule_in((CLOSE_WAIT_MS, CLOSE_WAIT_MS), Event::GoodbyeTimeout { conn });
+                serving.writer_state = WriterState::Goodbye {
+                    goodbye: Box::new(goodbye),
+                    _guard: guard,
+                };
+                self.schedule_in(
+                    (CLOSE_WAIT_MS, CLOSE_WAIT_MS),
+                    Event::GoodbyeTimeout { conn },
+                );
                 self.schedule_write(conn);
             }
             None => {
@@ -478,21 +566,33 @@ impl World {
 
     /// Counts the ways in which the gateway closes a socket.
     fn count_close(&mut self, conn: u64, frame: &Bytes) {
-        let Some(frame) = take_frame(&mut BytesMut::from(&frame[..])) else { return };
+        let Some(frame) = take_frame(&mut BytesMut::from(&frame[..])) else {
+            return;
+        };
         let sent = close_code(&frame.payload);
         let reason = frame.payload.get(2..).filter(|reason| !reason.is_empty());
         let is = |code: CloseCode| sent == Some(code as u16) && reason.is_some();
         if is(CloseCode::PolicyViolation) {
             let is_raw = reason == Some(Close::RAW_SEND_FORBIDDEN.reason.as_bytes());
-            self.cover(if is_raw { Path::RawForbidden } else { Path::DroppedAsSlow });
+            self.cover(if is_raw {
+                Path::RawForbidden
+            } else {
+                Path::DroppedAsSlow
+            });
         } else if is(CloseCode::InvalidMessage) {
             self.cover(Path::Garbage);
         } else if is(CloseCode::WrongFrameType) {
             self.cover(Path::WrongFrame);
         } else if is(CloseCode::InternalError) {
             self.cover(match self.conns.get(&conn).map(|state| &state.upgrade) {
-                Some(Upgrade::Open { publishes_to: Some(_), .. }) => Path::RawNotStored,
-                Some(Upgrade::Open { subprotocol: Subprotocol::Raw, .. }) => Path::RawEventFailed,
+                Some(Upgrade::Open {
+                    publishes_to: Some(_),
+                    ..
+                }) => Path::RawNotStored,
+                Some(Upgrade::Open {
+                    subprotocol: Subprotocol::Raw,
+                    ..
+                }) => Path::RawEventFailed,
                 _ => Path::ClosedOnEventFailure,
             });
         }

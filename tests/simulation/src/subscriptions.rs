@@ -16,23 +16,48 @@ use crate::world::{HubEvent, World};
 impl World {
     /// Schedules a scan. A long delay lets a trim, or the deletion of its subscription, overtake it.
     pub(crate) fn start_scan(&mut self, at: HubLocation, shard: usize, scan: Box<LogScan>) {
-        let longest_ms = if self.profile.is_healed { 5 } else { self.random.pick(&[5, 5, 100, 2_000]) };
+        let longest_ms = if self.profile.is_healed {
+            5
+        } else {
+            self.random.pick(&[5, 5, 100, 2_000])
+        };
         self.schedule_for(at, (0, longest_ms), HubEvent::Scan { shard, scan });
     }
 
     /// Passes records to a scan, and returns it to its shard. The store may fail after any record.
     pub(crate) fn finish_scan(&mut self, at: HubLocation, shard: usize, mut scan: Box<LogScan>) {
         let fails = !self.profile.is_healed && self.random.permille(100);
-        let count_max = if fails { self.random.pick(&[0, 1, 10]) } else { usize::MAX };
+        let count_max = if fails {
+            self.random.pick(&[0, 1, 10])
+        } else {
+            usize::MAX
+        };
         let log = &self.hubs[at.hub].log;
-        let index = scan.start().0.checked_sub(1).map_or(0, |before| log.index_after(Offset(before)));
+        let index = scan
+            .start()
+            .0
+            .checked_sub(1)
+            .map_or(0, |before| log.index_after(Offset(before)));
         if index >= log.first_index() {
-            let records = log.read(index, log.durable_count().min(index.saturating_add(count_max)));
-            if records.iter().all(|(offset, record)| scan.read(*offset, record)) && !fails {
-                self.fail(Failure::Driver(format!("a scan waits at the end of the log: {scan:?}")));
+            let records = log.read(
+                index,
+                log.durable_count().min(index.saturating_add(count_max)),
+            );
+            if records
+                .iter()
+                .all(|(offset, record)| scan.read(*offset, record))
+                && !fails
+            {
+                self.fail(Failure::Driver(format!(
+                    "a scan waits at the end of the log: {scan:?}"
+                )));
             }
         }
-        self.cover(if fails { Path::ScanCutShort } else { Path::ScanDone });
+        self.cover(if fails {
+            Path::ScanCutShort
+        } else {
+            Path::ScanDone
+        });
         self.send(at, shard, Input::Scanned(scan), None);
     }
 
@@ -78,7 +103,10 @@ impl World {
 
     /// Compares a shard's subscriptions with the oracle's, if both have applied the same records.
     pub(crate) fn compare_subscriptions(&mut self, at: HubLocation, shard: usize) {
-        let (oracle, shard) = (&self.hubs[at.hub].oracle, self.nodes[at].shards[shard].shard());
+        let (oracle, shard) = (
+            &self.hubs[at.hub].oracle,
+            self.nodes[at].shards[shard].shard(),
+        );
         if oracle.level() < 5
             || !shard.is_live()
             || shard.applied_offset() != Some(oracle.last_offset)
@@ -94,15 +122,19 @@ impl World {
 
     /// Describes a subscription with a message that has not ended, if any.
     pub(crate) fn pending_subscription_work(&self) -> Option<String> {
-        self.hubs.iter().find_map(|hub| hub.oracle.subscriptions.describe_backlog())
+        self.hubs
+            .iter()
+            .find_map(|hub| hub.oracle.subscriptions.describe_backlog())
     }
 
     /// Checks that the running gateways have handed all leases of their pulls to the callers, and that no
     /// pull has left its worker behind. Call it once the world is idle.
     pub(crate) fn check_pulls_answered(&mut self) {
         for at in HubLocation::all(self.nodes.len()) {
-            if let Err(what) =
-                self.hubs[at.hub].oracle.subscriptions.check_pulls_answered(self.nodes[at].boot())
+            if let Err(what) = self.hubs[at.hub]
+                .oracle
+                .subscriptions
+                .check_pulls_answered(self.nodes[at].boot())
             {
                 self.fail(Failure::Oracle(format!("{at}: {what}")));
             }

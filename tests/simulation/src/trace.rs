@@ -16,7 +16,10 @@ pub struct Trace {
 impl Trace {
     /// A trace that also writes lines.
     pub fn with_output(output: Box<dyn Write>) -> Self {
-        Self { hash: 0, output: Some(output) }
+        Self {
+            hash: 0,
+            output: Some(output),
+        }
     }
 
     /// Adds numbers to the hash.

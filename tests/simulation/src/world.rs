@@ -56,13 +56,21 @@ pub enum HubEvent {
     /// A shard's timer.
     Timer { shard: usize, deadline: Time },
     /// A shard's response to an open or resume reaches the edge.
-    Attached { shard: usize, conn: u64, outcome: Result<Attachment, OpenError> },
+    Attached {
+        shard: usize,
+        conn: u64,
+        outcome: Result<Attachment, OpenError>,
+    },
     /// The gateway runs failure detection on its peers.
     CheckPeers,
     /// The gateway compares the hub's level and rules with its configuration.
     CheckRules,
     /// The event handler responds to an invocation.
-    InvocationDone { shard: usize, call: CallId, is_honest: bool },
+    InvocationDone {
+        shard: usize,
+        call: CallId,
+        is_honest: bool,
+    },
     /// The event handler responds to a `joined` or `left` event.
     PresenceEventDone { shard: usize, key: NotificationKey },
 }
@@ -71,13 +79,23 @@ pub enum HubEvent {
 #[derive(Debug)]
 pub enum Event {
     /// See [`HubEvent`].
-    AtHub { at: HubLocation, process: u64, event: HubEvent },
+    AtHub {
+        at: HubLocation,
+        process: u64,
+        event: HubEvent,
+    },
     /// Records are stored late in a shared log, even if their gateway has died.
-    LateLanding { at: HubLocation, records: Vec<Arc<Record>> },
+    LateLanding {
+        at: HubLocation,
+        records: Vec<Arc<Record>>,
+    },
     /// An upgrade request reaches the gateway.
     Upgrade { conn: u64 },
     /// An HTTP response reaches the client.
-    UpgradeResponse { conn: u64, response: UpgradeResponse },
+    UpgradeResponse {
+        conn: u64,
+        response: UpgradeResponse,
+    },
     /// Bytes arrive, at the gateway or at the client.
     Arrive { conn: u64, is_upstream: bool },
     /// The gateway's reader of a socket runs.
@@ -131,7 +149,10 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.wake_queue.lock().unwrap_or_else(PoisonError::into_inner).push((self.conn, self.task));
+        self.wake_queue
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((self.conn, self.task));
     }
 }
 
@@ -204,10 +225,12 @@ impl World {
         if seed >= CLUSTER_SEEDS_FROM {
             profile.make_cluster(&mut random);
         }
-        let rollout =
-            (level >= 4 || seed % 5 != 3).then(|| Rollout::draw(&mut random, profile.is_fast, level));
+        let rollout = (level >= 4 || seed % 5 != 3)
+            .then(|| Rollout::draw(&mut random, profile.is_fast, level));
         let hub = |(index, name): (usize, _)| {
-            let observer = profile.is_cluster.then(|| Observer::new(profile.settings[index].clone()));
+            let observer = profile
+                .is_cluster
+                .then(|| Observer::new(profile.settings[index].clone()));
             Hub {
                 name,
                 log: Log::default(),
@@ -246,7 +269,9 @@ impl World {
             presence_events: ReceivedEvents::new(),
             conns: BTreeMap::new(),
             next_conn: 0,
-            groups: (0..GROUPS).filter_map(|n| GroupName::new(&format!("g{n}")).ok()).collect(),
+            groups: (0..GROUPS)
+                .filter_map(|n| GroupName::new(&format!("g{n}")).ok())
+                .collect(),
             actors: Vec::new(),
             next_marker: 0,
             stage: Stage::Faulty,
@@ -260,7 +285,10 @@ impl World {
         for (fault, mean) in world.profile.faults.clone() {
             world.schedule_fault(fault, mean);
         }
-        world.schedule_in((world.profile.fault_phase_ms, world.profile.fault_phase_ms), Event::CheckProgress);
+        world.schedule_in(
+            (world.profile.fault_phase_ms, world.profile.fault_phase_ms),
+            Event::CheckProgress,
+        );
         world
     }
 
@@ -268,9 +296,12 @@ impl World {
     pub fn run(&mut self) {
         let mut events = 0;
         while self.failure.is_none() && self.stage != Stage::Finished {
-            let Some(((at_us, number), event)) = self.queue.pop_first() else { break };
+            let Some(((at_us, number), event)) = self.queue.pop_first() else {
+                break;
+            };
             self.now_us = at_us;
-            self.trace.hash_numbers([at_us, number, events, self.recorder.event_count() as u64]);
+            self.trace
+                .hash_numbers([at_us, number, events, self.recorder.event_count() as u64]);
             self.handle_event(event);
             self.wake();
             self.notify_sequence_acks();
@@ -279,7 +310,9 @@ impl World {
                 self.audit_all();
             }
             if events == EVENTS_MAX {
-                self.fail(Failure::Unsettled(format!("still busy after {events} events")));
+                self.fail(Failure::Unsettled(format!(
+                    "still busy after {events} events"
+                )));
             }
         }
     }
@@ -308,7 +341,9 @@ impl World {
             Event::GoodbyeTimeout { conn } => self.on_goodbye_timeout(conn),
             Event::GatewayDetectsLoss { conn } => self.gateway_detects_loss(conn),
             Event::ClientDetectsLoss { conn } => self.client_detects_close(conn, None),
-            Event::ActorTimer { actor } => self.with_actor(actor, |actor, world| actor.on_timer(world)),
+            Event::ActorTimer { actor } => {
+                self.with_actor(actor, |actor, world| actor.on_timer(world))
+            }
             Event::Act { actor } => self.with_actor(actor, |actor, world| actor.act(world)),
             Event::Fault(fault) => self.inject_fault(fault),
             Event::Stop { node, process } => {
@@ -319,7 +354,9 @@ impl World {
             Event::Start { node } => self.start_process(node),
             Event::RetryRequest { number } => self.send_request(number),
             Event::HandlerResponse { number } => self.on_handler_response(number),
-            Event::DisconnectConfirmed { connection_id } => self.on_disconnect_confirmed(connection_id),
+            Event::DisconnectConfirmed { connection_id } => {
+                self.on_disconnect_confirmed(connection_id)
+            }
             Event::CheckProgress => self.check_progress(),
         }
     }
@@ -335,21 +372,31 @@ impl World {
             HubEvent::Scan { shard, scan } => self.finish_scan(at, shard, scan),
             HubEvent::Run { shard } => self.run_shard(at, shard),
             HubEvent::Timer { shard, deadline } => self.fire_timer(at, shard, deadline),
-            HubEvent::Attached { shard, conn, outcome } => self.on_attached((at, shard), conn, outcome),
+            HubEvent::Attached {
+                shard,
+                conn,
+                outcome,
+            } => self.on_attached((at, shard), conn, outcome),
             HubEvent::CheckPeers => self.check_peers(at),
             HubEvent::CheckRules => self.check_rules(at),
             HubEvent::PresenceEventDone { shard, key } => {
                 self.send(at, shard, Input::PresenceEventsDone(vec![key]), None)
             }
-            HubEvent::InvocationDone { shard, call, is_honest } => {
-                self.on_invocation_done(at, shard, call, is_honest)
-            }
+            HubEvent::InvocationDone {
+                shard,
+                call,
+                is_honest,
+            } => self.on_invocation_done(at, shard, call, is_honest),
         }
     }
 
     /// Wraps a hub event for the gateway's current process.
     pub(crate) fn event_for(&self, at: HubLocation, event: HubEvent) -> Event {
-        Event::AtHub { at, process: self.nodes[at.node].process, event }
+        Event::AtHub {
+            at,
+            process: self.nodes[at.node].process,
+            event,
+        }
     }
 
     pub(crate) fn schedule_for(&mut self, at: HubLocation, range_ms: (u64, u64), event: HubEvent) {
@@ -358,25 +405,32 @@ impl World {
 
     /// Calls `act` with an actor and the world. The actor is taken out of its slot during the call.
     pub(crate) fn with_actor(&mut self, index: usize, act: impl FnOnce(&mut Actor, &mut Self)) {
-        let Some(mut actor) = self.actors.get_mut(index).and_then(Option::take) else { return };
+        let Some(mut actor) = self.actors.get_mut(index).and_then(Option::take) else {
+            return;
+        };
         act(&mut actor, self);
         self.actors[index] = Some(actor);
     }
 
     pub(crate) fn schedule_at(&mut self, at_us: u64, event: Event) {
         self.scheduled += 1;
-        self.queue.insert((at_us.max(self.now_us), self.scheduled), event);
+        self.queue
+            .insert((at_us.max(self.now_us), self.scheduled), event);
     }
 
     /// Schedules an event after a random delay from a range in milliseconds.
     pub(crate) fn schedule_in(&mut self, range_ms: (u64, u64), event: Event) {
-        let delay_us = self.random.within((range_ms.0 * 1000, range_ms.1 * 1000 + 100));
+        let delay_us = self
+            .random
+            .within((range_ms.0 * 1000, range_ms.1 * 1000 + 100));
         self.schedule_at(self.now_us + delay_us, event);
     }
 
     /// Returns true if the hubs rise at least to a feature level.
     pub(crate) fn has_level(&self, level: u8) -> bool {
-        self.rollout.as_ref().is_some_and(|rollout| rollout.level >= level)
+        self.rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.level >= level)
     }
 
     /// Milliseconds since the world began.
@@ -386,7 +440,8 @@ impl World {
 
     pub(crate) fn cover(&mut self, path: Path) {
         self.coverage.increment(path);
-        self.trace.line(self.now_us, || format!("  * {}", path.text()));
+        self.trace
+            .line(self.now_us, || format!("  * {}", path.text()));
     }
 
     pub(crate) fn record(&mut self, event: oncewire_checker::Event) {
@@ -404,11 +459,21 @@ impl World {
     }
 
     pub(crate) fn waker(&self, conn: u64, task: Task) -> Waker {
-        Arc::new(TaskWaker { conn, task, wake_queue: Arc::clone(&self.wake_queue) }).into()
+        Arc::new(TaskWaker {
+            conn,
+            task,
+            wake_queue: Arc::clone(&self.wake_queue),
+        })
+        .into()
     }
 
     fn wake(&mut self) {
-        let wake_queue = std::mem::take(&mut *self.wake_queue.lock().unwrap_or_else(PoisonError::into_inner));
+        let wake_queue = std::mem::take(
+            &mut *self
+                .wake_queue
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
         for (conn, task) in wake_queue {
             match task {
                 Task::Reader => self.schedule_read(conn),

@@ -5,7 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use oncewire_simulation::{
-    CLUSTER_SEEDS_FROM, Coverage, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace, reproduce_command, run,
+    CLUSTER_SEEDS_FROM, Coverage, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace, reproduce_command,
+    run,
 };
 
 /// The first seed and the number of worlds of each kind.
@@ -37,14 +38,26 @@ fn all_seeds_pass_and_cover_every_path() {
             scope.spawn(|| run_worker(&next, &total));
         }
     });
-    let Total { coverage, checker_counts, failures } = total.into_inner().unwrap();
+    let Total {
+        coverage,
+        checker_counts,
+        failures,
+    } = total.into_inner().unwrap();
     println!("{coverage}");
-    checker_counts.iter().for_each(|(check, count)| println!("{check:60} {count:>12}"));
+    checker_counts
+        .iter()
+        .for_each(|(check, count)| println!("{check:60} {count:>12}"));
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert_eq!(coverage.missing(), Vec::<&str>::new(), "these never happened");
+    assert_eq!(
+        coverage.missing(),
+        Vec::<&str>::new(),
+        "these never happened"
+    );
     // One recorder sees everything, so it needs no signals.
-    let idle: Vec<_> =
-        checker_counts.iter().filter(|(check, count)| **count == 0 && **check != "signals").collect();
+    let idle: Vec<_> = checker_counts
+        .iter()
+        .filter(|(check, count)| **count == 0 && **check != "signals")
+        .collect();
     assert!(idle.is_empty(), "these checks never applied: {idle:?}");
 }
 
@@ -65,7 +78,11 @@ fn a_resume_may_be_accepted_in_the_turn_that_applies_the_end_of_its_session() {
 #[test]
 fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
     for seed in [4_055, 4_755] {
-        let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed, Trace::default()).failure;
+        let failure = run(
+            CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed,
+            Trace::default(),
+        )
+        .failure;
         assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
     }
 }
@@ -73,19 +90,30 @@ fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
 #[test]
 fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retention_grew() {
     for seed in [7_985, 8_088] {
-        let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed, Trace::default()).failure;
+        let failure = run(
+            CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed,
+            Trace::default(),
+        )
+        .failure;
         assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
     }
 }
 
 #[test]
 fn an_ack_that_was_checkpointed_and_never_logged_reaches_all_gateways() {
-    let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 2_775, Trace::default()).failure;
+    let failure = run(
+        CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + 2_775,
+        Trace::default(),
+    )
+    .failure;
     assert_eq!(failure.map(|failure| failure.to_string()), None);
 }
 
 fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
-    let seeds: Vec<u64> = RANGES.iter().flat_map(|&(first, count)| first..first + count).collect();
+    let seeds: Vec<u64> = RANGES
+        .iter()
+        .flat_map(|&(first, count)| first..first + count)
+        .collect();
     while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
         let outcome = run(seed, Trace::default());
         let Ok(mut total) = total.lock() else { return };
@@ -94,7 +122,10 @@ fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
             *total.checker_counts.entry(check).or_default() += count;
         }
         if let Some(failure) = outcome.failure {
-            total.failures.push(format!("{}\nseed {seed}: {failure}", reproduce_command(seed)));
+            total.failures.push(format!(
+                "{}\nseed {seed}: {failure}",
+                reproduce_command(seed)
+            ));
             next.store(seeds.len(), Ordering::Relaxed);
         }
     }

@@ -31,7 +31,12 @@ pub struct ClusterArguments {
     #[arg(long, default_value_t = 25, requires = "cluster", value_parser = clap::value_parser!(u16).range(1..))]
     faults_per_round: u16,
     /// Inject only these faults, in turn
-    #[arg(long, value_name = "FAULT,...", value_delimiter = ',', requires = "cluster")]
+    #[arg(
+        long,
+        value_name = "FAULT,...",
+        value_delimiter = ',',
+        requires = "cluster"
+    )]
     only: Vec<Fault>,
     /// Add the official JavaScript client and both Python clients; `tests/run --only sdk-js` installs them
     #[arg(long, requires = "cluster")]
@@ -60,7 +65,10 @@ impl ClusterArguments {
         if self.namespaces && !self.unshared {
             // Re-execute in a new network namespace, so the host's network is untouched and needs no cleanup.
             let mut unshare = Command::new("unshare");
-            unshare.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+            unshare
+                .arg("--net")
+                .arg(std::env::current_exe()?)
+                .args(std::env::args_os().skip(1));
             return Err(unshare.arg("--unshared").exec())
                 .context("--namespaces needs unshare, from util-linux");
         }
@@ -70,7 +78,10 @@ impl ClusterArguments {
             None => TempDir::with_prefix("oncewire-chaos-")?.keep(),
         };
         writeln!(stdout(), "seed {seed}; logs in {}", logs.display())?;
-        let configuration = features.as_ref().map(FeatureLoad::configuration).unwrap_or_default();
+        let configuration = features
+            .as_ref()
+            .map(FeatureLoad::configuration)
+            .unwrap_or_default();
         let cluster = Cluster::start(Setup {
             configuration,
             has_namespaces: self.namespaces,
@@ -95,7 +106,8 @@ impl ClusterArguments {
             writeln!(stdout(), "\nseed {seed}, all rounds so far:\n{total}")?;
             if outcome.is_err() {
                 save_history(&history, &logs)?;
-                return outcome.with_context(|| format!("seed {seed} failed; see {}", logs.display()));
+                return outcome
+                    .with_context(|| format!("seed {seed} failed; see {}", logs.display()));
             }
         }
         if self.logs.is_none() {
@@ -108,19 +120,32 @@ impl ClusterArguments {
 /// Writes one file for each recorder, in the input format of `oncewire-check`.
 fn save_history(history: &History, directory: &Path) -> Result<()> {
     for (recorder, name) in history.recorders() {
-        history.write(recorder, BufWriter::new(File::create(directory.join(format!("{name}.jsonl")))?))?;
+        history.write(
+            recorder,
+            BufWriter::new(File::create(directory.join(format!("{name}.jsonl")))?),
+        )?;
     }
     Ok(())
 }
 
 /// Runs a cluster for interactive use, until SIGINT or SIGTERM.
 pub async fn serve(binary: PathBuf, port: u16) -> Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) = (
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    );
     let logs = TempDir::with_prefix("oncewire-cluster-")?;
     let arguments = vec!["--demo".to_owned(), "--demo-kill".to_owned()];
-    let command = GatewayCommand { binary: binary.clone(), arguments };
+    let command = GatewayCommand {
+        binary: binary.clone(),
+        arguments,
+    };
     let serving = async {
-        let cluster = Cluster::start(Setup { port, ..Setup::new(command, logs.path()) }).await?;
+        let cluster = Cluster::start(Setup {
+            port,
+            ..Setup::new(command, logs.path())
+        })
+        .await?;
         let address = cluster.address();
         writeln!(
             stdout(),

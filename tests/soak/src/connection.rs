@@ -13,8 +13,8 @@ use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, Recovery, SocketId,
 };
 use oncewire_protocol::wire::{
-    AckId, Downstream, FrameKind, GroupName, Metadata, Payload, PayloadKind, SequenceId, ServerMessage,
-    Upstream, decode_downstream, decode_upstream,
+    AckId, Downstream, FrameKind, GroupName, Metadata, Payload, PayloadKind, SequenceId,
+    ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
 use oncewire_recorder::{acked, closed, dropped, message, opened, request, resumed};
 use tokio::net::TcpStream;
@@ -225,7 +225,10 @@ impl Connection {
 
     /// Waits for a frame, the client's next timer, or `until`.
     async fn wait(&mut self, until: Instant) -> Result<()> {
-        let due = self.client.poll_timeout().map(|due| self.started + Duration::from_millis(due.0));
+        let due = self
+            .client
+            .poll_timeout()
+            .map(|due| self.started + Duration::from_millis(due.0));
         let timeout = async {
             match due {
                 Some(due) => sleep_until(due).await,
@@ -253,7 +256,10 @@ impl Connection {
     ) -> Result<()> {
         match incoming {
             Some(Ok(Message::Text(text))) => {
-                let frame = Frame { kind: FrameKind::Text, data: text.into() };
+                let frame = Frame {
+                    kind: FrameKind::Text,
+                    data: text.into(),
+                };
                 self.record_frame(&frame)?;
                 self.handle(Input::Frame { socket, frame });
             }
@@ -275,11 +281,20 @@ impl Connection {
     }
 
     fn record_frame(&mut self, frame: &Frame) -> Result<()> {
-        let received = decode_downstream(self.settings.subprotocol.encoding(), frame.kind, &frame.data)
-            .map_err(|error| anyhow!("a frame that can't be read: {error}"))?;
-        let Some(session) = &self.session else { return Ok(()) };
+        let received = decode_downstream(
+            self.settings.subprotocol.encoding(),
+            frame.kind,
+            &frame.data,
+        )
+        .map_err(|error| anyhow!("a frame that can't be read: {error}"))?;
+        let Some(session) = &self.session else {
+            return Ok(());
+        };
         let event = match &received {
-            ServerMessage::Message { message: body, sequence_id } => {
+            ServerMessage::Message {
+                message: body,
+                sequence_id,
+            } => {
                 self.events.extend(sequence_id.map(ClientEvent::Received));
                 Event::Received(message(session, body, *sequence_id))
             }
@@ -311,11 +326,20 @@ impl Connection {
                     .iter()
                     .map(|group| GroupName::new(group))
                     .collect::<Result<Vec<_>, _>>()?;
-                self.record(opened(connection_id.as_str(), self.spec.hub, true, &groups, true));
+                self.record(opened(
+                    connection_id.as_str(),
+                    self.spec.hub,
+                    true,
+                    &groups,
+                    true,
+                ));
                 self.session = Some(connection_id.as_str().to_owned());
                 self.events.push_back(ClientEvent::Connected);
             }
-            Output::Deliver { message: body, sequence_id } => {
+            Output::Deliver {
+                message: body,
+                sequence_id,
+            } => {
                 let Some(session) = &self.session else {
                     bail!("a message arrived before the connection id")
                 };
@@ -323,7 +347,8 @@ impl Connection {
                 if let Some(name) = delivered.message.strip_prefix("last-") {
                     self.last_messages_received.insert(name.to_owned());
                 }
-                self.events.push_back(ClientEvent::Delivered(delivered.message.clone()));
+                self.events
+                    .push_back(ClientEvent::Delivered(delivered.message.clone()));
                 self.record(Event::Delivered(delivered));
                 self.run.counts.borrow_mut().delivered += 1;
             }
@@ -332,7 +357,9 @@ impl Connection {
                 match outcome {
                     Outcome::Done => {}
                     Outcome::Duplicate => counts.duplicates += 1,
-                    Outcome::Unknown => bail!(SessionLost(self.session.clone().unwrap_or_default())),
+                    Outcome::Unknown => {
+                        bail!(SessionLost(self.session.clone().unwrap_or_default()))
+                    }
                     other => bail!("request {ack_id}: {other:?}"),
                 }
                 counts.published += 1;
@@ -361,7 +388,10 @@ impl Connection {
             }
             // Expected while the gateway is down, or when the proxy cuts the connection.
             Ok(Err(error)) => {
-                if error.downcast_ref().is_some_and(|error| matches!(error, tungstenite::Error::Http(_))) {
+                if error
+                    .downcast_ref()
+                    .is_some_and(|error| matches!(error, tungstenite::Error::Http(_)))
+                {
                     self.run.counts.borrow_mut().refused += 1;
                 }
                 self.handle(Input::ConnectFailed { socket });
@@ -378,18 +408,30 @@ impl Connection {
             url = format!("{url}&awps_connection_id={id}&awps_reconnection_token={token}");
         }
         let mut request = url.into_client_request()?;
-        let name = self.settings.subprotocol.name().context("a subprotocol with a name")?;
-        request.headers_mut().insert("Sec-WebSocket-Protocol", HeaderValue::from_str(name)?);
+        let name = self
+            .settings
+            .subprotocol
+            .name()
+            .context("a subprotocol with a name")?;
+        request
+            .headers_mut()
+            .insert("Sec-WebSocket-Protocol", HeaderValue::from_str(name)?);
         let tcp = TcpStream::connect(self.spec.address).await?;
         tcp.set_nodelay(true)?;
         Ok(tokio_tungstenite::client_async(request, tcp).await?.0)
     }
 
     async fn send(&mut self, socket: SocketId, frame: &Frame) -> Result<()> {
-        let Some((_, stream)) = &mut self.socket else { return Ok(()) };
+        let Some((_, stream)) = &mut self.socket else {
+            return Ok(());
+        };
         let text = std::str::from_utf8(&frame.data)?.to_owned();
-        let upstream = decode_upstream(self.settings.subprotocol.encoding(), frame.kind, &frame.data)
-            .map_err(|error| anyhow!("the client wrote an invalid frame: {error}"))?;
+        let upstream = decode_upstream(
+            self.settings.subprotocol.encoding(),
+            frame.kind,
+            &frame.data,
+        )
+        .map_err(|error| anyhow!("the client wrote an invalid frame: {error}"))?;
         if let Some(session) = &self.session
             && let Some(event) = request(session, &upstream, None)
         {
@@ -402,9 +444,9 @@ impl Connection {
             return Ok(());
         }
         match upstream {
-            Upstream::SequenceAck { sequence_id } => {
-                self.events.push_back(ClientEvent::Acknowledged(sequence_id))
-            }
+            Upstream::SequenceAck { sequence_id } => self
+                .events
+                .push_back(ClientEvent::Acknowledged(sequence_id)),
             Upstream::Ping => self.events.push_back(ClientEvent::Pinged),
             _ => {}
         }
@@ -412,12 +454,21 @@ impl Connection {
     }
 
     /// Publishes a text with this marker. Returns the ack id, or `None` if the client rejected the request.
-    pub fn publish(&mut self, group: &str, marker: &str, padding: usize, no_echo: bool) -> Option<AckId> {
+    pub fn publish(
+        &mut self,
+        group: &str,
+        marker: &str,
+        padding: usize,
+        no_echo: bool,
+    ) -> Option<AckId> {
         let padding = "x".repeat(padding);
         self.submit(|ack_id| {
             Ok(Upstream::SendToGroup {
                 group: GroupName::new(group)?,
-                payload: Payload { kind: PayloadKind::Text, bytes: format!("#{marker}#{padding}").into() },
+                payload: Payload {
+                    kind: PayloadKind::Text,
+                    bytes: format!("#{marker}#{padding}").into(),
+                },
                 metadata: Metadata::default(),
                 ack_id,
                 no_echo,
@@ -435,11 +486,16 @@ impl Connection {
     }
 
     /// Submits a request. Returns its ack id, or `None` if the client rejected it.
-    pub fn submit(&mut self, request: impl FnOnce(Option<AckId>) -> Result<Upstream>) -> Option<AckId> {
+    pub fn submit(
+        &mut self,
+        request: impl FnOnce(Option<AckId>) -> Result<Upstream>,
+    ) -> Option<AckId> {
         let ack_id = self.client.allocate_ack_id();
         let now = self.now();
         // The client rejects requests only beyond its own limits, which are far above those used here.
-        request(Some(ack_id)).ok().filter(|request| self.client.request(now, request.clone()).is_ok())?;
+        request(Some(ack_id))
+            .ok()
+            .filter(|request| self.client.request(now, request.clone()).is_ok())?;
         Some(ack_id)
     }
 

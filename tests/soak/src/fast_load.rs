@@ -56,7 +56,10 @@ impl FastLoad {
 
     /// Returns the hub's section of the gateway's configuration file.
     pub fn configuration(&self) -> String {
-        format!("[hubs.\"{FAST_HUB}\"]\noutbox_messages_max = {}\n", self.outbox_limit())
+        format!(
+            "[hubs.\"{FAST_HUB}\"]\noutbox_messages_max = {}\n",
+            self.outbox_limit()
+        )
     }
 
     /// Returns a subscriber's ack style and client settings.
@@ -67,21 +70,37 @@ impl FastLoad {
             _ => (AckStyle::Slow, ClientSettings::like_java()),
         };
         let sequence_ack_ms = settings.sequence_ack_ms / u64::from(self.ack_speedup);
-        (ack_style, ClientSettings { sequence_ack_ms, ..settings })
+        (
+            ack_style,
+            ClientSettings {
+                sequence_ack_ms,
+                ..settings
+            },
+        )
     }
 
     fn subscribers_with(&self, ack_style: AckStyle) -> usize {
-        (0..self.subscribers).filter(|index| self.subscriber_settings(*index).0 == ack_style).count()
+        (0..self.subscribers)
+            .filter(|index| self.subscriber_settings(*index).0 == ack_style)
+            .count()
     }
 
     /// Returns the role, name and token groups of each client of the hub.
     pub fn clients(&self) -> Vec<(Client, String, Vec<&'static str>)> {
         let feeds = [AckStyle::Eager, AckStyle::Slow].map(|ack_style| {
-            (Client::Publisher(ack_style), group_of(ack_style).to_owned(), vec![COMMON_GROUP])
+            (
+                Client::Publisher(ack_style),
+                group_of(ack_style).to_owned(),
+                vec![COMMON_GROUP],
+            )
         });
         let subscribers = (0..self.subscribers).map(|index| {
             let (ack_style, _) = self.subscriber_settings(index);
-            (Client::Subscriber(index), format!("f{index}"), vec![COMMON_GROUP, group_of(ack_style)])
+            (
+                Client::Subscriber(index),
+                format!("f{index}"),
+                vec![COMMON_GROUP, group_of(ack_style)],
+            )
         });
         feeds.into_iter().chain(subscribers).collect()
     }
@@ -120,15 +139,31 @@ pub async fn run(
     let ended = match client {
         Client::Publisher(ack_style) => {
             let connection = Connection::new(place, run, ClientSettings::like_javascript());
-            Publisher { connection, fast, ack_style, ledger, number: 0, sent: BTreeMap::new() }
-                .run_loop()
-                .await
+            Publisher {
+                connection,
+                fast,
+                ack_style,
+                ledger,
+                number: 0,
+                sent: BTreeMap::new(),
+            }
+            .run_loop()
+            .await
         }
         Client::Subscriber(index) => {
             let (ack_style, habits) = fast.subscriber_settings(index);
             let connection = Connection::new(place, run, habits);
             let random = SmallRng::seed_from_u64(seed);
-            Subscriber { connection, ack_style, account: None, ledger, random, markers: 0 }.run_loop().await
+            Subscriber {
+                connection,
+                ack_style,
+                account: None,
+                ledger,
+                random,
+                markers: 0,
+            }
+            .run_loop()
+            .await
         }
     };
     ended.map_err(|error| error.context(format!("client {name}")))
@@ -172,7 +207,9 @@ impl Publisher {
                     }
                     // Drop the backlog of messages that could not be published in time.
                     due = due.min(per_tick.max(1.0));
-                    if self.connection.stage() == Stage::Heal && self.connection.can_request(PENDING_MAX) {
+                    if self.connection.stage() == Stage::Heal
+                        && self.connection.can_request(PENDING_MAX)
+                    {
                         self.connection.send_last_message();
                     }
                 }
@@ -192,7 +229,10 @@ impl Publisher {
     fn publish(&mut self) {
         self.number += 1;
         let marker = format!("{}-{}", group_of(self.ack_style), self.number);
-        if let Some(ack_id) = self.connection.publish(group_of(self.ack_style), &marker, 100, false) {
+        if let Some(ack_id) = self
+            .connection
+            .publish(group_of(self.ack_style), &marker, 100, false)
+        {
             self.sent.insert(ack_id, Instant::now());
         }
     }
@@ -229,7 +269,9 @@ impl Subscriber {
 
     fn on_event(&mut self, client_event: ClientEvent) {
         let mut ledger = self.ledger.borrow_mut();
-        let account = *self.account.get_or_insert_with(|| ledger.open(self.ack_style));
+        let account = *self
+            .account
+            .get_or_insert_with(|| ledger.open(self.ack_style));
         match client_event {
             ClientEvent::Received(id) => ledger.received(account, id),
             ClientEvent::Delivered(marker) => {

@@ -55,8 +55,16 @@ impl Gateway {
     }
 
     /// Like [`Gateway::start`], but appends the standard error of every start to `log`.
-    pub(crate) async fn start_with_log(command: GatewayCommand, log: Option<PathBuf>) -> Result<Self> {
-        let mut gateway = Self { command, port: Port::free()?, child: None, log };
+    pub(crate) async fn start_with_log(
+        command: GatewayCommand,
+        log: Option<PathBuf>,
+    ) -> Result<Self> {
+        let mut gateway = Self {
+            command,
+            port: Port::free()?,
+            child: None,
+            log,
+        };
         gateway.restart().await?;
         Ok(gateway)
     }
@@ -112,7 +120,9 @@ impl Gateway {
     /// # Errors
     /// Fails if it has already exited.
     pub async fn kill(&mut self) -> Result<()> {
-        let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
+        let Some(mut child) = self.child.take() else {
+            bail!("the gateway is not running")
+        };
         if let Some(status) = child.try_wait()? {
             bail!("the gateway ended by itself ({status})");
         }
@@ -124,18 +134,27 @@ impl Gateway {
     /// # Errors
     /// Fails if it is not running, or does not exit with code 0 in time.
     pub async fn stop(&mut self) -> Result<()> {
-        let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
+        let Some(mut child) = self.child.take() else {
+            bail!("the gateway is not running")
+        };
         let id = child.id().context("the gateway has ended by itself")?;
         send_signal("TERM", id)?;
-        let status = timeout(START_TIMEOUT, child.wait()).await.context("the gateway does not end")??;
+        let status = timeout(START_TIMEOUT, child.wait())
+            .await
+            .context("the gateway does not end")??;
         ensure!(status.success(), "the gateway ended with {status}");
         Ok(())
     }
 
     /// Waits for a process that ends by itself. Returns `None` if a signal ended it.
     pub(crate) async fn exit_code(&mut self) -> Result<Option<i32>> {
-        let Some(child) = &mut self.child else { bail!("the gateway is not running") };
-        Ok(timeout(START_TIMEOUT, child.wait()).await.context("the gateway does not end")??.code())
+        let Some(child) = &mut self.child else {
+            bail!("the gateway is not running")
+        };
+        Ok(timeout(START_TIMEOUT, child.wait())
+            .await
+            .context("the gateway does not end")??
+            .code())
     }
 
     /// A client URL, made by the gateway's own command.
@@ -152,7 +171,13 @@ impl Gateway {
             None => Stdio::inherit(),
         };
         let mut child = Command::new(&self.command.binary)
-            .args(["serve", "--log", "warn", "--listen", &self.port.address.to_string()])
+            .args([
+                "serve",
+                "--log",
+                "warn",
+                "--listen",
+                &self.port.address.to_string(),
+            ])
             .args(&self.command.arguments)
             .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
@@ -172,8 +197,18 @@ impl GatewayCommand {
     /// Returns the command for a disk store in `data_dir`, with the given durability.
     pub fn on_disk(binary: &Path, data_dir: &Path, durability: &str) -> Self {
         let data_dir = data_dir.display().to_string();
-        let arguments = ["--store", "disk", "--data-dir", &data_dir, "--durability", durability];
-        Self { binary: binary.to_owned(), arguments: arguments.map(str::to_owned).to_vec() }
+        let arguments = [
+            "--store",
+            "disk",
+            "--data-dir",
+            &data_dir,
+            "--durability",
+            durability,
+        ];
+        Self {
+            binary: binary.to_owned(),
+            arguments: arguments.map(str::to_owned).to_vec(),
+        }
     }
 }
 
@@ -181,14 +216,34 @@ impl Grant<'_> {
     /// A client URL for this address, made by the gateway's program.
     pub(crate) async fn url(self, binary: &Path, address: SocketAddr) -> Result<String> {
         let mut command = Command::new(binary);
-        command.args(["token", "--hub", self.hub, "--user", self.user, "--minutes", "1440"]);
-        command.args(["--role", "webpubsub.joinLeaveGroup", "--role", "webpubsub.sendToGroup"]);
+        command.args([
+            "token",
+            "--hub",
+            self.hub,
+            "--user",
+            self.user,
+            "--minutes",
+            "1440",
+        ]);
+        command.args([
+            "--role",
+            "webpubsub.joinLeaveGroup",
+            "--role",
+            "webpubsub.sendToGroup",
+        ]);
         command.args(["--endpoint", &format!("http://{address}")]);
         for group in self.groups {
             command.args(["--group", group]);
         }
-        let output = command.env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY).output().await?;
-        ensure!(output.status.success(), "token: {}", String::from_utf8_lossy(&output.stderr));
+        let output = command
+            .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
+            .output()
+            .await?;
+        ensure!(
+            output.status.success(),
+            "token: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }
 }
@@ -199,7 +254,9 @@ impl Grant<'_> {
 /// Fails if there is no such signal or process.
 pub fn send_signal(name: &str, pid: u32) -> Result<()> {
     // The shell's built-in, because a minimal system has no `kill` program.
-    let status = std::process::Command::new("sh").args(["-c", &format!("kill -s {name} {pid}")]).status()?;
+    let status = std::process::Command::new("sh")
+        .args(["-c", &format!("kill -s {name} {pid}")])
+        .status()?;
     ensure!(status.success(), "cannot send {name} to process {pid}");
     Ok(())
 }

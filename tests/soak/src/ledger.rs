@@ -95,7 +95,11 @@ impl RedeliveryCounts {
 
 impl fmt::Display for RedeliveryCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} in {} restarts, at most {}", self.total, self.count, self.max)
+        write!(
+            f,
+            "{} in {} restarts, at most {}",
+            self.total, self.count, self.max
+        )
     }
 }
 
@@ -223,11 +227,24 @@ impl Ledger {
     }
 
     /// Records a sent sequence ack.
-    pub fn acknowledged(&mut self, SubscriberId(index): SubscriberId, id: SequenceId, now: Instant) {
+    pub fn acknowledged(
+        &mut self,
+        SubscriberId(index): SubscriberId,
+        id: SequenceId,
+        now: Instant,
+    ) {
         let subscriber = &mut self.subscribers[index];
-        subscriber.acks.push_back(Ack { id, number: subscriber.number, sent_at: now });
+        subscriber.acks.push_back(Ack {
+            id,
+            number: subscriber.number,
+            sent_at: now,
+        });
         // Of the acks older than `DURABLE_ACK_AGE`, only the newest is needed.
-        while subscriber.acks.get(1).is_some_and(|ack| ack.sent_at + DURABLE_ACK_AGE <= now) {
+        while subscriber
+            .acks
+            .get(1)
+            .is_some_and(|ack| ack.sent_at + DURABLE_ACK_AGE <= now)
+        {
             subscriber.acks.pop_front();
         }
     }
@@ -244,20 +261,31 @@ impl Ledger {
         if let Some(ack) = subscriber.pings.pop_front().flatten() {
             subscriber.reached = Some(ack);
             subscriber.reached_number = ack.number;
-            subscriber.ack_stages.push_back((ack.id, AckStage::Reached(now)));
+            subscriber
+                .ack_stages
+                .push_back((ack.id, AckStage::Reached(now)));
         }
     }
 
     /// Records the loss of the socket.
     pub fn disconnected(&mut self, SubscriberId(index): SubscriberId) {
         self.subscribers[index].clear_pending();
-        let Subscriber { redelivery_count, earlier_redelivery_count, .. } = &mut self.subscribers[index];
+        let Subscriber {
+            redelivery_count,
+            earlier_redelivery_count,
+            ..
+        } = &mut self.subscribers[index];
         *earlier_redelivery_count = std::mem::take(redelivery_count).max(*earlier_redelivery_count);
     }
 
     /// Records an acknowledged publish to the hub, which advances the acks' stages.
     pub fn published(&mut self, sent_at: Instant, now: Instant) {
-        for Subscriber { ack_stages, ack_floor, .. } in &mut self.subscribers {
+        for Subscriber {
+            ack_stages,
+            ack_floor,
+            ..
+        } in &mut self.subscribers
+        {
             ack_stages.retain_mut(|(id, step)| {
                 *step = match *step {
                     AckStage::Reached(at) if sent_at > at => AckStage::Settled(now),
@@ -276,9 +304,18 @@ impl Ledger {
     /// Returns the number of the last message that all subscribers with this ack style have acknowledged, or
     /// `None` if fewer than `subscribers` exist yet.
     pub fn reached(&self, ack_style: AckStyle, subscribers: usize) -> Option<u64> {
-        let with_habit = self.subscribers.iter().filter(|subscriber| subscriber.ack_style == ack_style);
-        let reached: Vec<_> = with_habit.map(|subscriber| subscriber.reached_number).collect();
-        reached.iter().copied().min().filter(|_| reached.len() >= subscribers)
+        let with_habit = self
+            .subscribers
+            .iter()
+            .filter(|subscriber| subscriber.ack_style == ack_style);
+        let reached: Vec<_> = with_habit
+            .map(|subscriber| subscriber.reached_number)
+            .collect();
+        reached
+            .iter()
+            .copied()
+            .min()
+            .filter(|_| reached.len() >= subscribers)
     }
 
     /// Determines the acks that must survive. Call it just before the gateway is terminated.
@@ -286,13 +323,19 @@ impl Ledger {
         for subscriber in &mut self.subscribers {
             subscriber.count_redeliveries(&mut self.redelivered);
             let is_settled = |ack: &&Ack| ack.sent_at + DURABLE_ACK_AGE <= now;
-            let settled = subscriber.acks.iter().rev().find(is_settled).map_or(0, |ack| ack.id);
+            let settled = subscriber
+                .acks
+                .iter()
+                .rev()
+                .find(is_settled)
+                .map_or(0, |ack| ack.id);
             subscriber.expected_floor = subscriber.expected_floor.max(settled);
             let durable_id = match termination {
                 Termination::Killed => subscriber.ack_floor,
                 Termination::Stopped => subscriber.reached.map_or(0, |ack| ack.id),
             };
-            self.redelivered.terminations_checked += u64::from(durable_id > subscriber.required_floor);
+            self.redelivered.terminations_checked +=
+                u64::from(durable_id > subscriber.required_floor);
             subscriber.required_floor = subscriber.required_floor.max(durable_id);
             subscriber.termination = Some(termination);
             subscriber.clear_pending();
@@ -301,7 +344,9 @@ impl Ledger {
 
     /// Discards the acks sent during the termination. Call it after the gateway has exited.
     pub fn after_termination(&mut self) {
-        self.subscribers.iter_mut().for_each(Subscriber::clear_pending);
+        self.subscribers
+            .iter_mut()
+            .for_each(Subscriber::clear_pending);
     }
 
     /// Returns the results of all restarts.
@@ -370,30 +415,66 @@ mod tests {
         let (mut ledger, account) = reached(started_at);
         ledger.received(account, 6);
         ledger.acknowledged(account, 6, later(started_at, 2));
-        restart(&mut ledger, account, Termination::Stopped, later(started_at, 3));
+        restart(
+            &mut ledger,
+            account,
+            Termination::Stopped,
+            later(started_at, 3),
+        );
         (5..=7).for_each(|id| ledger.received(account, id));
         let redelivered = ledger.close();
         assert_eq!(
-            (redelivered.after_durable_ack, redelivered.after_old_ack, redelivered.terminations_checked),
+            (
+                redelivered.after_durable_ack,
+                redelivered.after_old_ack,
+                redelivered.terminations_checked
+            ),
             (1, 0, 1)
         );
-        assert_eq!(redelivered.stopped, RedeliveryCounts { count: 1, total: 2, max: 2 });
+        assert_eq!(
+            redelivered.stopped,
+            RedeliveryCounts {
+                count: 1,
+                total: 2,
+                max: 2
+            }
+        );
     }
 
     #[test]
     fn a_kill_may_redeliver_messages_above_the_ack_floor() {
         let started_at = Instant::now();
         // These publishes are too few or too early to prove the ack durable.
-        for publishes in [&[][..], &[(1, 10)], &[(2, 3), (4, 5), (6, 7), (8, 9)], &[(2, 3), (1_200, 1_201)]] {
+        for publishes in [
+            &[][..],
+            &[(1, 10)],
+            &[(2, 3), (4, 5), (6, 7), (8, 9)],
+            &[(2, 3), (1_200, 1_201)],
+        ] {
             let (mut ledger, account) = reached(started_at);
             for (sent, acked) in publishes {
                 ledger.published(later(started_at, *sent), later(started_at, *acked));
             }
-            restart(&mut ledger, account, Termination::Killed, later(started_at, 1_999));
+            restart(
+                &mut ledger,
+                account,
+                Termination::Killed,
+                later(started_at, 1_999),
+            );
             (1..=5).for_each(|id| ledger.received(account, id));
             let redelivered = ledger.close();
-            assert_eq!((redelivered.after_durable_ack, redelivered.after_old_ack), (0, 0));
-            assert_eq!(redelivered.eager, RedeliveryCounts { count: 1, total: 5, max: 5 });
+            assert_eq!(
+                (redelivered.after_durable_ack, redelivered.after_old_ack),
+                (0, 0)
+            );
+            assert_eq!(
+                redelivered.eager,
+                RedeliveryCounts {
+                    count: 1,
+                    total: 5,
+                    max: 5
+                }
+            );
         }
     }
 
@@ -404,14 +485,28 @@ mod tests {
         for (sent, acked) in [(2, 3), (1_200, 1_201), (1_202, 1_203)] {
             ledger.published(later(started_at, sent), later(started_at, acked));
         }
-        restart(&mut ledger, account, Termination::Killed, later(started_at, 2_000));
+        restart(
+            &mut ledger,
+            account,
+            Termination::Killed,
+            later(started_at, 2_000),
+        );
         (5..=6).for_each(|id| ledger.received(account, id));
         // The ack floor must also survive a second kill, without new acks in between.
-        restart(&mut ledger, account, Termination::Killed, later(started_at, 2_100));
+        restart(
+            &mut ledger,
+            account,
+            Termination::Killed,
+            later(started_at, 2_100),
+        );
         ledger.received(account, 5);
         let redelivered = ledger.close();
         assert_eq!(
-            (redelivered.after_durable_ack, redelivered.after_old_ack, redelivered.terminations_checked),
+            (
+                redelivered.after_durable_ack,
+                redelivered.after_old_ack,
+                redelivered.terminations_checked
+            ),
             (2, 2, 1)
         );
     }
@@ -420,11 +515,23 @@ mod tests {
     fn the_replays_of_two_sockets_do_not_add_up() {
         let started_at = Instant::now();
         let (mut ledger, account) = reached(started_at);
-        restart(&mut ledger, account, Termination::Killed, later(started_at, 2));
+        restart(
+            &mut ledger,
+            account,
+            Termination::Killed,
+            later(started_at, 2),
+        );
         (1..=5).for_each(|id| ledger.received(account, id));
         ledger.disconnected(account);
         (2..=5).for_each(|id| ledger.received(account, id));
-        assert_eq!(ledger.close().eager, RedeliveryCounts { count: 1, total: 5, max: 5 });
+        assert_eq!(
+            ledger.close().eager,
+            RedeliveryCounts {
+                count: 1,
+                total: 5,
+                max: 5
+            }
+        );
     }
 
     #[test]
@@ -433,19 +540,38 @@ mod tests {
         let (mut ledger, account) = reached(started_at);
         ledger.acknowledged(account, 5, later(started_at, 2));
         ledger.pinged(account);
-        restart(&mut ledger, account, Termination::Killed, later(started_at, 3));
+        restart(
+            &mut ledger,
+            account,
+            Termination::Killed,
+            later(started_at, 3),
+        );
         ledger.ponged(account, later(started_at, 4));
-        restart(&mut ledger, account, Termination::Stopped, later(started_at, 9_000));
+        restart(
+            &mut ledger,
+            account,
+            Termination::Stopped,
+            later(started_at, 9_000),
+        );
         (1..=5).for_each(|id| ledger.received(account, id));
         let redelivered = ledger.close();
-        assert_eq!((redelivered.after_durable_ack, redelivered.after_old_ack), (0, 0));
+        assert_eq!(
+            (redelivered.after_durable_ack, redelivered.after_old_ack),
+            (0, 0)
+        );
     }
 
     #[test]
     fn a_publisher_waits_for_its_slowest_subscriber() {
         let (mut ledger, _) = reached(Instant::now());
         assert_eq!(ledger.reached(AckStyle::Eager, 1), Some(5));
-        assert_eq!((ledger.reached(AckStyle::Eager, 2), ledger.reached(AckStyle::Slow, 0)), (None, None));
+        assert_eq!(
+            (
+                ledger.reached(AckStyle::Eager, 2),
+                ledger.reached(AckStyle::Slow, 0)
+            ),
+            (None, None)
+        );
         ledger.open(AckStyle::Eager);
         assert_eq!(ledger.reached(AckStyle::Eager, 2), Some(0));
     }

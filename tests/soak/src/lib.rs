@@ -123,8 +123,20 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kills, stops, cuts, verdict, .. } = self;
-        let Counts { published, delivered, resumed, duplicates, .. } = self.counts;
+        let Self {
+            kills,
+            stops,
+            cuts,
+            verdict,
+            ..
+        } = self;
+        let Counts {
+            published,
+            delivered,
+            resumed,
+            duplicates,
+            ..
+        } = self.counts;
         let [lost, duplicated] =
             [ViolationKind::Lost, ViolationKind::Duplicated].map(|kind| verdict.count(kind));
         write!(
@@ -134,7 +146,9 @@ impl fmt::Display for Report {
             self.features
         )?;
         match &self.redelivered {
-            Some(redelivered) => write!(f, "\noutboxes of {}: {redelivered}", self.fast_outbox_limit),
+            Some(redelivered) => {
+                write!(f, "\noutboxes of {}: {redelivered}", self.fast_outbox_limit)
+            }
             None => Ok(()),
         }
     }
@@ -152,7 +166,11 @@ pub async fn run(gateway: &mut Gateway, round: &Round) -> Result<Report> {
 
 async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     let mut random = SmallRng::seed_from_u64(round.seed);
-    let proxy = Proxy::start(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), gateway.address()).await?;
+    let proxy = Proxy::start(
+        SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+        gateway.address(),
+    )
+    .await?;
     proxy.set_random(Some(RandomFaults {
         seed: round.seed,
         bytes_min: 500,
@@ -171,22 +189,43 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     };
     let ledger: Rc<RefCell<Ledger>> = Rc::default();
     let mut clients = JoinSet::new();
-    let manner =
-        PeerConfig { pause_ms_max: round.pause_ms_max, padding_bytes_max: 400, silence_ms_max: None };
+    let manner = PeerConfig {
+        pause_ms_max: round.pause_ms_max,
+        padding_bytes_max: 400,
+        silence_ms_max: None,
+    };
     for index in 0..round.clients {
-        let address = if index % 2 == 0 { gateway.address() } else { proxy.address() };
-        let place =
-            client_spec(gateway, HUB, format!("c{index}"), vec![COMMON_GROUP], address, round.clients)
-                .await?;
+        let address = if index % 2 == 0 {
+            gateway.address()
+        } else {
+            proxy.address()
+        };
+        let place = client_spec(
+            gateway,
+            HUB,
+            format!("c{index}"),
+            vec![COMMON_GROUP],
+            address,
+            round.clients,
+        )
+        .await?;
         clients.spawn_local(Peer::new(place, shared.clone(), manner, random.random()).run(drop));
     }
     if let Some(fast) = round.fast {
         let all = fast.clients();
         let count = all.len();
         for (client, name, groups) in all {
-            let place = client_spec(gateway, FAST_HUB, name, groups, gateway.address(), count).await?;
+            let place =
+                client_spec(gateway, FAST_HUB, name, groups, gateway.address(), count).await?;
             let (shared, ledger) = (shared.clone(), Rc::clone(&ledger));
-            clients.spawn_local(fast_load::run(client, fast, place, shared, ledger, random.random()));
+            clients.spawn_local(fast_load::run(
+                client,
+                fast,
+                place,
+                shared,
+                ledger,
+                random.random(),
+            ));
         }
     }
     let feature_counts: Rc<RefCell<FeatureCounts>> = Rc::default();
@@ -242,8 +281,21 @@ async fn client_spec(
     address: SocketAddr,
     clients: usize,
 ) -> Result<ClientSpec> {
-    let url = gateway.client_url(Grant { hub, user: &name, groups: &groups }).await?;
-    Ok(ClientSpec { name, hub, groups, url, address, clients })
+    let url = gateway
+        .client_url(Grant {
+            hub,
+            user: &name,
+            groups: &groups,
+        })
+        .await?;
+    Ok(ClientSpec {
+        name,
+        hub,
+        groups,
+        url,
+        address,
+        clients,
+    })
 }
 
 fn early_exit_error(ended: Option<Result<Result<()>, tokio::task::JoinError>>) -> anyhow::Error {
@@ -273,11 +325,15 @@ async fn inject_faults(
         }
         tokio::time::sleep(round.run_min + round.run_jitter.mul_f64(random.random())).await;
         if random.random_ratio(round.stops_permille, 1000) {
-            ledger.borrow_mut().before_termination(Termination::Stopped, Instant::now());
+            ledger
+                .borrow_mut()
+                .before_termination(Termination::Stopped, Instant::now());
             gateway.stop().await?;
             stops += 1;
         } else {
-            ledger.borrow_mut().before_termination(Termination::Killed, Instant::now());
+            ledger
+                .borrow_mut()
+                .before_termination(Termination::Killed, Instant::now());
             gateway.kill().await?;
             kills += 1;
         }
@@ -285,7 +341,9 @@ async fn inject_faults(
         while kills < round.kills && random.random_ratio(KILL_AT_START_PERMILLE, 1000) {
             let within = Duration::from_millis(random.random_range(0..START_MS_MAX));
             gateway.restart_and_kill_within(within).await?;
-            ledger.borrow_mut().before_termination(Termination::Killed, Instant::now());
+            ledger
+                .borrow_mut()
+                .before_termination(Termination::Killed, Instant::now());
             kills += 1;
         }
         gateway.restart().await?;
@@ -301,15 +359,30 @@ pub fn check_report(report: &Report) -> Result<()> {
         bail!("{}\n{report}", report.verdict);
     }
     let statistics = &report.verdict.statistics;
-    ensure!(statistics.must_arrive > 0, "the checker required no deliveries: {report}");
-    ensure!(report.kills == 0 || statistics.resumed > 0, "no session was resumed: {report}");
-    let Some(redelivered) = &report.redelivered else { return Ok(()) };
+    ensure!(
+        statistics.must_arrive > 0,
+        "the checker required no deliveries: {report}"
+    );
+    ensure!(
+        report.kills == 0 || statistics.resumed > 0,
+        "no session was resumed: {report}"
+    );
+    let Some(redelivered) = &report.redelivered else {
+        return Ok(());
+    };
     ensure!(
         redelivered.after_durable_ack == 0,
         "a restart redelivered messages with a durable ack: {report}"
     );
     // At most half of the limit is unacknowledged, and another quarter is not yet covered by an ack floor.
-    let most = redelivered.eager.max.max(redelivered.slow.max).max(redelivered.stopped.max);
-    ensure!(most <= report.fast_outbox_limit, "a restart redelivered more than the outbox limit: {report}");
+    let most = redelivered
+        .eager
+        .max
+        .max(redelivered.slow.max)
+        .max(redelivered.stopped.max);
+    ensure!(
+        most <= report.fast_outbox_limit,
+        "a restart redelivered more than the outbox limit: {report}"
+    );
     Ok(())
 }

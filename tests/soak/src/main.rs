@@ -11,8 +11,8 @@ use clap::{Parser, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use oncewire_soak::storage::{self, Target};
 use oncewire_soak::{
-    Counts, FastLoad, FeatureCounts, FeatureLoad, Gateway, GatewayCommand, RedeliveryStats, Report, Round,
-    SlowAckScenario, check_report, run,
+    Counts, FastLoad, FeatureCounts, FeatureLoad, Gateway, GatewayCommand, RedeliveryStats, Report,
+    Round, SlowAckScenario, check_report, run,
 };
 
 /// The factor by which the publishes of `run_slow_ack` may exceed their planned duration.
@@ -141,7 +141,12 @@ enum Command {
 const SLOW_ACK_SCENARIOS: [(&str, SlowAckScenario); 2] = [
     (
         "one socket",
-        SlowAckScenario { hub: "one_socket", publishes_per_second: 2_500, seconds: 60, cut_every: None },
+        SlowAckScenario {
+            hub: "one_socket",
+            publishes_per_second: 2_500,
+            seconds: 60,
+            cut_every: None,
+        },
     ),
     (
         "cut every 4 s",
@@ -159,7 +164,12 @@ async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     match &arguments.command {
         Some(Command::SlowAck { program }) => run_slow_ack(program).await,
-        Some(Command::StorageFaults { disk_cases, nats_cases, seed, gateway }) => {
+        Some(Command::StorageFaults {
+            disk_cases,
+            nats_cases,
+            seed,
+            gateway,
+        }) => {
             let cases = [(Target::Disk, *disk_cases), (Target::Nats, *nats_cases)];
             storage_faults(&binary(gateway.as_deref())?, cases, u64::from(*seed)).await
         }
@@ -167,12 +177,27 @@ async fn main() -> Result<()> {
             cluster_command::serve(binary(gateway.as_deref())?, *port).await
         }
         None if arguments.chaos.cluster => {
-            let ProgramArguments { gateway, gateway_arguments, .. } = &arguments.program;
-            let command =
-                GatewayCommand { binary: binary(gateway.as_deref())?, arguments: gateway_arguments.clone() };
+            let ProgramArguments {
+                gateway,
+                gateway_arguments,
+                ..
+            } = &arguments.program;
+            let command = GatewayCommand {
+                binary: binary(gateway.as_deref())?,
+                arguments: gateway_arguments.clone(),
+            };
             let seed = arguments.seed.unwrap_or_else(rand::random);
             let features = arguments.features().await?;
-            arguments.chaos.run(command, features, arguments.clients, arguments.pause_ms_max, seed).await
+            arguments
+                .chaos
+                .run(
+                    command,
+                    features,
+                    arguments.clients,
+                    arguments.pause_ms_max,
+                    seed,
+                )
+                .await
         }
         None => soak(&arguments).await,
     }
@@ -196,7 +221,8 @@ async fn run_slow_ack(program: &ProgramArguments) -> Result<()> {
     let mut failed = 0;
     for (name, scenario) in SLOW_ACK_SCENARIOS {
         let report = scenario.run(&gateway).await?;
-        let is_paced = report.duration <= Duration::from_secs(scenario.seconds.into()).mul_f64(SLOWDOWN_MAX);
+        let is_paced =
+            report.duration <= Duration::from_secs(scenario.seconds.into()).mul_f64(SLOWDOWN_MAX);
         let verdict = match (report.is_ok(), is_paced) {
             (true, true) => "ok",
             (true, false) => "inconclusive, the machine is too slow",
@@ -214,14 +240,22 @@ async fn run_slow_ack(program: &ProgramArguments) -> Result<()> {
         }
     }
     gateway.stop().await?;
-    ensure!(failed == 0, "{failed} of {} runs failed", SLOW_ACK_SCENARIOS.len());
+    ensure!(
+        failed == 0,
+        "{failed} of {} runs failed",
+        SLOW_ACK_SCENARIOS.len()
+    );
     Ok(())
 }
 
 impl Arguments {
     /// Starts the feature load's event handler, unless that load is left out.
     async fn features(&self) -> Result<Option<FeatureLoad>> {
-        Ok(if self.no_features { None } else { Some(FeatureLoad::start().await?) })
+        Ok(if self.no_features {
+            None
+        } else {
+            Some(FeatureLoad::start().await?)
+        })
     }
 }
 
@@ -237,12 +271,18 @@ impl ProgramArguments {
 
 /// The gateway's program: the given one, or the one beside this program.
 fn binary(given: Option<&Path>) -> Result<PathBuf> {
-    Ok(given.map_or(std::env::current_exe()?.with_file_name("oncewire"), Path::to_owned))
+    Ok(given.map_or(
+        std::env::current_exe()?.with_file_name("oncewire"),
+        Path::to_owned,
+    ))
 }
 
 async fn soak(arguments: &Arguments) -> Result<()> {
     let temporary = tempfile::tempdir()?;
-    let data_dir = arguments.data_dir.clone().unwrap_or_else(|| temporary.path().join("data"));
+    let data_dir = arguments
+        .data_dir
+        .clone()
+        .unwrap_or_else(|| temporary.path().join("data"));
     let fast = FastLoad {
         subscribers: arguments.fast_subscribers,
         publishes_per_second: arguments.fast_rate,
@@ -250,15 +290,22 @@ async fn soak(arguments: &Arguments) -> Result<()> {
     };
     let configuration = temporary.path().join("oncewire.toml");
     let features = arguments.features().await?;
-    let feature_hubs = features.as_ref().map(FeatureLoad::configuration).unwrap_or_default();
+    let feature_hubs = features
+        .as_ref()
+        .map(FeatureLoad::configuration)
+        .unwrap_or_default();
     std::fs::write(&configuration, fast.configuration() + &feature_hubs)?;
     let mut command = arguments.program.command(&data_dir)?;
-    command.arguments.extend(["--config".to_owned(), configuration.display().to_string()]);
+    command
+        .arguments
+        .extend(["--config".to_owned(), configuration.display().to_string()]);
     let mut gateway = Gateway::start(command).await?;
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} kills, {elapsed_precise}")?;
     let progress = ProgressBar::new(u64::from(arguments.kills)).with_style(style);
     let is_quick = arguments.max_seconds <= Duration::from_secs(1);
-    let pause_ms_max = arguments.pause_ms_max.unwrap_or(if is_quick { 12 } else { 100 });
+    let pause_ms_max = arguments
+        .pause_ms_max
+        .unwrap_or(if is_quick { 12 } else { 100 });
     let seed = arguments.seed.unwrap_or_else(rand::random);
     let mut total = Total::default();
     for number in 0.. {
@@ -277,7 +324,9 @@ async fn soak(arguments: &Arguments) -> Result<()> {
             features: features.clone(),
             seed: seed.wrapping_add(number),
         };
-        let report = run(&mut gateway, &round).await.with_context(|| format!("seed {}", round.seed))?;
+        let report = run(&mut gateway, &round)
+            .await
+            .with_context(|| format!("seed {}", round.seed))?;
         if let Err(error) = check_report(&report) {
             save_history(&report.history, &arguments.history)?;
             return Err(error.context(format!(
@@ -324,7 +373,13 @@ impl Total {
 
     /// Prints the totals. The violation counts are always 0, because any violation ends the run earlier.
     fn print(&self, outbox_limit: u64) -> Result<()> {
-        let Self { kills, stops, counts, redelivered, features } = self;
+        let Self {
+            kills,
+            stops,
+            counts,
+            redelivered,
+            features,
+        } = self;
         writeln!(
             std::io::stdout(),
             "{kills} kills, {stops} stops, {} requests, {} deliveries; 0 sessions refused, 0 lost, 0 duplicated, 0 reordered\n\
@@ -341,7 +396,8 @@ fn parse_seconds(text: &str) -> Result<Duration> {
 }
 
 fn save_history(history: &oncewire_checker::History, path: &Path) -> Result<()> {
-    let file = std::fs::File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
+    let file =
+        std::fs::File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
     let mut output = std::io::BufWriter::new(file);
     for (recorder, _) in history.recorders() {
         history.write(recorder, &mut output)?;

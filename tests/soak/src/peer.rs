@@ -44,11 +44,17 @@ impl Peer {
     /// Creates a peer that behaves like the JavaScript or the Python client, depending on the seed.
     pub fn new(spec: ClientSpec, run: RunContext, config: PeerConfig, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let settings =
-            if random.random() { ClientSettings::like_javascript() } else { ClientSettings::like_python() };
+        let settings = if random.random() {
+            ClientSettings::like_javascript()
+        } else {
+            ClientSettings::like_python()
+        };
         let settings = ClientSettings {
             sequence_ack_ms: SEQUENCE_ACK_MS,
-            ping_interval_ms: config.silence_ms_max.map(|silence| silence / 3).or(settings.ping_interval_ms),
+            ping_interval_ms: config
+                .silence_ms_max
+                .map(|silence| silence / 3)
+                .or(settings.ping_interval_ms),
             idle_timeout_ms: config.silence_ms_max.or(settings.idle_timeout_ms),
             ..settings
         };
@@ -67,7 +73,9 @@ impl Peer {
     /// See [`Connection::next`].
     pub async fn run(mut self, on_event: impl FnMut(ClientEvent)) -> Result<()> {
         let name = self.connection.name().to_owned();
-        self.run_loop(on_event).await.map_err(|error| error.context(format!("client {name}")))
+        self.run_loop(on_event)
+            .await
+            .map_err(|error| error.context(format!("client {name}")))
     }
 
     async fn run_loop(&mut self, mut on_event: impl FnMut(ClientEvent)) -> Result<()> {
@@ -89,16 +97,21 @@ impl Peer {
         match self.connection.stage() {
             Stage::Faulty => {
                 let group = GROUPS[self.random.random_range(0..GROUPS.len())];
-                let ask = |connection: &mut Connection, to_ask: fn(GroupName, Option<u64>) -> Upstream| {
-                    connection.submit(|ack_id| Ok(to_ask(GroupName::new(group)?, ack_id)));
-                };
+                let ask =
+                    |connection: &mut Connection,
+                     to_ask: fn(GroupName, Option<u64>) -> Upstream| {
+                        connection.submit(|ack_id| Ok(to_ask(GroupName::new(group)?, ack_id)));
+                    };
                 match self.random.random_range(0..20) {
                     0..2 => ask(&mut self.connection, |group, ack_id| Upstream::JoinGroup {
                         group,
                         ack_id,
                         rewind: None,
                     }),
-                    2 => ask(&mut self.connection, |group, ack_id| Upstream::LeaveGroup { group, ack_id }),
+                    2 => ask(&mut self.connection, |group, ack_id| Upstream::LeaveGroup {
+                        group,
+                        ack_id,
+                    }),
                     3..6 => self.publish(COMMON_GROUP),
                     _ => self.publish(group),
                 }

@@ -30,7 +30,11 @@ impl Request {
         let target = format!("/api/hubs/{hub}/{path}");
         let token = token::sign(&target, json!({}));
         let head = format!("{method} {target} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n");
-        Self { head, body: String::new() }.header("authorization", &format!("Bearer {token}"))
+        Self {
+            head,
+            body: String::new(),
+        }
+        .header("authorization", &format!("Bearer {token}"))
     }
 
     pub fn header(mut self, name: &str, value: &str) -> Self {
@@ -39,7 +43,10 @@ impl Request {
     }
 
     pub fn body(self, content_type: &str, body: String) -> Self {
-        Self { body, ..self.header("content-type", content_type) }
+        Self {
+            body,
+            ..self.header("content-type", content_type)
+        }
     }
 
     pub fn json(self, body: &Value) -> Self {
@@ -65,8 +72,11 @@ impl Request {
         let mut response = String::new();
         socket.read_to_string(&mut response).await.ok()?;
         let (head, body) = response.split_once("\r\n\r\n")?;
-        let body =
-            if head.contains("application/json") { serde_json::from_str(body).ok()? } else { Value::Null };
+        let body = if head.contains("application/json") {
+            serde_json::from_str(body).ok()?
+        } else {
+            Value::Null
+        };
         Some((head.split(' ').nth(1)?.parse().ok()?, body))
     }
 }
@@ -83,14 +93,24 @@ pub async fn read_history(
 ) -> Result<Result<Vec<Value>, u16>> {
     let (mut query, mut messages) = (query.to_owned(), Vec::new());
     loop {
-        let (status, page) =
-            Request::new("GET", hub, &format!("groups/{group}/messages?{query}")).send(address).await;
+        let (status, page) = Request::new("GET", hub, &format!("groups/{group}/messages?{query}"))
+            .send(address)
+            .await;
         if status != 200 {
             return Ok(Err(status));
         }
-        messages.extend_from_slice(page["value"].as_array().with_context(|| format!("no list in {page}"))?);
-        let Some(link) = page["nextLink"].as_str() else { return Ok(Ok(messages)) };
-        link.split_once('?').context("a link without a query")?.1.clone_into(&mut query);
+        messages.extend_from_slice(
+            page["value"]
+                .as_array()
+                .with_context(|| format!("no list in {page}"))?,
+        );
+        let Some(link) = page["nextLink"].as_str() else {
+            return Ok(Ok(messages));
+        };
+        link.split_once('?')
+            .context("a link without a query")?
+            .1
+            .clone_into(&mut query);
     }
 }
 
@@ -98,10 +118,18 @@ pub async fn read_history(
 ///
 /// # Errors
 /// Fails if the pull is refused.
-pub async fn pull(address: SocketAddr, hub: &str, subscription: &str, count: u64) -> Result<Vec<Value>> {
+pub async fn pull(
+    address: SocketAddr,
+    hub: &str,
+    subscription: &str,
+    count: u64,
+) -> Result<Vec<Value>> {
     let path = format!("subscriptions/{subscription}/:pull?max={count}&waitSeconds=2");
     let (status, page) = Request::new("POST", hub, &path).send(address).await;
-    page["value"].as_array().cloned().with_context(|| format!("a pull got {status} {page}"))
+    page["value"]
+        .as_array()
+        .cloned()
+        .with_context(|| format!("a pull got {status} {page}"))
 }
 
 /// Executes a transaction once. Returns false if it has no effect, because one of its leases is stale.
@@ -112,7 +140,10 @@ pub async fn transact(address: SocketAddr, hub: &str, transaction: &Value) -> Re
     let id = format!("{:032x}", rand::random::<u128>());
     let request = Request::new("POST", hub, ":transaction").header("x-ms-client-request-id", &id);
     let (status, body) = request.json(transaction).send(address).await;
-    ensure!(status == 202 || body["code"] == "Error.Delivery.Stale", "{transaction} got {status} {body}");
+    ensure!(
+        status == 202 || body["code"] == "Error.Delivery.Stale",
+        "{transaction} got {status} {body}"
+    );
     Ok(status == 202)
 }
 
@@ -130,9 +161,19 @@ pub struct SubscriptionCounts {
 ///
 /// # Errors
 /// Fails if there is no such subscription.
-pub async fn subscription_counts(address: SocketAddr, hub: &str, name: &str) -> Result<SubscriptionCounts> {
-    let (status, body) = Request::new("GET", hub, &format!("subscriptions/{name}")).send(address).await;
-    let count = |field| body[field].as_u64().with_context(|| format!("subscription {name}: {status} {body}"));
+pub async fn subscription_counts(
+    address: SocketAddr,
+    hub: &str,
+    name: &str,
+) -> Result<SubscriptionCounts> {
+    let (status, body) = Request::new("GET", hub, &format!("subscriptions/{name}"))
+        .send(address)
+        .await;
+    let count = |field| {
+        body[field]
+            .as_u64()
+            .with_context(|| format!("subscription {name}: {status} {body}"))
+    };
     Ok(SubscriptionCounts {
         backlog: count("waiting")? + count("outstanding")?,
         completed: count("completed")?,
@@ -146,9 +187,18 @@ pub async fn subscription_counts(address: SocketAddr, hub: &str, name: &str) -> 
 /// # Errors
 /// Fails if the gateway does not answer, or if the sums do not balance.
 pub async fn check_audit(address: SocketAddr, hub: &str) -> Result<Value> {
-    let response = timeout(AUDIT_TIMEOUT, Request::new("GET", hub, "audit").send(address)).await;
+    let response = timeout(
+        AUDIT_TIMEOUT,
+        Request::new("GET", hub, "audit").send(address),
+    )
+    .await;
     let (status, audit) = response.with_context(|| format!("no audit of {hub} from {address}"))?;
-    let sum = |names: &[&str]| names.iter().map(|name| audit[name].as_u64()).sum::<Option<u64>>();
+    let sum = |names: &[&str]| {
+        names
+            .iter()
+            .map(|name| audit[name].as_u64())
+            .sum::<Option<u64>>()
+    };
     let accounted = sum(&["acknowledged", "expired", "waiting", "endedUnacknowledged"]);
     ensure!(
         audit["balanced"] == true

@@ -73,7 +73,9 @@ pub struct SlowAckReport {
 impl SlowAckReport {
     /// Returns true if every message arrived once and in order, and the gateway refused or closed no socket.
     pub fn is_ok(&self) -> bool {
-        let Counts { refused, closed, .. } = self.counts;
+        let Counts {
+            refused, closed, ..
+        } = self.counts;
         self.failure.is_none()
             && self.verdict.is_ok()
             && self.verdict.statistics.must_arrive > 0
@@ -84,11 +86,27 @@ impl SlowAckReport {
 
 impl fmt::Display for SlowAckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { sent, delivered, unacknowledged_max, cuts, unexpected_closes, duration, .. } = self;
-        let Counts { refused, closed, resumed, .. } = self.counts;
-        let [lost, duplicated, reordered] =
-            [ViolationKind::Lost, ViolationKind::Duplicated, ViolationKind::OutOfOrder]
-                .map(|kind| self.verdict.count(kind));
+        let Self {
+            sent,
+            delivered,
+            unacknowledged_max,
+            cuts,
+            unexpected_closes,
+            duration,
+            ..
+        } = self;
+        let Counts {
+            refused,
+            closed,
+            resumed,
+            ..
+        } = self.counts;
+        let [lost, duplicated, reordered] = [
+            ViolationKind::Lost,
+            ViolationKind::Duplicated,
+            ViolationKind::OutOfOrder,
+        ]
+        .map(|kind| self.verdict.count(kind));
         write!(
             f,
             "{sent} sent in {:.1} s, {delivered} delivered, {lost} lost, {duplicated} duplicated, {reordered} reordered; {refused} \
@@ -122,7 +140,11 @@ impl SlowAckScenario {
     }
 
     async fn run_local(self, gateway: &Gateway) -> Result<SlowAckReport> {
-        let proxy = Proxy::start(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), gateway.address()).await?;
+        let proxy = Proxy::start(
+            SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            gateway.address(),
+        )
+        .await?;
         let (stage, watched) = watch::channel(Stage::Faulty);
         let mut history = History::new();
         let recorder = history.recorder("slow-ack");
@@ -132,16 +154,28 @@ impl SlowAckScenario {
             counts: Rc::default(),
             stage: watched,
         };
-        let connection = async |name: &str, groups, address, client_settings| -> Result<Connection> {
-            let place = client_spec(gateway, self.hub, name.to_owned(), groups, address, 2).await?;
-            Ok(Connection::new(place, run.clone(), client_settings))
+        let connection =
+            async |name: &str, groups, address, client_settings| -> Result<Connection> {
+                let place =
+                    client_spec(gateway, self.hub, name.to_owned(), groups, address, 2).await?;
+                Ok(Connection::new(place, run.clone(), client_settings))
+            };
+        let through = if self.cut_every.is_some() {
+            proxy.address()
+        } else {
+            gateway.address()
         };
-        let through = if self.cut_every.is_some() { proxy.address() } else { gateway.address() };
         let like_java = ClientSettings::like_java();
-        let mut subscriber = connection("subscriber", vec![COMMON_GROUP, GROUP], through, like_java).await?;
+        let mut subscriber =
+            connection("subscriber", vec![COMMON_GROUP, GROUP], through, like_java).await?;
         let like_javascript = ClientSettings::like_javascript();
-        let mut publisher =
-            connection("publisher", vec![COMMON_GROUP], gateway.address(), like_javascript).await?;
+        let mut publisher = connection(
+            "publisher",
+            vec![COMMON_GROUP],
+            gateway.address(),
+            like_javascript,
+        )
+        .await?;
 
         let stats = RefCell::new(Stats::default());
         let (present, is_present) = watch::channel(false);
@@ -153,10 +187,15 @@ impl SlowAckScenario {
             )
         };
         let wait = Duration::from_secs(self.seconds.into()) * 2 + HEAL_TIMEOUT;
-        let ended =
-            tokio::time::timeout(wait, all).await.context("timed out waiting for the clients to finish");
+        let ended = tokio::time::timeout(wait, all)
+            .await
+            .context("timed out waiting for the clients to finish");
         let audit = check_audit(gateway.address(), self.hub).await;
-        let failure = ended.and_then(|ended| ended).and(audit).err().map(|error| format!("{error:#}"));
+        let failure = ended
+            .and_then(|ended| ended)
+            .and(audit)
+            .err()
+            .map(|error| format!("{error:#}"));
         let mut history = run.history.take();
         history.push(recorder, quiesced(None));
         let stats = stats.into_inner();
@@ -219,7 +258,9 @@ impl SlowAckScenario {
     }
 
     async fn cut(self, proxy: &Proxy, mut stage: watch::Receiver<Stage>) -> Result<()> {
-        let Some(every) = self.cut_every else { return Ok(()) };
+        let Some(every) = self.cut_every else {
+            return Ok(());
+        };
         loop {
             tokio::select! {
                 () = tokio::time::sleep(every) => { proxy.inject_all(Action::CutRst); }
@@ -249,10 +290,14 @@ async fn subscribe(
                     last = id;
                 }
                 let mut stats = stats.borrow_mut();
-                stats.unacknowledged_max = stats.unacknowledged_max.max(unacknowledged.len() as u64);
+                stats.unacknowledged_max =
+                    stats.unacknowledged_max.max(unacknowledged.len() as u64);
             }
             Some(ClientEvent::Acknowledged(id)) => {
-                while unacknowledged.front().is_some_and(|unacknowledged| *unacknowledged <= id) {
+                while unacknowledged
+                    .front()
+                    .is_some_and(|unacknowledged| *unacknowledged <= id)
+                {
                     unacknowledged.pop_front();
                 }
             }
@@ -278,8 +323,12 @@ mod tests {
 
     #[test]
     fn the_due_count_depends_only_on_elapsed_time() {
-        let scenario =
-            SlowAckScenario { hub: "h", publishes_per_second: 2_500, seconds: 60, cut_every: None };
+        let scenario = SlowAckScenario {
+            hub: "h",
+            publishes_per_second: 2_500,
+            seconds: 60,
+            cut_every: None,
+        };
         assert_eq!(scenario.due_count(Duration::ZERO), 0);
         assert_eq!(scenario.due_count(Duration::from_millis(10)), 25);
         assert_eq!(scenario.due_count(Duration::from_secs(60)), 150_000);

@@ -52,8 +52,8 @@ impl LoadArgs {
 
     /// Describes the load for the documentation.
     pub fn describe(&self) -> String {
-        let [rate, members, idle] =
-            [self.rate_hundreds * 100, self.members, self.idle_sessions].map(|count| number(count.into()));
+        let [rate, members, idle] = [self.rate_hundreds * 100, self.members, self.idle_sessions]
+            .map(|count| number(count.into()));
         format!(
             "One client publishes {rate} messages a second to {members} subscribers, and {idle} more sessions are idle.\n\
              The sessions are divided evenly among the gateways."
@@ -68,10 +68,17 @@ impl LoadArgs {
 pub fn measure(args: &GrowthArgs, results: &mut Results) -> Result<()> {
     let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "growth");
     fs::create_dir(scratch.path())?;
-    let bench = Bench { args, nats: Nats::start(NATS_SERVERS)?, scratch, deployments: AtomicU32::new(0) };
+    let bench = Bench {
+        args,
+        nats: Nats::start(NATS_SERVERS)?,
+        scratch,
+        deployments: AtomicU32::new(0),
+    };
     for _ in 0..args.rounds {
         for &count in &args.cluster.gateways {
-            results.attempt(&format!("{count} gateway(s)"), |results| bench.measure_set(count, results));
+            results.attempt(&format!("{count} gateway(s)"), |results| {
+                bench.measure_set(count, results)
+            });
         }
         results.attempt("two sets", |results| bench.measure_isolation(results));
     }
@@ -89,11 +96,22 @@ struct Bench<'a> {
 impl Bench<'_> {
     fn measure_set(&self, count: u32, results: &mut Results) -> Result<()> {
         let (gateways, _) = self.deploy(count as usize, 0)?;
-        let mut load = FixedLoad::start(&gateways, &self.args.cluster, self.args.cluster.idle_sessions)?;
+        let mut load = FixedLoad::start(
+            &gateways,
+            &self.args.cluster,
+            self.args.cluster.idle_sessions,
+        )?;
         let nats = (0..NATS_SERVERS).filter_map(|index| self.nats.pid(index));
-        let pids: Vec<_> = gateways.iter().map(RunningServer::pid).chain(nats).collect();
+        let pids: Vec<_> = gateways
+            .iter()
+            .map(RunningServer::pid)
+            .chain(nats)
+            .collect();
         let (cpu, rate) = load.observe(&pids, self.args.measured, None)?;
-        let memory = gateways.iter().map(|gateway| resident_bytes(gateway.pid())).sum::<Result<u64>>()?;
+        let memory = gateways
+            .iter()
+            .map(|gateway| resident_bytes(gateway.pid()))
+            .sum::<Result<u64>>()?;
         load.finish()?;
         let (gateway_cpu, nats_cpu) = cpu.split_at(gateways.len());
         results.record(Chart::GatewayCpu, EACH_GATEWAY, count, mean(gateway_cpu));
@@ -118,26 +136,47 @@ impl Bench<'_> {
             ("in the same set", HUB_IN_SAME_SET, &gateways[1]),
         ] {
             for rate in [0, 500, 2000].map(|factor| factor * self.args.cluster.rate_hundreds) {
-                let plan = SteadyPlan { hub, rate, payload_bytes: PAYLOAD_BYTES };
-                let other_load =
-                    (rate > 0).then(|| SteadyLoad::start(&gateway.endpoint, plan)).transpose()?;
+                let plan = SteadyPlan {
+                    hub,
+                    rate,
+                    payload_bytes: PAYLOAD_BYTES,
+                };
+                let other_load = (rate > 0)
+                    .then(|| SteadyLoad::start(&gateway.endpoint, plan))
+                    .transpose()?;
                 if let Some(other_load) = &other_load {
                     load.receive_until(|_| other_load.acknowledged() > 0)?;
                 }
-                let (cpu, other_rate) = load.observe(&pids, self.args.measured, other_load.as_ref())?;
+                let (cpu, other_rate) =
+                    load.observe(&pids, self.args.measured, other_load.as_ref())?;
                 other_load.map(SteadyLoad::stop).transpose()?;
                 results.record(Chart::Isolation, line, rate, mean(&cpu));
-                results.record(Chart::IsolationRate, line, rate, if rate > 0 { other_rate } else { 0.0 });
+                results.record(
+                    Chart::IsolationRate,
+                    line,
+                    rate,
+                    if rate > 0 { other_rate } else { 0.0 },
+                );
             }
         }
         load.finish()
     }
 
     /// Deletes all streams, and starts two sets with these numbers of gateways.
-    fn deploy(&self, count: usize, other_count: usize) -> Result<(Vec<RunningServer>, Vec<RunningServer>)> {
+    fn deploy(
+        &self,
+        count: usize,
+        other_count: usize,
+    ) -> Result<(Vec<RunningServer>, Vec<RunningServer>)> {
         let names = self.nats.request("$JS.API.STREAM.NAMES", "")?;
-        for stream in names["streams"].as_array().into_iter().flatten().filter_map(|name| name.as_str()) {
-            self.nats.request(&format!("$JS.API.STREAM.DELETE.{stream}"), "")?;
+        for stream in names["streams"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|name| name.as_str())
+        {
+            self.nats
+                .request(&format!("$JS.API.STREAM.DELETE.{stream}"), "")?;
         }
         let deployment = self.deployments.fetch_add(1, Ordering::Relaxed);
         let [own, other] = ["a", "b"].map(|set| format!("{set}{deployment}"));
@@ -158,9 +197,16 @@ impl Bench<'_> {
             ];
             self.args.gateway.server(&arguments).start(None)
         };
-        let gateways = (0..count).map(|index| start(&own, index)).collect::<Result<Vec<_>>>()?;
+        let gateways = (0..count)
+            .map(|index| start(&own, index))
+            .collect::<Result<Vec<_>>>()?;
         gateways.iter().try_for_each(await_fold)?;
-        Ok((gateways, (0..other_count).map(|index| start(&other, index)).collect::<Result<_>>()?))
+        Ok((
+            gateways,
+            (0..other_count)
+                .map(|index| start(&other, index))
+                .collect::<Result<_>>()?,
+        ))
     }
 }
 
@@ -178,13 +224,25 @@ struct FixedLoad {
 impl FixedLoad {
     fn start(gateways: &[RunningServer], args: &LoadArgs, idle_sessions: u32) -> Result<Self> {
         let mut clients = Clients::new()?;
-        for (role, total) in [(ClientRole::Subscribe, args.members), (ClientRole::Publish, idle_sessions)] {
+        for (role, total) in [
+            (ClientRole::Subscribe, args.members),
+            (ClientRole::Publish, idle_sessions),
+        ] {
             for (index, RunningServer { endpoint, .. }) in gateways.iter().enumerate() {
                 let share = (total as usize + index) / gateways.len();
-                clients.open_all(share, endpoint, &endpoint.client_target(role)?, RELIABLE_JSON)?;
+                clients.open_all(
+                    share,
+                    endpoint,
+                    &endpoint.client_target(role)?,
+                    RELIABLE_JSON,
+                )?;
             }
         }
-        let plan = SteadyPlan { hub: HUB, rate: args.rate_hundreds * 100, payload_bytes: PAYLOAD_BYTES };
+        let plan = SteadyPlan {
+            hub: HUB,
+            rate: args.rate_hundreds * 100,
+            payload_bytes: PAYLOAD_BYTES,
+        };
         let publisher = SteadyLoad::start(&gateways.first().context("no gateway")?.endpoint, plan)?;
         Ok(Self {
             clients,
@@ -204,15 +262,28 @@ impl FixedLoad {
     ) -> Result<(Vec<f64>, f64)> {
         self.receive_for(unit / 2)?;
         let read = |load: &Self| {
-            let cpu = pids.iter().map(|pid| CpuTime::of_process(*pid)).collect::<Result<Vec<_>>>()?;
-            anyhow::Ok((cpu, counted.unwrap_or(&load.publisher).acknowledged(), Instant::now()))
+            let cpu = pids
+                .iter()
+                .map(|pid| CpuTime::of_process(*pid))
+                .collect::<Result<Vec<_>>>()?;
+            anyhow::Ok((
+                cpu,
+                counted.unwrap_or(&load.publisher).acknowledged(),
+                Instant::now(),
+            ))
         };
         let (cpu_before, count_before, started_at) = read(self)?;
         self.receive_for(unit * 2)?;
         let (cpu, count, ended_at) = read(self)?;
         let seconds = (ended_at - started_at).as_secs_f64();
-        let used = cpu.iter().zip(&cpu_before).map(|(now, before)| now.since(before).as_secs_f64());
-        Ok((used.map(|used| 100.0 * used / seconds).collect(), (count - count_before) as f64 / seconds))
+        let used = cpu
+            .iter()
+            .zip(&cpu_before)
+            .map(|(now, before)| now.since(before).as_secs_f64());
+        Ok((
+            used.map(|used| 100.0 * used / seconds).collect(),
+            (count - count_before) as f64 / seconds,
+        ))
     }
 
     /// Waits until the subscribers have all publishes that are acknowledged now, and stops the publisher.
@@ -233,7 +304,10 @@ impl FixedLoad {
     fn receive_until(&mut self, is_done: impl Fn(&[u64]) -> bool) -> Result<()> {
         let started_at = Instant::now();
         while !is_done(&self.delivered) {
-            ensure!(started_at.elapsed() < STALL_TIMEOUT, "acks or deliveries are missing");
+            ensure!(
+                started_at.elapsed() < STALL_TIMEOUT,
+                "acks or deliveries are missing"
+            );
             self.receive()?;
         }
         Ok(())
@@ -241,24 +315,26 @@ impl FixedLoad {
 
     fn receive(&mut self) -> Result<()> {
         let mut acks = Vec::new();
-        self.clients.poll(Duration::from_millis(10), |key, message| {
-            let (Downstream::Delivery { sequence_id, stamp }, Some(delivered)) =
-                (&message, self.delivered.get_mut(key))
-            else {
-                bail!("client {key} got {message:?}")
-            };
-            ensure!(
-                stamp.number == *delivered,
-                "client {key} got publish {} instead of {delivered}",
-                stamp.number
-            );
-            *delivered += 1;
-            if delivered.is_multiple_of(self.ack_interval) {
-                acks.push((key, message::sequence_ack(*sequence_id)));
-            }
-            Ok(())
-        })?;
-        acks.iter().try_for_each(|(key, ack)| send_text(&self.clients, *key, ack))
+        self.clients
+            .poll(Duration::from_millis(10), |key, message| {
+                let (Downstream::Delivery { sequence_id, stamp }, Some(delivered)) =
+                    (&message, self.delivered.get_mut(key))
+                else {
+                    bail!("client {key} got {message:?}")
+                };
+                ensure!(
+                    stamp.number == *delivered,
+                    "client {key} got publish {} instead of {delivered}",
+                    stamp.number
+                );
+                *delivered += 1;
+                if delivered.is_multiple_of(self.ack_interval) {
+                    acks.push((key, message::sequence_ack(*sequence_id)));
+                }
+                Ok(())
+            })?;
+        acks.iter()
+            .try_for_each(|(key, ack)| send_text(&self.clients, *key, ack))
     }
 }
 

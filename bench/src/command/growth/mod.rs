@@ -55,12 +55,21 @@ pub struct GrowthArgs {
 
 impl GrowthArgs {
     fn window(&self) -> Window {
-        Window { warmup: self.measured / 3, measured: self.measured }
+        Window {
+            warmup: self.measured / 3,
+            measured: self.measured,
+        }
     }
 
     fn fanout_plan(&self, subscribers: u32, burst: u32) -> FanoutPlan {
         let subscribers = subscribers as usize;
-        FanoutPlan { subscribers, publishers: 1, burst, payload_bytes: PAYLOAD_BYTES, window: self.window() }
+        FanoutPlan {
+            subscribers,
+            publishers: 1,
+            burst,
+            payload_bytes: PAYLOAD_BYTES,
+            window: self.window(),
+        }
     }
 
     fn server(&self) -> Server {
@@ -73,7 +82,11 @@ impl GrowthArgs {
 /// # Errors
 /// Fails if a measurement does, or if the documentation can't be written.
 pub fn run(args: &GrowthArgs) -> Result<()> {
-    let sockets = args.subscribers.iter().chain(&args.groups).fold(args.cluster.sockets(), |a, b| a.max(*b));
+    let sockets = args
+        .subscribers
+        .iter()
+        .chain(&args.groups)
+        .fold(args.cluster.sockets(), |a, b| a.max(*b));
     process::allow_descriptors(u64::from(sockets) * 9 / 8 + 1024)?;
     let (machine, mut results) = (Machine::describe()?, Results::default());
     // Clusters need all cores, so measure them before `apply` pins this process: children inherit that.
@@ -88,20 +101,33 @@ pub fn run(args: &GrowthArgs) -> Result<()> {
         &json!({ "benchmark": "growth", "command": command, "machine": machine, "results": results }),
     )?;
     page::write(&args.docs, &results, &machine, &args.cluster.describe())?;
-    ensure!(results.failures.is_empty(), "measurements failed: {}", results.failures.join("; "));
+    ensure!(
+        results.failures.is_empty(),
+        "measurements failed: {}",
+        results.failures.join("; ")
+    );
     Ok(())
 }
 
 fn measure_subscribers(args: &GrowthArgs, results: &mut Results) {
     for (chart, burst) in [(Chart::Delivery, 1), (Chart::DeliveryInBursts, 8)] {
         for &subscribers in &args.subscribers {
-            for (line, server) in [("Oncewire", args.server()), (page::BASELINE, Server::Baseline)] {
+            for (line, server) in [
+                ("Oncewire", args.server()),
+                (page::BASELINE, Server::Baseline),
+            ] {
                 results.attempt(
                     &format!("{line}, {subscribers} subscribers, bursts of {burst}"),
                     |results| {
                         let plan = args.fanout_plan(subscribers, burst);
-                        let measurement = apply(&server, &[0], 1, |subject| fanout::run(subject, &plan))?;
-                        results.record(chart, line, subscribers, measurement.cpu_ns_per_operation() / 1e3);
+                        let measurement =
+                            apply(&server, &[0], 1, |subject| fanout::run(subject, &plan))?;
+                        results.record(
+                            chart,
+                            line,
+                            subscribers,
+                            measurement.cpu_ns_per_operation() / 1e3,
+                        );
                         Ok(())
                     },
                 );
@@ -113,13 +139,27 @@ fn measure_subscribers(args: &GrowthArgs, results: &mut Results) {
 fn measure_groups(args: &GrowthArgs, results: &mut Results) {
     for &step in &args.groups {
         let (groups, window) = (step as usize, args.window());
-        for (line, members, burst) in
-            [("a session per group", groups, 1), ("one session, bursts of 16", 1, 16)]
-        {
+        for (line, members, burst) in [
+            ("a session per group", groups, 1),
+            ("one session, bursts of 16", 1, 16),
+        ] {
             results.attempt(&format!("{groups} groups, {line}"), |results| {
-                let plan = GroupsPlan { groups, members, burst, payload_bytes: PAYLOAD_BYTES, window };
-                let measurement = apply(&args.server(), &[0], 1, |subject| groups::run(subject, &plan))?;
-                results.record(Chart::Publish, line, step, measurement.cpu_ns_per_operation() / 1e3);
+                let plan = GroupsPlan {
+                    groups,
+                    members,
+                    burst,
+                    payload_bytes: PAYLOAD_BYTES,
+                    window,
+                };
+                let measurement = apply(&args.server(), &[0], 1, |subject| {
+                    groups::run(subject, &plan)
+                })?;
+                results.record(
+                    Chart::Publish,
+                    line,
+                    step,
+                    measurement.cpu_ns_per_operation() / 1e3,
+                );
                 Ok(())
             });
         }
@@ -128,21 +168,36 @@ fn measure_groups(args: &GrowthArgs, results: &mut Results) {
 
 fn measure_threads(args: &GrowthArgs, cores: usize, results: &mut Results) {
     let deliveries = args.fanout_plan(1000, 8);
-    let publishes =
-        InboundPlan { publishers: 64, burst: 16, payload_bytes: PAYLOAD_BYTES, window: args.window() };
+    let publishes = InboundPlan {
+        publishers: 64,
+        burst: 16,
+        payload_bytes: PAYLOAD_BYTES,
+        window: args.window(),
+    };
     // The gateway starts one thread for each core that it may use.
     for (threads, server_cores) in [(1, &[0][..]), (2, &[0, 1])] {
         for (line, is_fanout) in [("deliveries", true), ("publishes", false)] {
             results.attempt(&format!("{line} on {threads} thread(s)"), |results| {
-                let measurement = apply(&args.server(), server_cores, cores.min(3) - 1, |subject| {
-                    if is_fanout {
-                        fanout::run(subject, &deliveries)
-                    } else {
-                        inbound::run(subject, &publishes)
-                    }
-                })?;
-                results.record(Chart::Throughput, line, threads, measurement.operations_per_second() / 1e3);
-                results.record(Chart::ThreadCost, line, threads, measurement.cpu_ns_per_operation() / 1e3);
+                let measurement =
+                    apply(&args.server(), server_cores, cores.min(3) - 1, |subject| {
+                        if is_fanout {
+                            fanout::run(subject, &deliveries)
+                        } else {
+                            inbound::run(subject, &publishes)
+                        }
+                    })?;
+                results.record(
+                    Chart::Throughput,
+                    line,
+                    threads,
+                    measurement.operations_per_second() / 1e3,
+                );
+                results.record(
+                    Chart::ThreadCost,
+                    line,
+                    threads,
+                    measurement.cpu_ns_per_operation() / 1e3,
+                );
                 Ok(())
             });
         }

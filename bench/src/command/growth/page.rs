@@ -50,14 +50,23 @@ impl Chart {
             Self::GatewayCpu => ("CPU, % of a core", "gateways"),
             Self::GatewayMemory => ("Resident memory, MiB", "gateways"),
             Self::GatewayRate => ("Publishes per second", "gateways"),
-            Self::Isolation => ("CPU of each gateway of the measured set, % of a core", OFFERED),
-            Self::IsolationRate => ("Publishes per second that the other hub acknowledged", OFFERED),
+            Self::Isolation => (
+                "CPU of each gateway of the measured set, % of a core",
+                OFFERED,
+            ),
+            Self::IsolationRate => (
+                "Publishes per second that the other hub acknowledged",
+                OFFERED,
+            ),
         }
     }
 
     /// Returns true if less is better. The other charts show rates.
     fn is_cost(self) -> bool {
-        !matches!(self, Self::Throughput | Self::GatewayRate | Self::IsolationRate)
+        !matches!(
+            self,
+            Self::Throughput | Self::GatewayRate | Self::IsolationRate
+        )
     }
 }
 
@@ -72,16 +81,29 @@ pub struct Results {
 impl Results {
     /// Adds one round's value.
     pub fn record(&mut self, chart: Chart, line: &'static str, step: u32, value: f64) {
-        self.values.entry(chart).or_default().entry(line).or_default().entry(step).or_default().push(value);
+        self.values
+            .entry(chart)
+            .or_default()
+            .entry(line)
+            .or_default()
+            .entry(step)
+            .or_default()
+            .push(value);
     }
 
     /// Runs a measurement and reports it on standard error. If it fails, records that.
     pub fn attempt(&mut self, name: &str, measure: impl FnOnce(&mut Self) -> Result<()>) {
         let started_at = Instant::now();
-        let failure = measure(self).err().map(|error| format!("{name}: {error:#}"));
+        let failure = measure(self)
+            .err()
+            .map(|error| format!("{name}: {error:#}"));
         // A failure to print progress must not stop the run.
-        let _ =
-            writeln!(io::stderr(), "{} ({:.1?})", failure.as_deref().unwrap_or(name), started_at.elapsed());
+        let _ = writeln!(
+            io::stderr(),
+            "{} ({:.1?})",
+            failure.as_deref().unwrap_or(name),
+            started_at.elapsed()
+        );
         self.failures.extend(failure);
     }
 
@@ -90,24 +112,44 @@ impl Results {
         let lines = self.values.get(&chart)?;
         let mut steps: Vec<_> = lines.values().next()?.keys().collect();
         steps.retain(|step| lines.values().all(|line| line.contains_key(step)));
-        let spreads =
-            |line: &BTreeMap<u32, Vec<f64>>| steps.iter().filter_map(|step| spread(&line[step])).collect();
+        let spreads = |line: &BTreeMap<u32, Vec<f64>>| {
+            steps
+                .iter()
+                .filter_map(|step| spread(&line[step]))
+                .collect()
+        };
         let (title, axis) = chart.labels();
         (!steps.is_empty()).then(|| LineChart {
             title: title.to_owned(),
             axis: axis.to_owned(),
             steps: steps
                 .iter()
-                .map(|step| if **step < 100 { step.to_string() } else { number(f64::from(**step)) })
+                .map(|step| {
+                    if **step < 100 {
+                        step.to_string()
+                    } else {
+                        number(f64::from(**step))
+                    }
+                })
                 .collect(),
-            lines: lines.iter().map(|(name, line)| ((*name).to_owned(), spreads(line))).collect(),
+            lines: lines
+                .iter()
+                .map(|(name, line)| ((*name).to_owned(), spreads(line)))
+                .collect(),
         })
     }
 
     /// Returns the points of the [`EACH_GATEWAY`] line, as (number of gateways, median over the rounds).
     fn per_gateway(&self, chart: Chart) -> Vec<(f64, f64)> {
-        let steps = self.values.get(&chart).and_then(|lines| lines.get(EACH_GATEWAY)).into_iter().flatten();
-        steps.filter_map(|(count, values)| Some((f64::from(*count), spread(values)?.median))).collect()
+        let steps = self
+            .values
+            .get(&chart)
+            .and_then(|lines| lines.get(EACH_GATEWAY))
+            .into_iter()
+            .flatten();
+        steps
+            .filter_map(|(count, values)| Some((f64::from(*count), spread(values)?.median)))
+            .collect()
     }
 }
 
@@ -121,9 +163,15 @@ fn spread(values: &[f64]) -> Option<Spread> {
 /// # Errors
 /// A file can't be written, or `sizing.md` has no place for the capacity.
 pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> Result<()> {
-    let Machine { cpu_model, cores, kernel, load_average } = machine;
-    let origin =
-        format!("{cpu_model}, {cores} cores, Linux {kernel}, load average {load_average} at the start");
+    let Machine {
+        cpu_model,
+        cores,
+        kernel,
+        load_average,
+    } = machine;
+    let origin = format!(
+        "{cpu_model}, {cores} cores, Linux {kernel}, load average {load_average} at the start"
+    );
     let mut page = format!(
         "# Growth\n\n`oncewire-bench growth` wrote this page, for version {}. Machine: {origin}.\n\n\
          A figure is the median of the rounds, followed by their range. Messages have 128 bytes, and clients use the reliable JSON\n\
@@ -135,18 +183,28 @@ pub fn write(docs: &Path, results: &Results, machine: &Machine, load: &str) -> R
         page += &format!("\n**Failed:** `{failure}`\n");
     }
     for (heading, text, charts) in sections(load) {
-        let drawn: Vec<_> =
-            charts.iter().filter_map(|chart| Some((*chart, results.line_chart(*chart)?))).collect();
+        let drawn: Vec<_> = charts
+            .iter()
+            .filter_map(|chart| Some((*chart, results.line_chart(*chart)?)))
+            .collect();
         let picture = format!("growth-{}.svg", heading.to_lowercase());
         page += &format!("\n## {heading}\n\n{text}\n\n![Plots of the tables below]({picture})\n");
-        page.extend(drawn.iter().map(|(chart, values)| table(values, chart.is_cost())));
+        page.extend(
+            drawn
+                .iter()
+                .map(|(chart, values)| table(values, chart.is_cost())),
+        );
         // The rates of fixed loads only confirm that the load was sustained, so they are not plotted.
-        let plotted = drawn.into_iter().filter(|(chart, _)| chart.is_cost() || *chart == Chart::Throughput);
+        let plotted = drawn
+            .into_iter()
+            .filter(|(chart, _)| chart.is_cost() || *chart == Chart::Throughput);
         let svg = plot::lines(&plotted.map(|(_, values)| values).collect::<Vec<_>>());
         fs::write(docs.join("reference").join(picture), svg).context("cannot write a plot")?;
     }
     fs::write(docs.join("reference/growth.md"), page)?;
-    let Some(capacity) = capacity(results) else { return Ok(()) };
+    let Some(capacity) = capacity(results) else {
+        return Ok(());
+    };
     let text = format!("{load} Machine: {origin}.\n\n{capacity}");
     report::replace_section(&docs.join("operations/sizing.md"), "growth", &text)
 }
@@ -194,17 +252,42 @@ fn sections(load: &str) -> [(&'static str, String, &'static [Chart]); 5] {
 }
 
 fn table(chart: &LineChart, is_cost: bool) -> String {
-    let LineChart { title, axis, steps, lines } = chart;
-    let (growth, columns) = if is_cost { (" Growth |", steps.len() + 2) } else { ("", steps.len() + 1) };
-    let mut table =
-        format!("\n{title}:\n\n| {axis} | {} |{growth}\n|{}\n", steps.join(" | "), "---|".repeat(columns));
+    let LineChart {
+        title,
+        axis,
+        steps,
+        lines,
+    } = chart;
+    let (growth, columns) = if is_cost {
+        (" Growth |", steps.len() + 2)
+    } else {
+        ("", steps.len() + 1)
+    };
+    let mut table = format!(
+        "\n{title}:\n\n| {axis} | {} |{growth}\n|{}\n",
+        steps.join(" | "),
+        "---|".repeat(columns)
+    );
     for (name, values) in lines {
         table += &format!("| {name} |");
-        for Spread { minimum, median, maximum } in values {
-            table += &format!(" {} ({} to {}) |", number(*median), number(*minimum), number(*maximum));
+        for Spread {
+            minimum,
+            median,
+            maximum,
+        } in values
+        {
+            table += &format!(
+                " {} ({} to {}) |",
+                number(*median),
+                number(*minimum),
+                number(*maximum)
+            );
         }
         if let Some(first) = values.first().filter(|_| is_cost) {
-            let growth = values.iter().map(|value| value.median / first.median).fold(1.0, f64::max);
+            let growth = values
+                .iter()
+                .map(|value| value.median / first.median)
+                .fold(1.0, f64::max);
             table += &if growth > GROWTH_MAX {
                 format!(" **{growth:.2}, grows** |")
             } else {
@@ -218,10 +301,22 @@ fn table(chart: &LineChart, is_cost: bool) -> String {
 
 /// Returns the table of what a gateway needs in sets of each size, with the model that fits it best.
 fn capacity(results: &Results) -> Option<String> {
-    let (cpu, memory) = (results.per_gateway(Chart::GatewayCpu), results.per_gateway(Chart::GatewayMemory));
-    let counts: String = cpu.iter().flat_map(|(count, _)| [" ".to_owned(), format!("{count} |")]).collect();
-    let mut table = format!("| Gateways |{counts} Best fit | Ceiling |\n|{}\n", "---|".repeat(cpu.len() + 3));
-    for (name, points) in [("CPU of each, % of a core", cpu), ("Memory of each, MiB", memory)] {
+    let (cpu, memory) = (
+        results.per_gateway(Chart::GatewayCpu),
+        results.per_gateway(Chart::GatewayMemory),
+    );
+    let counts: String = cpu
+        .iter()
+        .flat_map(|(count, _)| [" ".to_owned(), format!("{count} |")])
+        .collect();
+    let mut table = format!(
+        "| Gateways |{counts} Best fit | Ceiling |\n|{}\n",
+        "---|".repeat(cpu.len() + 3)
+    );
+    for (name, points) in [
+        ("CPU of each, % of a core", cpu),
+        ("Memory of each, MiB", memory),
+    ] {
         let (repeated, divided) = fit(&points)?;
         let ceiling = if repeated > 0.0 {
             format!("{:.1} times", 1.0 + divided / repeated)
@@ -229,7 +324,11 @@ fn capacity(results: &Results) -> Option<String> {
             "not found".to_owned()
         };
         table += &format!("| {name} |");
-        table.extend(points.iter().map(|(_, value)| format!(" {} |", number(*value))));
+        table.extend(
+            points
+                .iter()
+                .map(|(_, value)| format!(" {} |", number(*value))),
+        );
         table += &format!(" {repeated:.1} + {divided:.1} / *n* | {ceiling} |\n");
     }
     Some(table)
@@ -239,11 +338,17 @@ fn capacity(results: &Results) -> Option<String> {
 /// `repeated` in full, and they share `divided`. Returns `None` without two different `n`.
 fn fit(points: &[(f64, f64)]) -> Option<(f64, f64)> {
     let mean = |term: &dyn Fn(f64, f64) -> f64| {
-        points.iter().map(|(count, value)| term(1.0 / count, *value)).sum::<f64>() / points.len() as f64
+        points
+            .iter()
+            .map(|(count, value)| term(1.0 / count, *value))
+            .sum::<f64>()
+            / points.len() as f64
     };
     let (mean_x, mean_y) = (mean(&|x, _| x), mean(&|_, y| y));
     let divided = mean(&|x, y| (x - mean_x) * (y - mean_y)) / mean(&|x, _| (x - mean_x).powi(2));
-    divided.is_finite().then_some((mean_y - divided * mean_x, divided))
+    divided
+        .is_finite()
+        .then_some((mean_y - divided * mean_x, divided))
 }
 
 #[cfg(test)]
@@ -259,7 +364,11 @@ mod tests {
             }
         }
         let table = table(&results.line_chart(Chart::Publish).unwrap(), true);
-        for part in ["| 1 | 100 | 10,000 | Growth |", "1.00) | 1.50 |", "2.00) | **1.60, grows** |"] {
+        for part in [
+            "| 1 | 100 | 10,000 | Growth |",
+            "1.00) | 1.50 |",
+            "2.00) | **1.60, grows** |",
+        ] {
             assert!(table.contains(part), "{part} is not in {table}");
         }
     }
@@ -269,7 +378,12 @@ mod tests {
         let mut results = Results::default();
         for count in [1, 2, 4, 8] {
             assert_eq!(capacity(&results).is_some(), count > 2);
-            results.record(Chart::GatewayCpu, EACH_GATEWAY, count, 3.0 + 24.0 / f64::from(count));
+            results.record(
+                Chart::GatewayCpu,
+                EACH_GATEWAY,
+                count,
+                3.0 + 24.0 / f64::from(count),
+            );
             results.record(Chart::GatewayMemory, EACH_GATEWAY, count, 20.0);
         }
         let table = capacity(&results).unwrap();

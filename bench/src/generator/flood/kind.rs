@@ -115,7 +115,10 @@ impl Kind {
         }
         if self.fills_budget() {
             // The default depends on the machine, and a large one would never be filled.
-            return format!("message_memory_bytes_max = {}\n", self.message_memory_bytes());
+            return format!(
+                "message_memory_bytes_max = {}\n",
+                self.message_memory_bytes()
+            );
         }
         format!(
             "message_memory_bytes_max = {}\nhandshakes_pending_max = {HANDSHAKES_PENDING_MAX}\n\
@@ -130,10 +133,18 @@ impl Kind {
     /// Returns the limits on the memory that this flood makes the server use. Unrelated limits are left out,
     /// because they would inflate the sum.
     pub fn limits(self) -> Vec<Limit> {
-        let memory = Limit { name: "message_memory_bytes_max", bytes: self.message_memory_bytes() };
-        let handshakes =
-            Limit { name: "handshakes_pending_max x 64 KiB", bytes: HANDSHAKES_PENDING_MAX * HEAD_BYTES };
-        let http = Limit { name: "http_connections_max x 64 KiB", bytes: HTTP_CONNECTIONS_MAX * HEAD_BYTES };
+        let memory = Limit {
+            name: "message_memory_bytes_max",
+            bytes: self.message_memory_bytes(),
+        };
+        let handshakes = Limit {
+            name: "handshakes_pending_max x 64 KiB",
+            bytes: HANDSHAKES_PENDING_MAX * HEAD_BYTES,
+        };
+        let http = Limit {
+            name: "http_connections_max x 64 KiB",
+            bytes: HTTP_CONNECTIONS_MAX * HEAD_BYTES,
+        };
         let bodies = Limit {
             name: "http_connections_max x http_body_bytes_max",
             bytes: HTTP_CONNECTIONS_MAX * HTTP_BODY_BYTES_MAX,
@@ -146,10 +157,16 @@ impl Kind {
             Self::SlowBodies => vec![http, bodies],
             Self::Filter => vec![memory, http],
             Self::RefusedResumes => {
-                vec![Limit { bytes: DEFAULT_HANDSHAKES_PENDING_MAX * HEAD_BYTES, ..handshakes }]
+                vec![Limit {
+                    bytes: DEFAULT_HANDSHAKES_PENDING_MAX * HEAD_BYTES,
+                    ..handshakes
+                }]
             }
             Self::InventedHubs => {
-                vec![Limit { name: "hubs x 450 KiB", bytes: INVENTED_HUBS as u64 * HUB_BYTES }]
+                vec![Limit {
+                    name: "hubs x 450 KiB",
+                    bytes: INVENTED_HUBS as u64 * HUB_BYTES,
+                }]
             }
         }
     }
@@ -195,19 +212,37 @@ impl Kind {
                 lifetime: Some(Duration::from_secs(1)),
                 ..publishers(endpoint, 2, text_publish)?
             },
-            Self::Metadata => Script { sockets: 12, ..publishers(endpoint, 4, metadata_publish)? },
-            Self::IdleTcp => Script { sockets: 1_000, ..http(None) },
-            Self::UnreadResponses => {
-                Script { sockets: 200, reads: |_| false, ..http(Some(get(endpoint, "/").into_bytes())) }
-            }
+            Self::Metadata => Script {
+                sockets: 12,
+                ..publishers(endpoint, 4, metadata_publish)?
+            },
+            Self::IdleTcp => Script {
+                sockets: 1_000,
+                ..http(None)
+            },
+            Self::UnreadResponses => Script {
+                sockets: 200,
+                reads: |_| false,
+                ..http(Some(get(endpoint, "/").into_bytes()))
+            },
             Self::SlowBodies => slow_bodies(endpoint)?,
-            Self::Filter => Script { sockets: 4, ..http(Some(filtered_send(endpoint)?.into_bytes())) },
+            Self::Filter => Script {
+                sockets: 4,
+                ..http(Some(filtered_send(endpoint)?.into_bytes()))
+            },
             Self::Joins => joins(endpoint)?,
-            Self::Metrics => Script { sockets: 64, ..http(Some(get(endpoint, "/metrics").into_bytes())) },
+            Self::Metrics => Script {
+                sockets: 64,
+                ..http(Some(get(endpoint, "/metrics").into_bytes()))
+            },
             Self::Refused => {
                 let target = format!("/client/hubs/{HUB}?access_token=none");
-                let upgrade = handshake::request(&endpoint.address.to_string(), &target, RELIABLE_JSON);
-                Script { sockets: 64, ..http(Some(upgrade.into_bytes())) }
+                let upgrade =
+                    handshake::request(&endpoint.address.to_string(), &target, RELIABLE_JSON);
+                Script {
+                    sockets: 64,
+                    ..http(Some(upgrade.into_bytes()))
+                }
             }
             Self::RefusedResumes => refused_resumes(endpoint),
             Self::InventedHubs => invented_hubs(endpoint)?,
@@ -244,8 +279,10 @@ fn text_frame(text: &[u8]) -> Vec<u8> {
 }
 
 fn refused_resumes(endpoint: &Endpoint) -> Script {
-    let upgrade =
-        upgrade(endpoint, &format!("/client/hubs/{HUB}?awps_connection_id=x&awps_reconnection_token=x"));
+    let upgrade = upgrade(
+        endpoint,
+        &format!("/client/hubs/{HUB}?awps_connection_id=x&awps_reconnection_token=x"),
+    );
     Script {
         sockets: 4_500,
         upgrade: Box::new(move |_| Some(upgrade.clone())),
@@ -258,8 +295,11 @@ fn refused_resumes(endpoint: &Endpoint) -> Script {
 /// One user with a token for each hub is the same principal as one with an OIDC token for all hubs.
 fn invented_hubs(endpoint: &Endpoint) -> Result<Script> {
     let upgrades = (0..INVENTED_HUBS).map(|number| {
-        let target =
-            endpoint.client_target_in(&format!("invented{number}"), ClientRole::Publish, Some("inventor"))?;
+        let target = endpoint.client_target_in(
+            &format!("invented{number}"),
+            ClientRole::Publish,
+            Some("inventor"),
+        )?;
         Ok(upgrade(endpoint, &target))
     });
     let upgrades = upgrades.collect::<Result<Vec<_>>>()?;
@@ -272,15 +312,23 @@ fn invented_hubs(endpoint: &Endpoint) -> Result<Script> {
 
 fn attacker_upgrade(endpoint: &Endpoint) -> Result<String> {
     let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
-    Ok(upgrade(endpoint, &endpoint.target_as(Some("hoarder"), &roles, &[])?))
+    Ok(upgrade(
+        endpoint,
+        &endpoint.target_as(Some("hoarder"), &roles, &[])?,
+    ))
 }
 
 fn dropped_sessions(endpoint: &Endpoint) -> Result<Script> {
-    let (upgrade, data, groups) = (attacker_upgrade(endpoint)?, "x".repeat(250_000), Cell::new(0));
+    let (upgrade, data, groups) = (
+        attacker_upgrade(endpoint)?,
+        "x".repeat(250_000),
+        Cell::new(0),
+    );
     let join_and_publish = move || {
         let group = format!("own{}", groups.replace(groups.get() + 1));
-        let publish =
-            format!(r#"{{"type":"sendToGroup","group":"{group}","dataType":"text","data":"{data}"}}"#);
+        let publish = format!(
+            r#"{{"type":"sendToGroup","group":"{group}","dataType":"text","data":"{data}"}}"#
+        );
         [message::membership("joinGroup", &group, 1), publish]
             .map(|text| text_frame(text.as_bytes()))
             .concat()
@@ -299,9 +347,15 @@ fn many_groups(endpoint: &Endpoint) -> Result<Script> {
     let upgrade = attacker_upgrade(endpoint)?;
     // Names of this length make the memberships exceed the budget.
     let join = |number| {
-        text_frame(message::membership("joinGroup", &format!("{number:0>120}"), number + 1).as_bytes())
+        text_frame(
+            message::membership("joinGroup", &format!("{number:0>120}"), number + 1).as_bytes(),
+        )
     };
-    let part = |part| (part * JOINS_PER_PART..(part + 1) * JOINS_PER_PART).flat_map(join).collect();
+    let part = |part| {
+        (part * JOINS_PER_PART..(part + 1) * JOINS_PER_PART)
+            .flat_map(join)
+            .collect()
+    };
     let parts: Vec<Rc<[u8]>> = (0..9_990 / JOINS_PER_PART).map(part).collect();
     Ok(Script {
         sockets: 166,
@@ -317,7 +371,9 @@ fn partial_messages(endpoint: &Endpoint) -> Result<Script> {
     Ok(Script {
         sockets: 400,
         upgrade: Box::new(move |_| Some(upgrade.clone())),
-        part: Box::new(move |index, number| (number == 0).then(|| Part::now(Rc::clone(&halves[index % 2])))),
+        part: Box::new(move |index, number| {
+            (number == 0).then(|| Part::now(Rc::clone(&halves[index % 2])))
+        }),
         reads: |_| true,
         lifetime: None,
     })
@@ -344,7 +400,11 @@ fn publishers(endpoint: &Endpoint, count: usize, message: fn(u64) -> String) -> 
     Ok(Script {
         sockets: count,
         upgrade: Box::new(move |index| {
-            Some(if index < count { publisher.clone() } else { subscriber.clone() })
+            Some(if index < count {
+                publisher.clone()
+            } else {
+                subscriber.clone()
+            })
         }),
         part: Box::new(move |index, number| {
             (index < count).then(|| Part::now(text_frame(message(number + 1).as_bytes())))
@@ -362,9 +422,15 @@ fn text_publish(ack_id: u64) -> String {
 }
 
 fn metadata_publish(ack_id: u64) -> String {
-    let letters = || ('0'..='9').chain('A'..='Z').chain('a'..='z').chain(['-', '_']);
-    let keys: Vec<String> =
-        letters().flat_map(|first| letters().map(move |second| format!(r#""{first}{second}":"""#))).collect();
+    let letters = || {
+        ('0'..='9')
+            .chain('A'..='Z')
+            .chain('a'..='z')
+            .chain(['-', '_'])
+    };
+    let keys: Vec<String> = letters()
+        .flat_map(|first| letters().map(move |second| format!(r#""{first}{second}":"""#)))
+        .collect();
     let keys = keys.join(",");
     format!(
         r#"{{"type":"sendToGroup","group":"{FLOOD_GROUP}","ackId":{ack_id},"dataType":"text","data":"","metadata":{{{keys}}}}}"#
@@ -372,7 +438,10 @@ fn metadata_publish(ack_id: u64) -> String {
 }
 
 fn joins(endpoint: &Endpoint) -> Result<Script> {
-    let upgrade = upgrade(endpoint, &endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[])?);
+    let upgrade = upgrade(
+        endpoint,
+        &endpoint.target_with(&["webpubsub.joinLeaveGroup"], &[])?,
+    );
     Ok(Script {
         sockets: 1,
         upgrade: Box::new(move |_| Some(upgrade.clone())),
@@ -410,7 +479,10 @@ fn slow_bodies(endpoint: &Endpoint) -> Result<Script> {
         part: Box::new(move |_, number| {
             Some(match number {
                 0 => Part::now(Rc::clone(&start)),
-                _ => Part { bytes: Rc::clone(&byte), pause: Duration::from_millis(200) },
+                _ => Part {
+                    bytes: Rc::clone(&byte),
+                    pause: Duration::from_millis(200),
+                },
             })
         }),
         ..http(None)
@@ -420,12 +492,20 @@ fn slow_bodies(endpoint: &Endpoint) -> Result<Script> {
 /// Returns a REST send whose filter matches nobody. No index applies, so the whole filter has to be evaluated
 /// for every session.
 fn filtered_send(endpoint: &Endpoint) -> Result<String> {
-    Ok(send_head(endpoint, &format!("&filter={}", filter().replace(' ', "%20").replace('\'', "%27")), 1)?
-        + "x")
+    Ok(send_head(
+        endpoint,
+        &format!(
+            "&filter={}",
+            filter().replace(' ', "%20").replace('\'', "%27")
+        ),
+        1,
+    )? + "x")
 }
 
 fn filter() -> String {
-    let clauses: Vec<String> = (0..560).map(|number| format!("userId ne 'nobody {number:04}'")).collect();
+    let clauses: Vec<String> = (0..560)
+        .map(|number| format!("userId ne 'nobody {number:04}'"))
+        .collect();
     format!("not ({})", clauses.join(" and "))
 }
 
@@ -456,9 +536,21 @@ mod tests {
     #[test]
     fn joins_and_leaves_alternate_after_all_groups_are_joined() {
         let kinds: Vec<_> = (GROUPS - 1..GROUPS + 3).map(join_or_leave).collect();
-        assert!(kinds[0].contains(r#""joinGroup","group":"group 9998""#), "{}", kinds[0]);
-        assert!(kinds[1].contains(r#""joinGroup","group":"group 9999""#), "{}", kinds[1]);
-        assert!(kinds[2].contains(r#""leaveGroup","group":"group 9999""#), "{}", kinds[2]);
+        assert!(
+            kinds[0].contains(r#""joinGroup","group":"group 9998""#),
+            "{}",
+            kinds[0]
+        );
+        assert!(
+            kinds[1].contains(r#""joinGroup","group":"group 9999""#),
+            "{}",
+            kinds[1]
+        );
+        assert!(
+            kinds[2].contains(r#""leaveGroup","group":"group 9999""#),
+            "{}",
+            kinds[2]
+        );
         assert!(kinds[3].contains("joinGroup"), "{}", kinds[3]);
     }
 
@@ -472,7 +564,10 @@ mod tests {
     fn each_kind_has_limits_and_sockets() {
         let endpoint: Endpoint = "Endpoint=http://127.0.0.1:1;AccessKey=k;".parse().unwrap();
         for kind in Kind::value_variants() {
-            assert!(kind.limits().iter().map(|bound| bound.bytes).sum::<u64>() > 0, "{kind:?}");
+            assert!(
+                kind.limits().iter().map(|bound| bound.bytes).sum::<u64>() > 0,
+                "{kind:?}"
+            );
             assert!(kind.script(&endpoint).unwrap().sockets > 0, "{kind:?}");
         }
         let names: BTreeSet<_> = Kind::value_variants().iter().collect();

@@ -71,6 +71,8 @@ impl Flood {
     /// Fails if the flood could not be set up, or if its thread panicked.
     pub fn stop(self) -> Result<FloodStats> {
         self.is_stopped.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the flood panicked"))?
+        self.thread
+            .join()
+            .map_err(|_| anyhow!("the flood panicked"))?
     }
 }

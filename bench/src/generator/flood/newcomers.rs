@@ -62,13 +62,19 @@ impl Newcomers {
     /// The thread panicked.
     pub fn stop(self) -> Result<NewcomerStats> {
         self.is_stopped.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the newcomers panicked"))
+        self.thread
+            .join()
+            .map_err(|_| anyhow!("the newcomers panicked"))
     }
 }
 
 fn visit(endpoint: &Endpoint, number: u64, visits: &mut NewcomerStats) -> Result<()> {
     let user = format!("newcomer{number}");
-    let hub = if number.is_multiple_of(NEW_HUB_ONE_IN) { &user } else { HUB };
+    let hub = if number.is_multiple_of(NEW_HUB_ONE_IN) {
+        &user
+    } else {
+        HUB
+    };
     let target = endpoint.client_target_in(hub, ClientRole::Publish, Some(&user))?;
     let mut client = Clients::new()?;
     let dialled = Instant::now();
@@ -77,13 +83,24 @@ fn visit(endpoint: &Endpoint, number: u64, visits: &mut NewcomerStats) -> Result
     opened?;
 
     let (mut text, mut frames) = (Vec::new(), Vec::new());
-    message::write_publish(1, Stamp { publisher: 0, number: 0 }, 128, &mut text);
+    message::write_publish(
+        1,
+        Stamp {
+            publisher: 0,
+            number: 0,
+        },
+        128,
+        &mut text,
+    );
     frame::push_client_frame(Opcode::Text, &text, &mut frames);
     let sent = Instant::now();
     client.send(0, &frames)?;
     let mut is_acknowledged = false;
     while !is_acknowledged {
-        ensure!(sent.elapsed() < STALL_TIMEOUT, "a publish was not acknowledged for {STALL_TIMEOUT:?}");
+        ensure!(
+            sent.elapsed() < STALL_TIMEOUT,
+            "a publish was not acknowledged for {STALL_TIMEOUT:?}"
+        );
         client.poll(PAUSE, |_, message| {
             is_acknowledged |= matches!(message, Downstream::Ack { .. });
             Ok(())

@@ -28,7 +28,10 @@ impl Subscribers {
     pub fn start(endpoint: &Endpoint) -> Self {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let (endpoint, flag) = (endpoint.clone(), Arc::clone(&is_stopped));
-        Self { is_stopped, thread: thread::spawn(move || run(&endpoint, &flag)) }
+        Self {
+            is_stopped,
+            thread: thread::spawn(move || run(&endpoint, &flag)),
+        }
     }
 
     /// Stops the thread.
@@ -37,36 +40,56 @@ impl Subscribers {
     /// The gateway closed one of the sockets, or refused a publish.
     pub fn stop(self) -> Result<()> {
         self.is_stopped.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the subscribers panicked"))?
+        self.thread
+            .join()
+            .map_err(|_| anyhow!("the subscribers panicked"))?
     }
 }
 
 fn run(endpoint: &Endpoint, is_stopped: &AtomicBool) -> Result<()> {
     let mut clients = Clients::new()?;
     // Clients are numbered as they are opened, so the publisher's number is `SUBSCRIBERS`.
-    for (count, purpose) in [(SUBSCRIBERS, ClientRole::Subscribe), (1, ClientRole::Publish)] {
+    for (count, purpose) in [
+        (SUBSCRIBERS, ClientRole::Subscribe),
+        (1, ClientRole::Publish),
+    ] {
         let target = endpoint.client_target_in(HUB, purpose, Some("subscriber"))?;
         clients.open_all(count, endpoint, &target, RELIABLE_JSON)?;
     }
     let (mut received, mut text, mut number) = ([0; SUBSCRIBERS], Vec::new(), 0);
     let mut due = Instant::now();
     while !is_stopped.load(Ordering::Relaxed) {
-        clients.poll(due.saturating_duration_since(Instant::now()), |client, message| {
-            if let Downstream::Delivery { sequence_id, .. } = message {
-                received[client] = sequence_id;
-            }
-            Ok(())
-        })?;
+        clients.poll(
+            due.saturating_duration_since(Instant::now()),
+            |client, message| {
+                if let Downstream::Delivery { sequence_id, .. } = message {
+                    received[client] = sequence_id;
+                }
+                Ok(())
+            },
+        )?;
         if Instant::now() < due {
             continue;
         }
         due = Instant::now() + PUBLISH_INTERVAL;
         number += 1;
-        message::write_publish(number, Stamp { publisher: 1, number }, PAYLOAD_BYTES, &mut text);
+        message::write_publish(
+            number,
+            Stamp {
+                publisher: 1,
+                number,
+            },
+            PAYLOAD_BYTES,
+            &mut text,
+        );
         send(&clients, SUBSCRIBERS, &text)?;
         if number.is_multiple_of(PUBLISHES_PER_ACK) {
             for (client, sequence_id) in received.iter().enumerate() {
-                send(&clients, client, message::sequence_ack(*sequence_id).as_bytes())?;
+                send(
+                    &clients,
+                    client,
+                    message::sequence_ack(*sequence_id).as_bytes(),
+                )?;
             }
         }
     }

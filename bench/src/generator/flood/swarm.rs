@@ -49,7 +49,10 @@ pub struct Part {
 impl Part {
     /// Creates a part without a pause.
     pub fn now(bytes: impl Into<Rc<[u8]>>) -> Self {
-        Self { bytes: bytes.into(), pause: Duration::ZERO }
+        Self {
+            bytes: bytes.into(),
+            pause: Duration::ZERO,
+        }
     }
 }
 
@@ -83,8 +86,16 @@ impl Swarm {
     /// Creates a swarm. The first sweep opens its sockets.
     pub fn new(address: SocketAddr, script: Script) -> Self {
         let until = Instant::now();
-        let slots = (0..script.sockets).map(|_| Slot::Absent { until }).collect();
-        Self { address, script, slots, stats: FloodStats::default(), buffer: vec![0; 64 * 1024].into() }
+        let slots = (0..script.sockets)
+            .map(|_| Slot::Absent { until })
+            .collect();
+        Self {
+            address,
+            script,
+            slots,
+            stats: FloodStats::default(),
+            buffer: vec![0; 64 * 1024].into(),
+        }
     }
 
     /// Returns the counters.
@@ -103,15 +114,19 @@ impl Swarm {
                 Slot::Absent { until } if Instant::now() < *until => continue,
                 Slot::Absent { .. } => open(self.address, &self.script, index, &mut self.stats)?,
                 Slot::Present(peer) => {
-                    let is_old =
-                        self.script.lifetime.is_some_and(|lifetime| peer.opened_at.elapsed() > lifetime);
+                    let is_old = self
+                        .script
+                        .lifetime
+                        .is_some_and(|lifetime| peer.opened_at.elapsed() > lifetime);
                     let turn = peer.turn(index, &self.script, &mut self.stats, &mut self.buffer);
                     is_busy |= matches!(turn, Ok(true));
                     if turn.is_ok() && !is_old {
                         continue;
                     }
                     self.stats.closed_by_server += u64::from(turn.is_err());
-                    Slot::Absent { until: Instant::now() + REOPEN_AFTER }
+                    Slot::Absent {
+                        until: Instant::now() + REOPEN_AFTER,
+                    }
                 }
             };
             self.slots[index] = slot;
@@ -123,10 +138,17 @@ impl Swarm {
     }
 }
 
-fn open(address: SocketAddr, script: &Script, index: usize, stats: &mut FloodStats) -> Result<Slot> {
+fn open(
+    address: SocketAddr,
+    script: &Script,
+    index: usize,
+    stats: &mut FloodStats,
+) -> Result<Slot> {
     let Ok(socket) = connect_from(index % SOURCE_ADDRESSES, address) else {
         stats.connect_failures += 1;
-        return Ok(Slot::Absent { until: Instant::now() + REOPEN_AFTER });
+        return Ok(Slot::Absent {
+            until: Instant::now() + REOPEN_AFTER,
+        });
     };
     stats.opened += 1;
     socket.set_nodelay(true)?;
@@ -209,11 +231,15 @@ impl Peer {
             if self.is_upgrading {
                 return Ok(false);
             }
-            let Some(part) = (script.part)(index, self.number) else { return Ok(false) };
+            let Some(part) = (script.part)(index, self.number) else {
+                return Ok(false);
+            };
             self.not_before = Instant::now() + part.pause;
             self.part = Some(part);
         }
-        let Some(part) = &self.part else { return Ok(false) };
+        let Some(part) = &self.part else {
+            return Ok(false);
+        };
         if Instant::now() < self.not_before {
             return Ok(false);
         }

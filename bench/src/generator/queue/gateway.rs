@@ -84,7 +84,12 @@ impl<'a> Subscription<'a> {
     /// Fails if the gateway refuses.
     pub fn create(endpoint: &'a Endpoint, transport: Transport, outstanding: u16) -> Result<Self> {
         create(endpoint, GROUP, outstanding)?;
-        Ok(Self { endpoint, transport, outstanding, completed: 0 })
+        Ok(Self {
+            endpoint,
+            transport,
+            outstanding,
+            completed: 0,
+        })
     }
 
     /// Deletes the subscription.
@@ -96,13 +101,14 @@ impl<'a> Subscription<'a> {
     }
 
     fn drain_over_websocket(&self, completions: &mut Completions) -> Result<Duration> {
-        let mut socket =
-            Socket::open(self.endpoint, &self.endpoint.target_with(&["oncewire.subscribe"], &[])?)?;
+        let mut socket = Socket::open(
+            self.endpoint,
+            &self.endpoint.target_with(&["oncewire.subscribe"], &[])?,
+        )?;
         // The number of the message that each unanswered settlement completes, by its ack id.
         let (mut settling, mut last_ack_id) = (HashMap::new(), 1);
         let started_at = Instant::now();
-        let subscribe =
-            json!({"type": "subscribe", "subscription": NAME, "credit": self.outstanding, "ackId": 1});
+        let subscribe = json!({"type": "subscribe", "subscription": NAME, "credit": self.outstanding, "ackId": 1});
         push_text(&subscribe.to_string(), &mut socket.output);
         while !completions.is_done() {
             socket.exchange(|text, output| {
@@ -128,9 +134,14 @@ impl<'a> Subscription<'a> {
             })?;
         }
         let elapsed = started_at.elapsed();
-        ensure!(settling.is_empty(), "{} messages were delivered twice", settling.len());
+        ensure!(
+            settling.is_empty(),
+            "{} messages were delivered twice",
+            settling.len()
+        );
         // Otherwise the gateway could assign messages of the next pass to this worker.
-        let unsubscribe = json!({"type": "unsubscribe", "subscription": NAME, "ackId": last_ack_id + 1});
+        let unsubscribe =
+            json!({"type": "unsubscribe", "subscription": NAME, "ackId": last_ack_id + 1});
         push_text(&unsubscribe.to_string(), &mut socket.output);
         socket.exchange(|text, _| match Downstream::parse(text)? {
             Downstream::Ack { ack_id } if ack_id > last_ack_id => Ok(()),
@@ -140,12 +151,20 @@ impl<'a> Subscription<'a> {
     }
 
     fn drain_over_http(&self, completions: &mut Completions) -> Result<Duration> {
-        let pull = RequestHead::new(self.endpoint, "POST", &path("/:pull"), "max=1&waitSeconds=20")?;
+        let pull = RequestHead::new(
+            self.endpoint,
+            "POST",
+            &path("/:pull"),
+            "max=1&waitSeconds=20",
+        )?;
         let settle = RequestHead::new(self.endpoint, "POST", &path("/:settle"), "")?;
         let connections = (0..self.outstanding).map(|_| Connection::open(self.endpoint));
         let connections = connections.collect::<Result<Vec<_>>>()?;
-        let (count, pulls, start) =
-            (completions.missing, AtomicU64::new(0), Barrier::new(connections.len() + 1));
+        let (count, pulls, start) = (
+            completions.missing,
+            AtomicU64::new(0),
+            Barrier::new(connections.len() + 1),
+        );
         let work = |mut connection: Connection| {
             let mut numbers = Vec::new();
             start.wait();
@@ -153,22 +172,36 @@ impl<'a> Subscription<'a> {
             while pulls.fetch_add(1, Ordering::Relaxed) < count {
                 let body = connection.call(&pull, "")?;
                 let Pulled { value } = serde_json::from_str(&body)?;
-                let [WorkerMessage { delivery: Some(Delivery { id }), data, .. }] = &value[..] else {
+                let [
+                    WorkerMessage {
+                        delivery: Some(Delivery { id }),
+                        data,
+                        ..
+                    },
+                ] = &value[..]
+                else {
                     bail!("a pull did not return one message: {body}")
                 };
-                connection.call(&settle, &format!(r#"{{"delivery":"{id}","outcome":"complete"}}"#))?;
+                connection.call(
+                    &settle,
+                    &format!(r#"{{"delivery":"{id}","outcome":"complete"}}"#),
+                )?;
                 numbers.push(number_in(data.as_bytes())?);
             }
             Ok(numbers)
         };
         thread::scope(|scope| {
-            let workers: Vec<_> =
-                connections.into_iter().map(|connection| scope.spawn(|| work(connection))).collect();
+            let workers: Vec<_> = connections
+                .into_iter()
+                .map(|connection| scope.spawn(|| work(connection)))
+                .collect();
             let started_at = Instant::now();
             start.wait();
             for worker in workers {
                 let numbers = worker.join().map_err(|_| anyhow!("a worker panicked"))??;
-                numbers.into_iter().try_for_each(|number| completions.add(number))?;
+                numbers
+                    .into_iter()
+                    .try_for_each(|number| completions.add(number))?;
             }
             Ok(started_at.elapsed())
         })
@@ -186,11 +219,23 @@ impl Queue for Subscription<'_> {
             Transport::WebSocket => self.drain_over_websocket(&mut completions)?,
             Transport::Http => self.drain_over_http(&mut completions)?,
         };
-        ensure!(completions.is_done(), "{} messages were not completed", completions.missing);
+        ensure!(
+            completions.is_done(),
+            "{} messages were not completed",
+            completions.missing
+        );
         self.completed += count;
-        let (actual, expected) =
-            (counts(self.endpoint)?, Counts { completed: self.completed, ..Counts::default() });
-        ensure!(actual == expected, "the gateway counts {actual:?}, not {expected:?}");
+        let (actual, expected) = (
+            counts(self.endpoint)?,
+            Counts {
+                completed: self.completed,
+                ..Counts::default()
+            },
+        );
+        ensure!(
+            actual == expected,
+            "the gateway counts {actual:?}, not {expected:?}"
+        );
         Ok(elapsed)
     }
 }
@@ -218,8 +263,7 @@ impl Queue for Publishes<'_> {
 /// # Errors
 /// Fails if the gateway refuses.
 pub fn create(endpoint: &Endpoint, group: &str, outstanding: u16) -> Result<()> {
-    let settings =
-        json!({"groups": [group], "outstandingMax": outstanding, "ackWaitSeconds": ACK_WAIT.as_secs()});
+    let settings = json!({"groups": [group], "outstandingMax": outstanding, "ackWaitSeconds": ACK_WAIT.as_secs()});
     call(endpoint, "PUT", &settings.to_string()).map(drop)
 }
 
@@ -246,9 +290,11 @@ pub fn fill(endpoint: &Endpoint, count: u64) -> Result<()> {
 pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
     // The gateway answers from a cache for a second after a scrape.
     thread::sleep(Duration::from_millis(1_050));
-    let metrics =
-        Connection::open(endpoint)?.call(&RequestHead::new(endpoint, "GET", "/metrics", "")?, "")?;
-    let count = metrics.lines().find_map(|line| line.strip_prefix("oncewire_sync_duration_seconds_count "));
+    let metrics = Connection::open(endpoint)?
+        .call(&RequestHead::new(endpoint, "GET", "/metrics", "")?, "")?;
+    let count = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("oncewire_sync_duration_seconds_count "));
     Ok(count.context("the gateway does not count syncs")?.parse()?)
 }
 
@@ -258,7 +304,15 @@ fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
     let (started_at, mut text, mut sent, mut acknowledged) = (Instant::now(), Vec::new(), 0, 0);
     while acknowledged < count {
         while sent < count.min(acknowledged + window) {
-            message::write_publish(sent + 1, Stamp { publisher: 0, number: sent }, PAYLOAD_BYTES, &mut text);
+            message::write_publish(
+                sent + 1,
+                Stamp {
+                    publisher: 0,
+                    number: sent,
+                },
+                PAYLOAD_BYTES,
+                &mut text,
+            );
             frame::push_client_frame(Opcode::Text, &text, &mut socket.output);
             sent += 1;
         }
@@ -266,7 +320,10 @@ fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
             acknowledged += 1;
             let message = Downstream::parse(text)?;
             ensure!(
-                message == Downstream::Ack { ack_id: acknowledged },
+                message
+                    == Downstream::Ack {
+                        ack_id: acknowledged
+                    },
                 "got {message:?}, not ack {acknowledged}"
             );
             Ok(())
@@ -298,7 +355,10 @@ impl Socket {
     fn open(endpoint: &Endpoint, target: &str) -> Result<Self> {
         let mut clients = Clients::new()?;
         clients.open_all(1, endpoint, target, RELIABLE_JSON)?;
-        Ok(Self { clients, output: Vec::new() })
+        Ok(Self {
+            clients,
+            output: Vec::new(),
+        })
     }
 
     /// Sends the output, and waits for at least one message. Calls `each` with every message and the next
@@ -308,7 +368,10 @@ impl Socket {
         self.output.clear();
         let (started_at, mut has_message) = (Instant::now(), false);
         while !has_message {
-            ensure!(started_at.elapsed() < STALL_TIMEOUT, "the gateway sent nothing for {STALL_TIMEOUT:?}");
+            ensure!(
+                started_at.elapsed() < STALL_TIMEOUT,
+                "the gateway sent nothing for {STALL_TIMEOUT:?}"
+            );
             self.clients.poll_text(STALL_TIMEOUT, |_, text| {
                 has_message = true;
                 each(text, &mut self.output)

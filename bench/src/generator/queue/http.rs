@@ -39,14 +39,21 @@ impl Connection {
         self.0.get_mut().write_all(request.as_bytes())?;
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            ensure!(self.0.read_until(b'\n', &mut head)? > 0, "the server closed an HTTP connection");
+            ensure!(
+                self.0.read_until(b'\n', &mut head)? > 0,
+                "the server closed an HTTP connection"
+            );
         }
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
         response.parse(&head)?;
-        let length =
-            response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
-        let length = length.map_or(Ok("0"), |header| str::from_utf8(header.value))?.parse()?;
+        let length = response
+            .headers
+            .iter()
+            .find(|header| header.name.eq_ignore_ascii_case("content-length"));
+        let length = length
+            .map_or(Ok("0"), |header| str::from_utf8(header.value))?
+            .parse()?;
         let mut body = String::new();
         (&mut self.0).take(length).read_to_string(&mut body)?;
         let status = response.code.context("a response without a status")?;

@@ -53,7 +53,13 @@ impl<'a> Stream<'a> {
         let replicas = nats.urls().len();
         let config = json!({"name": name, "subjects": [name], "retention": name, "storage": "file", "num_replicas": replicas});
         request(nats, &format!("STREAM.CREATE.{name}"), &config.to_string())?;
-        Ok(Self { nats, name, retention, stored: 0, consumers: 0 })
+        Ok(Self {
+            nats,
+            name,
+            retention,
+            stored: 0,
+            consumers: 0,
+        })
     }
 
     /// Creates a durable consumer, and returns its name as `STREAM.CONSUMER`.
@@ -68,7 +74,11 @@ impl<'a> Stream<'a> {
         });
         let consumer = format!("{}.{name}", self.name);
         let body = json!({"stream_name": self.name, "config": config});
-        request(self.nats, &format!("CONSUMER.CREATE.{consumer}"), &body.to_string())?;
+        request(
+            self.nats,
+            &format!("CONSUMER.CREATE.{consumer}"),
+            &body.to_string(),
+        )?;
         Ok(consumer)
     }
 
@@ -81,7 +91,10 @@ impl<'a> Stream<'a> {
             if has_leader && info["num_ack_pending"] == 0 {
                 return Ok(info);
             }
-            ensure!(started_at.elapsed() < STALL_TIMEOUT, "the consumer is not idle: {info}");
+            ensure!(
+                started_at.elapsed() < STALL_TIMEOUT,
+                "the consumer is not idle: {info}"
+            );
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -90,11 +103,20 @@ impl<'a> Stream<'a> {
 impl Queue for Consumer<'_, '_> {
     /// Publishes only the messages that the stream lacks. NATS syncs each one, which takes long.
     fn fill(&mut self, count: u64) -> Result<()> {
-        let Stream { nats, name, stored, .. } = &mut *self.stream;
-        let (mut connection, mut sent) = (Connection::open(nats.address(nats.leader_of(name)?))?, *stored);
+        let Stream {
+            nats, name, stored, ..
+        } = &mut *self.stream;
+        let (mut connection, mut sent) = (
+            Connection::open(nats.address(nats.leader_of(name)?))?,
+            *stored,
+        );
         while *stored < count {
             while sent < count.min(*stored + FILL_WINDOW) {
-                let payload = Stamp { publisher: 0, number: sent }.to_payload(PAYLOAD_BYTES);
+                let payload = Stamp {
+                    publisher: 0,
+                    number: sent,
+                }
+                .to_payload(PAYLOAD_BYTES);
                 connection.publish(name, sent, &payload)?;
                 sent += 1;
             }
@@ -110,15 +132,25 @@ impl Queue for Consumer<'_, '_> {
         let consumer = stream.create_consumer(self.outstanding)?;
         // Connect to the server that delivers and takes the acks, which saves a hop. Servers are named nINDEX.
         let info = stream.idle_state(&consumer)?;
-        let leader = info["cluster"]["leader"].as_str().and_then(|name| name.strip_prefix('n')?.parse().ok());
+        let leader = info["cluster"]["leader"]
+            .as_str()
+            .and_then(|name| name.strip_prefix('n')?.parse().ok());
         let mut connection = Connection::open(stream.nats.address(leader.unwrap_or(0)))?;
 
         let (mut completions, started_at) = (Completions::new(count), Instant::now());
         let pull = json!({"batch": count}).to_string();
-        connection.publish(&format!("$JS.API.CONSUMER.MSG.NEXT.{consumer}"), count, &pull)?;
+        connection.publish(
+            &format!("$JS.API.CONSUMER.MSG.NEXT.{consumer}"),
+            count,
+            &pull,
+        )?;
         while !completions.is_done() {
             match connection.receive()? {
-                Message { reply_to: Some(subject), payload, .. } => {
+                Message {
+                    reply_to: Some(subject),
+                    payload,
+                    ..
+                } => {
                     connection.publish(&subject, number_in(&payload)?, "+ACK")?;
                 }
                 Message { request, .. } => {
@@ -129,9 +161,12 @@ impl Queue for Consumer<'_, '_> {
         let elapsed = started_at.elapsed();
 
         let info = stream.idle_state(&consumer)?;
-        let is_exact =
-            info["delivered"]["consumer_seq"] == count && info["ack_floor"]["consumer_seq"] == count;
-        ensure!(is_exact, "the consumer did not deliver and complete {count} messages: {info}");
+        let is_exact = info["delivered"]["consumer_seq"] == count
+            && info["ack_floor"]["consumer_seq"] == count;
+        ensure!(
+            is_exact,
+            "the consumer did not deliver and complete {count} messages: {info}"
+        );
         request(stream.nats, &format!("CONSUMER.DELETE.{consumer}"), "")?;
         if stream.retention == Retention::WorkQueue {
             stream.stored = 0;
@@ -153,7 +188,10 @@ impl Queue for Consumer<'_, '_> {
 /// Calls JetStream's API.
 fn request(nats: &Nats, operation: &str, body: &str) -> Result<Value> {
     let response = nats.request(&format!("$JS.API.{operation}"), body)?;
-    ensure!(response["error"].is_null(), "NATS refused {operation}: {response}");
+    ensure!(
+        response["error"].is_null(),
+        "NATS refused {operation}: {response}"
+    );
     Ok(response)
 }
 
@@ -187,14 +225,26 @@ impl Connection {
         let mut line = String::new();
         while line != "PONG\r\n" {
             line.clear();
-            ensure!(socket.read_line(&mut line)? > 0, "NATS closed the connection");
+            ensure!(
+                socket.read_line(&mut line)? > 0,
+                "NATS closed the connection"
+            );
         }
-        Ok(Self { socket, inbox, output: Vec::new() })
+        Ok(Self {
+            socket,
+            inbox,
+            output: Vec::new(),
+        })
     }
 
     /// Queues a request. It is sent when `receive` has to wait.
     fn publish(&mut self, subject: &str, request: u64, payload: &str) -> Result<()> {
-        Ok(write!(self.output, "PUB {subject} {}{request} {}\r\n{payload}\r\n", self.inbox, payload.len())?)
+        Ok(write!(
+            self.output,
+            "PUB {subject} {}{request} {}\r\n{payload}\r\n",
+            self.inbox,
+            payload.len()
+        )?)
     }
 
     fn receive(&mut self) -> Result<Message> {
@@ -204,7 +254,9 @@ impl Connection {
                 self.output.clear();
             }
             let mut line = String::new();
-            self.socket.read_line(&mut line).context("NATS sent nothing")?;
+            self.socket
+                .read_line(&mut line)
+                .context("NATS sent nothing")?;
             match &line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["INFO", ..] => {}
                 ["PING"] => self.output.extend_from_slice(b"PONG\r\n"),
@@ -212,7 +264,9 @@ impl Connection {
                     let mut payload = vec![0; bytes.parse::<usize>()? + "\r\n".len()];
                     self.socket.read_exact(&mut payload)?;
                     return Ok(Message {
-                        request: subject.strip_prefix(&self.inbox).and_then(|number| number.parse().ok()),
+                        request: subject
+                            .strip_prefix(&self.inbox)
+                            .and_then(|number| number.parse().ok()),
                         reply_to: reply_to.first().map(|subject| (*subject).to_owned()),
                         payload,
                     });

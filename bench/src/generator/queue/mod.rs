@@ -47,7 +47,9 @@ impl QueuePlan {
     fn messages_for(&self, time: Duration, rate: f64, outstanding: u16) -> u64 {
         // A pass starts and ends with few messages outstanding. In a long one that matters little.
         let messages_min = 16 * u64::from(outstanding);
-        ((rate * time.as_secs_f64()) as u64).max(messages_min).min(self.messages_max)
+        ((rate * time.as_secs_f64()) as u64)
+            .max(messages_min)
+            .min(self.messages_max)
     }
 
     /// Returns the queue's completions per second. A first, short pass warms it up and is not counted.
@@ -81,14 +83,21 @@ struct Completions {
 
 impl Completions {
     fn new(count: u64) -> Self {
-        Self { is_completed: vec![false; count as usize], missing: count }
+        Self {
+            is_completed: vec![false; count as usize],
+            missing: count,
+        }
     }
 
     /// Records the confirmed completion of the message with this number.
     fn add(&mut self, number: u64) -> Result<()> {
         let is_completed = self.is_completed.get_mut(number as usize);
-        let is_completed = is_completed.with_context(|| format!("message {number} was never published"))?;
-        ensure!(!std::mem::replace(is_completed, true), "message {number} was completed twice");
+        let is_completed =
+            is_completed.with_context(|| format!("message {number} was never published"))?;
+        ensure!(
+            !std::mem::replace(is_completed, true),
+            "message {number} was completed twice"
+        );
         self.missing -= 1;
         Ok(())
     }
@@ -100,7 +109,9 @@ impl Completions {
 
 /// Returns the number of the message with this payload.
 fn number_in(payload: &[u8]) -> Result<u64> {
-    Ok(Stamp::parse(payload).context("a message that was not published here")?.number)
+    Ok(Stamp::parse(payload)
+        .context("a message that was not published here")?
+        .number)
 }
 
 #[cfg(test)]
@@ -128,13 +139,20 @@ mod tests {
         }
 
         fn drain(&mut self, count: u64) -> Result<Duration> {
-            Ok(Duration::from_millis(if self.0.len() == 1 { 10 * count } else { count }))
+            Ok(Duration::from_millis(if self.0.len() == 1 {
+                10 * count
+            } else {
+                count
+            }))
         }
     }
 
     #[test]
     fn the_first_pass_is_not_counted_and_no_pass_exceeds_the_limit() {
-        let plan = QueuePlan { measured: Duration::from_secs(1000), messages_max: 400_000 };
+        let plan = QueuePlan {
+            measured: Duration::from_secs(1000),
+            messages_max: 400_000,
+        };
         let mut queue = SlowToStart(Vec::new());
         assert_eq!(plan.measure(&mut queue, 1).unwrap(), 1000.0);
         assert_eq!(queue.0, [16, 100_000, 400_000, 400_000]);

@@ -75,7 +75,8 @@ impl Output {
 
     /// Reports the delivery of the payload that `text` starts with.
     fn deliver(&mut self, text: &str) -> Result<()> {
-        let stamp = Stamp::parse(text.as_bytes()).with_context(|| format!("unknown payload: {text}"))?;
+        let stamp =
+            Stamp::parse(text.as_bytes()).with_context(|| format!("unknown payload: {text}"))?;
         self.events.push(Event::Delivery(stamp));
         Ok(())
     }
@@ -94,7 +95,11 @@ fn string_after<'a>(text: &'a str, marker: &str) -> Result<&'a str> {
 
 /// Returns the number after the first `marker`.
 fn number_after(text: &str, marker: &str) -> Result<u64> {
-    Ok(after(text, marker)?.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default().parse()?)
+    Ok(after(text, marker)?
+        .split(|c: char| !c.is_ascii_digit())
+        .next()
+        .unwrap_or_default()
+        .parse()?)
 }
 
 #[cfg(test)]

@@ -35,31 +35,59 @@ pub struct Nats {
 impl Nats {
     /// Creates a client. No two clients may have the same `id`.
     pub fn new(role: Role, uses_jetstream: bool, id: usize) -> Self {
-        Self { role, uses_jetstream, id, sockets: 0, sequence: 0, remainder: String::new() }
+        Self {
+            role,
+            uses_jetstream,
+            id,
+            sockets: 0,
+            sequence: 0,
+            remainder: String::new(),
+        }
     }
 
     /// Handles the operation that `text` starts with. Returns the rest, or `None` if it is incomplete.
     fn on_operation<'a>(&mut self, text: &'a str, out: &mut Output) -> Result<Option<&'a str>> {
-        let Some((line, rest)) = text.split_once('\n') else { return Ok(None) };
+        let Some((line, rest)) = text.split_once('\n') else {
+            return Ok(None);
+        };
         let mut words = line.split_ascii_whitespace();
         match words.next() {
             Some(kind @ ("MSG" | "HMSG")) => {
-                let length: usize = words.next_back().context("a message without a length")?.parse()?;
-                let Some((body, rest)) = rest.split_at_checked(length + 2) else { return Ok(None) };
+                let length: usize = words
+                    .next_back()
+                    .context("a message without a length")?
+                    .parse()?;
+                let Some((body, rest)) = rest.split_at_checked(length + 2) else {
+                    return Ok(None);
+                };
                 let subscription = words.nth(1);
                 if kind == "HMSG" {
-                    ensure!(body.starts_with("NATS/1.0 100"), "unexpected status: {body}");
+                    ensure!(
+                        body.starts_with("NATS/1.0 100"),
+                        "unexpected status: {body}"
+                    );
                     // A heartbeat has no reply subject, and a request for flow control has one.
                     if let Some(reply) = words.nth_back(1) {
                         send(&format!("PUB {reply} 0\r\n\r\n"), out);
                     }
                 } else if subscription == Some(REPLIES) {
-                    ensure!(!body.contains(r#""error":"#), "a request was refused: {body}");
-                    out.events.push(if self.role.is_subscriber { Event::Ready } else { Event::Published });
+                    ensure!(
+                        !body.contains(r#""error":"#),
+                        "a request was refused: {body}"
+                    );
+                    out.events.push(if self.role.is_subscriber {
+                        Event::Ready
+                    } else {
+                        Event::Published
+                    });
                 } else {
                     // The reply subject ends with the stream sequence and three more numbers.
                     if let Some(reply) = words.next() {
-                        self.sequence = reply.rsplit('.').nth(3).context("no stream sequence")?.parse()?;
+                        self.sequence = reply
+                            .rsplit('.')
+                            .nth(3)
+                            .context("no stream sequence")?
+                            .parse()?;
                     }
                     out.deliver(body)?;
                 }
@@ -74,7 +102,12 @@ impl Nats {
     }
 
     fn create_consumer(&self) -> String {
-        let Self { id, sockets, role: Role { group, .. }, .. } = self;
+        let Self {
+            id,
+            sockets,
+            role: Role { group, .. },
+            ..
+        } = self;
         let inbox = format!("d.{id}.{sockets}");
         let request = json!({ "stream_name": STREAM, "config": {
             "deliver_subject": inbox, "filter_subject": format!("g.{group}"),
@@ -84,7 +117,10 @@ impl Nats {
         }})
         .to_string();
         let subject = format!("$JS.API.CONSUMER.CREATE.{STREAM}");
-        format!("SUB {inbox} {MESSAGES}\r\nPUB {subject} r.{id} {}\r\n{request}\r\n", request.len())
+        format!(
+            "SUB {inbox} {MESSAGES}\r\nPUB {subject} r.{id} {}\r\n{request}\r\n",
+            request.len()
+        )
     }
 }
 
@@ -125,7 +161,10 @@ impl Adapter for Nats {
     fn publish(&mut self, _number: u64, payload: &str, out: &mut Output) {
         let (group, length) = (&self.role.group, payload.len());
         if self.uses_jetstream {
-            send(&format!("PUB g.{group} r.{} {length}\r\n{payload}\r\n", self.id), out);
+            send(
+                &format!("PUB g.{group} r.{} {length}\r\n{payload}\r\n", self.id),
+                out,
+            );
         } else {
             send(&format!("PUB g.{group} {length}\r\n{payload}\r\n"), out);
             out.events.push(Event::Published);

@@ -30,7 +30,13 @@ impl Oncewire {
         } else {
             endpoint.target_as(Some(USER), &["webpubsub.sendToGroup"], &[])?
         };
-        Ok(Self { group: role.group, target, is_connecting: false, sequence_id: 0, owes_ack: false })
+        Ok(Self {
+            group: role.group,
+            target,
+            is_connecting: false,
+            sequence_id: 0,
+            owes_ack: false,
+        })
     }
 
     fn acknowledge(&mut self, out: &mut Output) {
@@ -61,7 +67,8 @@ impl Adapter for Oncewire {
         }
         match string_after(message, r#""type":""#)? {
             "message" => {
-                let distance = number_after(message, r#""sequenceId":"#)?.saturating_sub(self.sequence_id);
+                let distance =
+                    number_after(message, r#""sequenceId":"#)?.saturating_sub(self.sequence_id);
                 self.sequence_id += distance;
                 self.owes_ack = true;
                 if distance > QUICK_ACK_DISTANCE {
@@ -72,14 +79,18 @@ impl Adapter for Oncewire {
                 }
             }
             "ack" => {
-                ensure!(message.contains(r#""success":true"#), "a publish was refused: {message}");
+                ensure!(
+                    message.contains(r#""success":true"#),
+                    "a publish was refused: {message}"
+                );
                 out.events.push(Event::Published);
             }
             _ => {
                 let id = string_after(message, r#""connectionId":""#)?;
                 let token = string_after(message, r#""reconnectionToken":""#)?;
-                self.target =
-                    format!("/client/hubs/{HUB}?awps_connection_id={id}&awps_reconnection_token={token}");
+                self.target = format!(
+                    "/client/hubs/{HUB}?awps_connection_id={id}&awps_reconnection_token={token}"
+                );
             }
         }
         Ok(())

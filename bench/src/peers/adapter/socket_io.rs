@@ -17,7 +17,11 @@ pub struct SocketIo {
 impl SocketIo {
     /// Creates a client without a session.
     pub fn new(role: Role) -> Self {
-        Self { role, session: None, offset: String::new() }
+        Self {
+            role,
+            session: None,
+            offset: String::new(),
+        }
     }
 }
 
@@ -36,7 +40,8 @@ impl Adapter for SocketIo {
             self.session = Some(string_after(message, r#""pid":""#)?.to_owned());
             out.events.push(Event::Ready);
         } else if message.starts_with('0') {
-            let mut auth = json!({ "room": self.role.group, "isSubscriber": self.role.is_subscriber });
+            let mut auth =
+                json!({ "room": self.role.group, "isSubscriber": self.role.is_subscriber });
             if let Some(session) = &self.session {
                 auth["pid"] = json!(session);
                 auth["offset"] = json!(self.offset);

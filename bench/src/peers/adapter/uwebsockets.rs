@@ -16,7 +16,15 @@ pub struct UWebSockets {
 
 impl Adapter for UWebSockets {
     fn target(&self) -> String {
-        format!("/{}/{}", if self.role.is_subscriber { "subscribe" } else { "publish" }, self.role.group)
+        format!(
+            "/{}/{}",
+            if self.role.is_subscriber {
+                "subscribe"
+            } else {
+                "publish"
+            },
+            self.role.group
+        )
     }
 
     fn on_message(&mut self, message: &str, out: &mut Output) -> Result<()> {
@@ -31,10 +39,13 @@ impl Adapter for UWebSockets {
 
     fn publish(&mut self, number: u64, payload: &str, out: &mut Output) {
         if self.has_envelope {
-            let head =
-                format!(r#""sequenceId":{number},"type":"message","from":"group","fromUserId":"{USER}""#);
+            let head = format!(
+                r#""sequenceId":{number},"type":"message","from":"group","fromUserId":"{USER}""#
+            );
             let group = &self.role.group;
-            out.send(&format!(r#"{{{head},"group":"{group}","dataType":"text","data":"{payload}"}}"#));
+            out.send(&format!(
+                r#"{{{head},"group":"{group}","dataType":"text","data":"{payload}"}}"#
+            ));
         } else {
             out.send(payload);
             out.events.push(Event::Published);

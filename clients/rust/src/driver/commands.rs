@@ -15,28 +15,52 @@ impl Driver {
             Command::Request(submission) => self.submit(*submission),
             Command::SendOnce(request, reply) => {
                 self.has_raw_subscription |= matches!(*request, Upstream::Subscribe { .. });
-                let no_socket = || Error::invalid("request", "it has no ack id, and there is no socket");
-                let result = session.send(*request).then(Ack::default).ok_or_else(no_socket);
+                let no_socket =
+                    || Error::invalid("request", "it has no ack id, and there is no socket");
+                let result = session
+                    .send(*request)
+                    .then(Ack::default)
+                    .ok_or_else(no_socket);
                 session.reply(reply, result);
             }
             Command::Processed(message, state) => {
                 self.inbox.mark_processed(session, &message, state);
             }
             Command::AwaitTurn(message, reply) => self.inbox.await_turn(session, &message, reply),
-            Command::Invoke { id, request, capacity, reply } => {
-                self.invocations.start(session, id, *request, capacity, reply);
+            Command::Invoke {
+                id,
+                request,
+                capacity,
+                reply,
+            } => {
+                self.invocations
+                    .start(session, id, *request, capacity, reply);
             }
             Command::Stream(id, command) => self.streams.on_command(session, id, command),
-            Command::Subscribe { name, credit, jobs, reply } => {
+            Command::Subscribe {
+                name,
+                credit,
+                jobs,
+                reply,
+            } => {
                 self.workers.subscribe(session, name, credit, jobs, reply);
             }
             Command::AbandonJob(delivery) => self.workers.abandon(session, &delivery),
-            Command::Watch(group, roster, reply) => session.reply(reply, self.watchers.add(group, roster)),
+            Command::Watch(group, roster, reply) => {
+                session.reply(reply, self.watchers.add(group, roster))
+            }
             Command::RemoveDropped => self.remove_dropped(),
             Command::Save(reply) => session.effects.push(Effect::ConfirmSave(reply)),
             Command::Reconnect => self.reconnect("the connection dropped"),
-            Command::Stop { should_keep_session, reply } => {
-                self.stop = Some(Stop { reason: Error::Closed, should_keep_session, reply: Some(reply) });
+            Command::Stop {
+                should_keep_session,
+                reply,
+            } => {
+                self.stop = Some(Stop {
+                    reason: Error::Closed,
+                    should_keep_session,
+                    reply: Some(reply),
+                });
             }
         }
         self.process_outputs(None);
@@ -51,16 +75,33 @@ impl Driver {
     }
 
     /// Assigns the request's ack id and passes the request to the session, or replies with an error.
-    fn submit(&mut self, Submission { request, ack_id: source, state, capacity, reply }: Submission) {
+    fn submit(
+        &mut self,
+        Submission {
+            request,
+            ack_id: source,
+            state,
+            capacity,
+            reply,
+        }: Submission,
+    ) {
         let ack_id = match self.choose_ack_id(&source) {
             Ok(ack_id) => ack_id,
             Err(error) => return self.session.reply(reply, Err(error)),
         };
-        let input = if let AckIdSource::Input(input) = source { Some(input) } else { None };
+        let input = if let AckIdSource::Input(input) = source {
+            Some(input)
+        } else {
+            None
+        };
         self.has_raw_subscription |= matches!(request, Upstream::Subscribe { .. });
         self.groups.on_request(&request);
         self.inbox.set_state(&mut self.session, state);
-        let origin = Origin::Application { reply: Some(reply), input, _capacity: capacity };
+        let origin = Origin::Application {
+            reply: Some(reply),
+            input,
+            _capacity: capacity,
+        };
         self.session.submit_as(ack_id, request, origin);
     }
 
@@ -77,7 +118,10 @@ impl Driver {
             }
         };
         if self.session.outstanding.contains_key(&ack_id) {
-            return Err(Error::invalid("request", "one with this ack id or input is outstanding"));
+            return Err(Error::invalid(
+                "request",
+                "one with this ack id or input is outstanding",
+            ));
         }
         Ok(ack_id)
     }
@@ -88,7 +132,10 @@ impl Driver {
         self.invocations.remove_dropped(&mut self.session);
         self.workers.remove_dropped(&mut self.session);
         for group in self.watchers.remove_dropped() {
-            let leave = Upstream::LeaveGroup { group, ack_id: None };
+            let leave = Upstream::LeaveGroup {
+                group,
+                ack_id: None,
+            };
             self.groups.on_request(&leave);
             self.session.submit(leave, Origin::Cleanup);
         }

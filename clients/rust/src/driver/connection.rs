@@ -69,7 +69,10 @@ impl Connection {
     /// once. Each further attempt starts after a random pause, so that the clients of a failed gateway do not
     /// return all at once.
     pub fn dial(&mut self, id: SocketId, resume: Option<Resume>) {
-        let delay = BACKOFF_STEP.saturating_mul(self.attempts).min(BACKOFF_MAX).mul_f64(rand::random());
+        let delay = BACKOFF_STEP
+            .saturating_mul(self.attempts)
+            .min(BACKOFF_MAX)
+            .mul_f64(rand::random());
         self.attempts = self.attempts.saturating_add(1);
         (self.id, self.socket) = (Some(id), Some(self.dialer.dial(delay, resume)));
     }
@@ -83,15 +86,27 @@ impl Connection {
         if !self.is_reason_final {
             self.reason = reason.to_owned();
         }
-        (self.id, self.socket, self.is_established, self.disconnect_message) = (None, None, false, None);
+        (
+            self.id,
+            self.socket,
+            self.is_established,
+            self.disconnect_message,
+        ) = (None, None, false, None);
     }
 
     /// Drops a socket that was closed or lost, and records the reason. `frame` is the peer's close frame, if
     /// it sent one.
     pub fn on_closed(&mut self, frame: Option<&CloseFrame>) {
-        let Some(frame) = frame else { return self.drop_socket("the connection dropped") };
-        let explanation = self.disconnect_message.take().unwrap_or_else(|| frame.reason.to_string());
-        self.drop_socket(format!("the gateway closed with code {}. {explanation}", frame.code).trim_end());
+        let Some(frame) = frame else {
+            return self.drop_socket("the connection dropped");
+        };
+        let explanation = self
+            .disconnect_message
+            .take()
+            .unwrap_or_else(|| frame.reason.to_string());
+        self.drop_socket(
+            format!("the gateway closed with code {}. {explanation}", frame.code).trim_end(),
+        );
         // With these codes the gateway has ended the session: at the application's request (1000), or because
         // of a frame that has the wrong type (1003), is invalid (1007) or is too large (1009).
         self.is_reason_final |= matches!(u16::from(frame.code), 1000 | 1003 | 1007 | 1009);
@@ -110,13 +125,24 @@ impl Connection {
     /// Passes a received frame to the `on_frame` callback, if there is one. `token` is the reconnection token
     /// in the frame, if any, and is replaced by `***`.
     pub fn report_frame(&mut self, frame: &[u8], token: Option<&ReconnectionToken>) {
-        let Some(on_frame) = &mut self.on_frame else { return };
-        let token = token.map(|token| token.0.as_bytes()).filter(|token| !token.is_empty());
-        let find =
-            |token: &[u8]| Some((frame.windows(token.len()).position(|part| part == token)?, token.len()));
+        let Some(on_frame) = &mut self.on_frame else {
+            return;
+        };
+        let token = token
+            .map(|token| token.0.as_bytes())
+            .filter(|token| !token.is_empty());
+        let find = |token: &[u8]| {
+            Some((
+                frame.windows(token.len()).position(|part| part == token)?,
+                token.len(),
+            ))
+        };
         match token.and_then(find) {
             Some((start, length)) => {
-                on_frame(Direction::Received, &[&frame[..start], b"***", &frame[start + length..]].concat());
+                on_frame(
+                    Direction::Received,
+                    &[&frame[..start], b"***", &frame[start + length..]].concat(),
+                );
             }
             None => on_frame(Direction::Received, frame),
         }
@@ -131,7 +157,8 @@ impl Connection {
 
     /// Returns the socket's id if its peer has sent or accepted bytes since the last call.
     pub fn take_traffic(&mut self) -> Option<SocketId> {
-        self.id.filter(|_| self.socket.as_mut().is_some_and(Socket::take_traffic))
+        self.id
+            .filter(|_| self.socket.as_mut().is_some_and(Socket::take_traffic))
     }
 
     /// Closes the socket with code 1000, which makes the gateway end the session. Does nothing if no socket

@@ -96,7 +96,9 @@ fn parse_position(position: &str) -> Option<(&str, u64)> {
 /// Returns the 32-bit FNV-1a hash of `data`. Checksums are saved in the client's store, so the function must
 /// not change with the compiler version, as the standard library's hasher may.
 fn checksum(data: &[u8]) -> u32 {
-    data.iter().fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+    data.iter().fold(0x811c_9dc5, |hash: u32, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+    })
 }
 
 /// The result of checking a received message against the state of its group.
@@ -128,7 +130,9 @@ pub(super) struct Groups {
 impl Groups {
     /// Creates the tracker. `groups` is what an earlier process has saved in the store, if anything.
     pub fn new(groups: BTreeMap<GroupName, Group>) -> Self {
-        let joining = groups.iter().filter(|(_, group)| !group.is_joined && !group.is_implicit);
+        let joining = groups
+            .iter()
+            .filter(|(_, group)| !group.is_joined && !group.is_implicit);
         let restored_joins = joining.map(|(name, _)| name.clone()).collect();
         Self {
             groups,
@@ -173,10 +177,17 @@ impl Groups {
     /// `session.outstanding`. If the join has failed, the group is forgotten, unless it was joined before or
     /// another join of it is outstanding.
     pub fn on_joined(&mut self, session: &Session, name: &GroupName, result: &Result<Ack, Error>) {
-        let Some(group) = self.groups.get_mut(name).filter(|group| !group.is_implicit) else { return };
+        let Some(group) = self.groups.get_mut(name).filter(|group| !group.is_implicit) else {
+            return;
+        };
         let is_joining = || {
-            let mut requests = session.outstanding.values().map(|outstanding| &outstanding.request);
-            requests.any(|request| matches!(request, Upstream::JoinGroup { group, .. } if group == name))
+            let mut requests = session
+                .outstanding
+                .values()
+                .map(|outstanding| &outstanding.request);
+            requests.any(
+                |request| matches!(request, Upstream::JoinGroup { group, .. } if group == name),
+            )
         };
         match result {
             Ok(ack) => {
@@ -201,7 +212,9 @@ impl Groups {
     /// that was read in another epoch, because revisions of different epochs can't be compared.
     /// Only revisions before `position` are dropped, so a live message never is.
     pub fn on_initial_rewind(&mut self, position: &str) {
-        let Some((epoch, opened_revision)) = parse_position(position) else { return };
+        let Some((epoch, opened_revision)) = parse_position(position) else {
+            return;
+        };
         self.initial_epoch = Some(epoch.to_owned());
         for (name, group) in &mut self.groups {
             let (received, cursor) = (self.received.get(name), self.cursors.get(name));
@@ -220,9 +233,13 @@ impl Groups {
                 }
             } else if let Some(&Range { start, end }) = received {
                 // The last revision may be incomplete. `repeats` then has the messages that did arrive.
-                let last =
-                    group.repeats.first().map(|repeat| repeat.revision).filter(|last| *last == end - 1);
-                (group.first_known_revision, group.first_new_revision) = (start, last.unwrap_or(end));
+                let last = group
+                    .repeats
+                    .first()
+                    .map(|repeat| repeat.revision)
+                    .filter(|last| *last == end - 1);
+                (group.first_known_revision, group.first_new_revision) =
+                    (start, last.unwrap_or(end));
             }
         }
     }
@@ -237,37 +254,62 @@ impl Groups {
         data: &[u8],
     ) -> Option<Arrival> {
         if self.initial_epoch.is_some() && !self.groups.contains_key(name) {
-            let group = Group { is_implicit: true, epoch: self.initial_epoch.clone(), ..Group::default() };
+            let group = Group {
+                is_implicit: true,
+                epoch: self.initial_epoch.clone(),
+                ..Group::default()
+            };
             self.groups.insert(name.clone(), group);
         }
         let (group, checksum) = (self.groups.get_mut(name)?, checksum(data));
-        let position =
-            group.epoch.as_ref().filter(|_| !group.is_implicit).map(|epoch| format!("{epoch}.{revision}"));
+        let position = group
+            .epoch
+            .as_ref()
+            .filter(|_| !group.is_implicit)
+            .map(|epoch| format!("{epoch}.{revision}"));
         let received = self.received.entry(name.clone()).or_default();
-        let start = group.received_start.or(received.contains(&revision).then_some(received.start));
+        let start = group
+            .received_start
+            .or(received.contains(&revision).then_some(received.start));
         let end = revision.saturating_add(1);
         *received = start
             .filter(|start| *start <= revision)
             .map_or(revision..end, |start| start..end.max(received.end));
         group.received_start = Some(received.start);
         if (group.first_known_revision..group.first_new_revision).contains(&revision) {
-            return Some(Arrival { position, is_repeat: true });
+            return Some(Arrival {
+                position,
+                is_repeat: true,
+            });
         }
         if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
             (repeat.revision, repeat.checksum) == (revision, checksum)
                 && repeat.sequence_id.is_none_or(|id| id == sequence_id)
         }) {
             repeat.sequence_id = Some(sequence_id);
-            return Some(Arrival { position, is_repeat: true });
+            return Some(Arrival {
+                position,
+                is_repeat: true,
+            });
         }
         match self.cursors.get_mut(name) {
             Some(cursor) if cursor.revision == revision => cursor.checksums.push(checksum),
             previous => {
                 let is_exact = previous.is_some_and(|cursor| cursor.revision < revision);
-                self.cursors.insert(name.clone(), Cursor { revision, checksums: vec![checksum], is_exact });
+                self.cursors.insert(
+                    name.clone(),
+                    Cursor {
+                        revision,
+                        checksums: vec![checksum],
+                        is_exact,
+                    },
+                );
             }
         }
-        Some(Arrival { position, is_repeat: false })
+        Some(Arrival {
+            position,
+            is_repeat: false,
+        })
     }
 
     /// Marks each joined group for a rejoin, and notes the messages that the rejoin will repeat. The rejoin
@@ -276,13 +318,24 @@ impl Groups {
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();
         self.initial_epoch = None;
-        self.groups.retain(|name, group| !group.is_implicit || self.received.contains_key(name));
-        self.cursors.retain(|name, _| self.groups.contains_key(name));
+        self.groups
+            .retain(|name, group| !group.is_implicit || self.received.contains_key(name));
+        self.cursors
+            .retain(|name, _| self.groups.contains_key(name));
         for (name, group) in &mut self.groups {
             (group.first_new_revision, group.received_start) = (0, None);
             group.repeats.clear();
-            if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
-                let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
+            if let Some(Cursor {
+                revision,
+                checksums,
+                is_exact: true,
+            }) = self.cursors.get(name)
+            {
+                let repeat = |&checksum: &u32| Repeat {
+                    revision: *revision,
+                    checksum,
+                    sequence_id: None,
+                };
                 group.repeats.extend(checksums.iter().map(repeat));
                 // If `needs_rejoin` is still set, the session was lost before its own rejoin was answered.
                 // That rejoin's rewind may have skipped messages and still advanced the cursor. The next
@@ -297,8 +350,10 @@ impl Groups {
 
     /// Submits a rejoin for each group that needs one and has none outstanding.
     pub fn rejoin(&self, session: &mut Session) {
-        let has_rejoins =
-            session.outstanding.values().any(|request| matches!(request.origin, Origin::Rejoin));
+        let has_rejoins = session
+            .outstanding
+            .values()
+            .any(|request| matches!(request.origin, Origin::Rejoin));
         for (name, group) in self.groups.iter().filter(|(_, group)| group.needs_rejoin) {
             let is_outstanding = has_rejoins
                 && session.outstanding.values().any(|outstanding| {
@@ -306,15 +361,18 @@ impl Groups {
                         && matches!(&outstanding.request, Upstream::JoinGroup { group, .. } if group == name)
                 });
             if !is_outstanding {
-                let rewind = group.epoch.as_ref().map(|epoch| match self.cursors.get(name) {
-                    // Some messages of the cursor's revision may not have arrived. A rewind starts after the
-                    // revision that it names, so name the preceding one.
-                    Some(cursor) if cursor.is_exact && !cursor.checksums.is_empty() => {
-                        format!("{epoch}.{}", cursor.revision.saturating_sub(1))
-                    }
-                    Some(cursor) => format!("{epoch}.{}", cursor.revision),
-                    None => NO_MESSAGES.to_owned(),
-                });
+                let rewind = group
+                    .epoch
+                    .as_ref()
+                    .map(|epoch| match self.cursors.get(name) {
+                        // Some messages of the cursor's revision may not have arrived. A rewind starts after the
+                        // revision that it names, so name the preceding one.
+                        Some(cursor) if cursor.is_exact && !cursor.checksums.is_empty() => {
+                            format!("{epoch}.{}", cursor.revision.saturating_sub(1))
+                        }
+                        Some(cursor) => format!("{epoch}.{}", cursor.revision),
+                        None => NO_MESSAGES.to_owned(),
+                    });
                 submit_rejoin(session, name, rewind.as_deref());
             }
         }
@@ -327,22 +385,43 @@ impl Groups {
     ///   invalid or too large (`BadRequest`), the rejoin is submitted again with a shorter rewind or none.
     /// * Any other refusal is reported as `Event::Failed`, and the group is forgotten.
     /// * After any other error, such as the loss of the session, the group still needs a rejoin.
-    pub fn on_rejoined(&mut self, session: &mut Session, request: Upstream, result: Result<Ack, Error>) {
-        let Upstream::JoinGroup { group: name, rewind, .. } = &request else { return };
-        let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
+    pub fn on_rejoined(
+        &mut self,
+        session: &mut Session,
+        request: Upstream,
+        result: Result<Ack, Error>,
+    ) {
+        let Upstream::JoinGroup {
+            group: name,
+            rewind,
+            ..
+        } = &request
+        else {
+            return;
+        };
+        let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else {
+            return;
+        };
         let is_exact = self.exact_rejoins.remove(name);
         match result {
             Ok(ack) => {
                 // A session that is already in the group, for example through its access token, gets no
                 // rewind, and the ack does not say so. Only a rewound message proves that a rewind took
                 // place.
-                let has_all = ack.rewind.is_some_and(|rewind| rewind.is_complete && rewind.rewound > 0);
+                let has_all = ack
+                    .rewind
+                    .is_some_and(|rewind| rewind.is_complete && rewind.rewound > 0);
                 self.on_join_ack(name, &ack);
-                session.emit(Event::Rejoined { group: name.clone(), is_complete: is_exact && has_all });
+                session.emit(Event::Rejoined {
+                    group: name.clone(),
+                    is_complete: is_exact && has_all,
+                });
             }
-            Err(Error::Refused { name: ErrorName::Compacted | ErrorName::BadRequest, position, .. })
-                if rewind.is_some() =>
-            {
+            Err(Error::Refused {
+                name: ErrorName::Compacted | ErrorName::BadRequest,
+                position,
+                ..
+            }) if rewind.is_some() => {
                 group.repeats.clear();
                 self.cursors.remove(name);
                 // Choose the next rewind. The first of these that applies is used:
@@ -356,14 +435,19 @@ impl Groups {
                 // * `NO_MESSAGES`, unless that is what was refused.
                 // * No rewind.
                 let oldest = position.as_deref().filter(|position| {
-                    is_exact && parse_position(position).map(|(epoch, _)| epoch) == group.epoch.as_deref()
+                    is_exact
+                        && parse_position(position).map(|(epoch, _)| epoch)
+                            == group.epoch.as_deref()
                 });
                 let empty = (rewind.as_deref() != Some(NO_MESSAGES)).then_some(NO_MESSAGES);
                 submit_rejoin(session, name, oldest.or(empty));
             }
             Err(error @ Error::Refused { .. }) => {
                 self.remove(name);
-                session.emit(Event::Failed { request: Box::new(request), error });
+                session.emit(Event::Failed {
+                    request: Box::new(request),
+                    error,
+                });
             }
             // The session was lost or the outcome is unknown. `needs_rejoin` stays set, so the rejoin is sent
             // again when the next socket is established.
@@ -373,7 +457,9 @@ impl Groups {
 
     /// Marks a group as joined after a successful join or rejoin, and takes its epoch from the ack.
     fn on_join_ack(&mut self, name: &GroupName, ack: &Ack) {
-        let Some(group) = self.groups.get_mut(name) else { return };
+        let Some(group) = self.groups.get_mut(name) else {
+            return;
+        };
         let position = ack.position.as_deref().and_then(parse_position);
         (group.is_joined, group.needs_rejoin) = (true, false);
         let epoch = position.map(|(epoch, _)| epoch.to_owned());
@@ -391,7 +477,11 @@ impl Groups {
             && let Some((_, revision)) = position
             && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)
         {
-            let cursor = Cursor { revision, checksums: Vec::new(), is_exact: true };
+            let cursor = Cursor {
+                revision,
+                checksums: Vec::new(),
+                is_exact: true,
+            };
             self.cursors.entry(name.clone()).or_insert(cursor);
         }
     }
@@ -408,7 +498,14 @@ impl Groups {
 /// `None`, the gateway's default for the group applies.
 fn submit_rejoin(session: &mut Session, name: &GroupName, rewind: Option<&str>) {
     let rewind = rewind.map(Into::into);
-    session.submit(Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind }, Origin::Rejoin);
+    session.submit(
+        Upstream::JoinGroup {
+            group: name.clone(),
+            ack_id: None,
+            rewind,
+        },
+        Origin::Rejoin,
+    );
 }
 
 #[cfg(test)]
@@ -422,8 +519,15 @@ mod tests {
     use crate::settings::Settings;
 
     fn joined_at(position: &str, rewound: u32) -> Ack {
-        let rewind = Some(RewindOutcome { rewound, is_complete: true });
-        Ack { is_duplicate: false, position: Some(position.into()), rewind }
+        let rewind = Some(RewindOutcome {
+            rewound,
+            is_complete: true,
+        });
+        Ack {
+            is_duplicate: false,
+            position: Some(position.into()),
+            rewind,
+        }
     }
 
     struct Fixture {
@@ -437,17 +541,34 @@ mod tests {
         fn new() -> Self {
             let (sender, events) = mpsc::channel();
             let on_event = Box::new(move |event: Event| drop(sender.send(event)));
-            let session = Session::new(&Settings::default(), SavedState::default(), Some(on_event), |_| None);
+            let session = Session::new(
+                &Settings::default(),
+                SavedState::default(),
+                Some(on_event),
+                |_| None,
+            );
             let (mut groups, name) = (Groups::new(BTreeMap::new()), GroupName::new("g").unwrap());
-            groups.on_request(&Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind: None });
+            groups.on_request(&Upstream::JoinGroup {
+                group: name.clone(),
+                ack_id: None,
+                rewind: None,
+            });
             groups.on_joined(&session, &name, &Ok(joined_at("e.5", 0)));
-            Self { groups, session, events }
+            Self {
+                groups,
+                session,
+                events,
+            }
         }
 
         /// Returns true if the message is for the application.
         fn receive(&mut self, revision: u64, sequence_id: SequenceId, text: &str) -> bool {
             let name = GroupName::new("g").unwrap();
-            !self.groups.on_message(&name, revision, sequence_id, text.as_bytes()).unwrap().is_repeat
+            !self
+                .groups
+                .on_message(&name, revision, sequence_id, text.as_bytes())
+                .unwrap()
+                .is_repeat
         }
 
         fn restart(&mut self) {
@@ -462,7 +583,9 @@ mod tests {
         /// Answers the outstanding join, and returns its rewind.
         fn answer(&mut self, result: Result<Ack, Error>) -> Option<String> {
             let request = self.session.outstanding.pop().unwrap().1.request;
-            let Upstream::JoinGroup { rewind, .. } = request.clone() else { panic!("{request:?}") };
+            let Upstream::JoinGroup { rewind, .. } = request.clone() else {
+                panic!("{request:?}")
+            };
             self.groups.on_rejoined(&mut self.session, request, result);
             rewind.as_deref().map(str::to_owned)
         }
@@ -471,9 +594,14 @@ mod tests {
         #[track_caller]
         fn assert_rejoin(&mut self, rewind: &str, rewound: u32, expected: bool) {
             self.lose_session();
-            assert_eq!(self.answer(Ok(joined_at("e.20", rewound))).as_deref(), Some(rewind));
+            assert_eq!(
+                self.answer(Ok(joined_at("e.20", rewound))).as_deref(),
+                Some(rewind)
+            );
             let event = self.events.try_recv().unwrap();
-            assert!(matches!(event, Event::Rejoined { is_complete, .. } if is_complete == expected));
+            assert!(
+                matches!(event, Event::Rejoined { is_complete, .. } if is_complete == expected)
+            );
         }
     }
 
@@ -498,7 +626,11 @@ mod tests {
 
     #[test]
     fn a_restarted_client_rewinds_only_what_no_earlier_process_can_have_had() {
-        for (revisions, rewind, expected) in [(7..7, "0", false), (7..8, "e.7", false), (7..9, "e.7", true)] {
+        for (revisions, rewind, expected) in [
+            (7..7, "0", false),
+            (7..8, "e.7", false),
+            (7..9, "e.7", true),
+        ] {
             let mut fixture = Fixture::new();
             fixture.receive(7, 1, "a");
             fixture.restart();
@@ -516,8 +648,8 @@ mod tests {
         fixture.receive(7, 2, "a");
         fixture.assert_rejoin("e.6", 3, true);
         for _ in 0..2 {
-            let is_new =
-                [(1, "not echoed"), (2, "a"), (3, "a")].map(|(id, text)| fixture.receive(7, id, text));
+            let is_new = [(1, "not echoed"), (2, "a"), (3, "a")]
+                .map(|(id, text)| fixture.receive(7, id, text));
             assert_eq!(is_new, [true, false, true]);
             fixture.restart();
         }
@@ -549,9 +681,15 @@ mod tests {
             fixture.groups.on_session_lost();
             fixture.groups.on_initial_rewind(position);
             fixture.groups.rejoin(&mut fixture.session);
-            assert_eq!([fixture.receive(6, 1, "a"), fixture.receive(7, 2, "b")], [is_rollback; 2]);
+            assert_eq!(
+                [fixture.receive(6, 1, "a"), fixture.receive(7, 2, "b")],
+                [is_rollback; 2]
+            );
             let rewind = fixture.answer(Ok(joined_at("e.20", 0)));
-            assert_eq!(rewind.as_deref(), Some(if is_rollback { "0" } else { "e.6" }));
+            assert_eq!(
+                rewind.as_deref(),
+                Some(if is_rollback { "0" } else { "e.6" })
+            );
         }
     }
 
@@ -567,7 +705,10 @@ mod tests {
             (&[105, 110, 111], &[105, 111]),
         ];
         for (revisions, expected) in sessions {
-            let new = revisions.iter().copied().filter(|&revision| fixture.receive(revision, revision, "a"));
+            let new = revisions
+                .iter()
+                .copied()
+                .filter(|&revision| fixture.receive(revision, revision, "a"));
             assert_eq!(Vec::from_iter(new), expected);
             fixture.lose_session();
             fixture.groups.on_initial_rewind("e.200");
@@ -590,8 +731,11 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.lose_session();
         for expected in [Some("e.5"), Some("0"), None] {
-            let refusal =
-                Error::Refused { name: ErrorName::BadRequest, message: String::new(), position: None };
+            let refusal = Error::Refused {
+                name: ErrorName::BadRequest,
+                message: String::new(),
+                position: None,
+            };
             assert_eq!(fixture.answer(Err(refusal)).as_deref(), expected);
         }
         assert!(fixture.session.outstanding.is_empty());

@@ -94,18 +94,29 @@ impl Inbox {
     /// `bytes_max`, unless `has_warned` is set.
     pub fn track(&mut self, session: &mut Session, received: &Received) {
         let (sequence_id, bytes) = (received.watermark.sequence_id, received.backlog_bytes());
-        self.entries.push_back(Entry { sequence_id, bytes, is_processed: false, state: None, waiter: None });
+        self.entries.push_back(Entry {
+            sequence_id,
+            bytes,
+            is_processed: false,
+            state: None,
+            waiter: None,
+        });
         self.entry_bytes += bytes;
-        if self.entry_bytes >= self.bytes_max / 2 && !std::mem::replace(&mut self.has_warned, true) {
-            session.emit(Event::Backlog { messages: self.entries.len() });
+        if self.entry_bytes >= self.bytes_max / 2 && !std::mem::replace(&mut self.has_warned, true)
+        {
+            session.emit(Event::Backlog {
+                messages: self.entries.len(),
+            });
         }
     }
 
     /// Passes a message to the application once the current state is in the store. The message counts as
     /// unread from now on.
     pub fn deliver(&mut self, session: &mut Session, received: Received) {
-        let (messages, unread) =
-            (self.messages.clone(), UnreadBytes::add(&self.unread_bytes, received.backlog_bytes()));
+        let (messages, unread) = (
+            self.messages.clone(),
+            UnreadBytes::add(&self.unread_bytes, received.backlog_bytes()),
+        );
         session.notify(move || drop(messages.send((received, unread))));
     }
 
@@ -116,7 +127,12 @@ impl Inbox {
     /// `state` is the application's state after `message`, and is saved once all earlier messages are
     /// processed too. If `message` is already acknowledged or belongs to a lost session, `state` goes into
     /// the next write.
-    pub fn mark_processed(&mut self, session: &mut Session, message: &Watermark, state: Option<Bytes>) {
+    pub fn mark_processed(
+        &mut self,
+        session: &mut Session,
+        message: &Watermark,
+        state: Option<Bytes>,
+    ) {
         let Ok(index) = self.find(session, message) else {
             session.is_dirty |= self.leftovers.remove(message) && self.leftovers.is_empty();
             return self.set_state(session, state);
@@ -134,7 +150,11 @@ impl Inbox {
             session.protocol.acknowledge(session.now(), self.processed);
         }
         self.has_warned &= self.entry_bytes >= self.bytes_max / 4;
-        if let Some(waiter) = self.entries.front_mut().and_then(|entry| entry.waiter.take()) {
+        if let Some(waiter) = self
+            .entries
+            .front_mut()
+            .and_then(|entry| entry.waiter.take())
+        {
             let _ = waiter.send(Ok(()));
         }
     }
@@ -152,11 +172,19 @@ impl Inbox {
     pub fn await_turn(&mut self, session: &Session, message: &Watermark, reply: Reply<()>) {
         let result = match self.find(session, message) {
             Ok(0) => Ok(()),
-            Ok(index) if self.entries[index].waiter.as_ref().is_none_or(Reply::is_closed) => {
+            Ok(index)
+                if self.entries[index]
+                    .waiter
+                    .as_ref()
+                    .is_none_or(Reply::is_closed) =>
+            {
                 self.entries[index].waiter = Some(reply);
                 return;
             }
-            Ok(_) => Err(Error::invalid("transaction", "another one is processing this message")),
+            Ok(_) => Err(Error::invalid(
+                "transaction",
+                "another one is processing this message",
+            )),
             Err(error) => Err(error),
         };
         let _ = reply.send(result);
@@ -166,9 +194,13 @@ impl Inbox {
     /// already acknowledged.
     pub fn find(&self, session: &Session, message: &Watermark) -> Result<usize, Error> {
         if session.protocol.connection_id() != Some(&message.connection_id) {
-            return Err(Error::SessionLost("the message is from an earlier session".to_owned()));
+            return Err(Error::SessionLost(
+                "the message is from an earlier session".to_owned(),
+            ));
         }
-        let index = self.entries.binary_search_by_key(&message.sequence_id, |entry| entry.sequence_id);
+        let index = self
+            .entries
+            .binary_search_by_key(&message.sequence_id, |entry| entry.sequence_id);
         index.map_err(|_| Error::invalid("transaction", "its message is already acknowledged"))
     }
 
@@ -177,7 +209,10 @@ impl Inbox {
         self.has_untracked_leftovers = self.has_unprocessed_messages();
         let unprocessed = self.entries.iter().filter(|entry| !entry.is_processed);
         self.leftovers = unprocessed
-            .map(|entry| Watermark { connection_id: connection_id.clone(), sequence_id: entry.sequence_id })
+            .map(|entry| Watermark {
+                connection_id: connection_id.clone(),
+                sequence_id: entry.sequence_id,
+            })
             .collect();
     }
 

@@ -30,10 +30,21 @@ impl Invocations {
         reply: Reply<InvokeResponse>,
     ) {
         if self.0.contains_key(&id) {
-            return session.reply(reply, Err(Error::invalid("invocation id", "a call with it is running")));
+            return session.reply(
+                reply,
+                Err(Error::invalid("invocation id", "a call with it is running")),
+            );
         }
         let is_sent = session.send(request.clone());
-        self.0.insert(id, Invocation { request, is_sent, reply, _capacity: capacity });
+        self.0.insert(
+            id,
+            Invocation {
+                request,
+                is_sent,
+                reply,
+                _capacity: capacity,
+            },
+        );
     }
 
     /// Sends all calls on a newly established socket, whether or not they were sent before.
@@ -43,7 +54,12 @@ impl Invocations {
         }
     }
 
-    pub fn finish(&mut self, session: &mut Session, id: &str, result: Result<InvokeResponse, Error>) {
+    pub fn finish(
+        &mut self,
+        session: &mut Session,
+        id: &str,
+        result: Result<InvokeResponse, Error>,
+    ) {
         if let Some(invocation) = self.0.shift_remove(id) {
             session.reply(invocation.reply, result);
         }
@@ -52,7 +68,10 @@ impl Invocations {
     /// Removes the calls that nobody waits for, and asks the gateway to cancel them if the client is
     /// connected.
     pub fn remove_dropped(&mut self, session: &mut Session) {
-        for (invocation_id, _) in self.0.extract_if(.., |_, invocation| invocation.reply.is_closed()) {
+        for (invocation_id, _) in self
+            .0
+            .extract_if(.., |_, invocation| invocation.reply.is_closed())
+        {
             session.send(Upstream::CancelInvocation { invocation_id });
         }
     }
@@ -64,6 +83,9 @@ impl Invocations {
             session.reply(invocation.reply, Err(error.clone().unknown_if(true)));
             invocation.request
         };
-        self.0.extract_if(.., |_, invocation| invocation.is_sent).map(fail).collect()
+        self.0
+            .extract_if(.., |_, invocation| invocation.is_sent)
+            .map(fail)
+            .collect()
     }
 }

@@ -138,14 +138,28 @@ impl Driver {
         snapshot: Snapshot,
         capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
-        let Setup { settings, dialer, store, commands, messages, stop_reason, ready, on_event, on_frame } =
-            setup;
+        let Setup {
+            settings,
+            dialer,
+            store,
+            commands,
+            messages,
+            stop_reason,
+            ready,
+            on_event,
+            on_frame,
+        } = setup;
         let processed = snapshot.session.acknowledged;
         let mut session = Session::new(&settings, snapshot.session, on_event, capacity_for);
         Self {
             commands,
             connection: Connection::new(dialer, on_frame),
-            inbox: Inbox::new(messages, settings.backlog_bytes_max, processed, snapshot.state),
+            inbox: Inbox::new(
+                messages,
+                settings.backlog_bytes_max,
+                processed,
+                snapshot.state,
+            ),
             groups: Groups::new(snapshot.groups),
             watchers: Watchers::new(snapshot.watched),
             invocations: Invocations::default(),
@@ -159,7 +173,10 @@ impl Driver {
             unknown: Vec::new(),
             is_ignoring_messages: false,
             has_raw_subscription: false,
-            ping_frame: encode_upstream(settings.protocol.subprotocol().encoding(), &Upstream::Ping),
+            ping_frame: encode_upstream(
+                settings.protocol.subprotocol().encoding(),
+                &Upstream::Ping,
+            ),
             stop: None,
             stop_reason,
             settings,
@@ -184,7 +201,9 @@ impl Driver {
         // Read from the socket before the timers fire. Otherwise a process that was paused would find its
         // timeouts expired and conclude that the socket is dead, although frames are waiting to be read.
         for _ in 0..INPUTS_PER_TURN_MAX {
-            let Poll::Ready((socket, event)) = self.connection.poll(context) else { break };
+            let Poll::Ready((socket, event)) = self.connection.poll(context) else {
+                break;
+            };
             self.on_socket_event(socket, event);
             has_worked = true;
             if self.stop.is_some() {
@@ -195,7 +214,9 @@ impl Driver {
             self.session.handle(Input::Traffic { socket });
         }
         for _ in 0..INPUTS_PER_TURN_MAX {
-            let Poll::Ready(command) = self.commands.poll_recv(context) else { break };
+            let Poll::Ready(command) = self.commands.poll_recv(context) else {
+                break;
+            };
             match command {
                 Some(command) => self.on_command(command),
                 None => self.request_stop(Error::Closed),
@@ -214,14 +235,26 @@ impl Driver {
         // progress until the connection is polled again.
         has_worked |= self.process_outputs(None);
         has_worked |= self.stop.is_some() || self.poll_store(context) || self.poll_timer(context);
-        if has_worked { Poll::Ready(()) } else { Poll::Pending }
+        if has_worked {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Sets `timer` to the next deadline of the state machine or of a lease, and polls it. Returns true if
     /// that deadline has passed.
     fn poll_timer(&mut self, context: &mut Context<'_>) -> bool {
-        let next = self.session.protocol.poll_timeout().into_iter().chain(self.workers.next_deadline()).min();
-        let Some(deadline) = next.and_then(|time| self.session.instant(time)) else { return false };
+        let next = self
+            .session
+            .protocol
+            .poll_timeout()
+            .into_iter()
+            .chain(self.workers.next_deadline())
+            .min();
+        let Some(deadline) = next.and_then(|time| self.session.instant(time)) else {
+            return false;
+        };
         if self.timer.deadline() != deadline {
             self.timer.as_mut().reset(deadline);
         }
@@ -280,7 +313,10 @@ impl Driver {
             Effect::Notify(_) | Effect::ConfirmSave(_) => true,
         });
         self.session.is_dirty = false;
-        Some(Write { done: store.save(delay, snapshot), effects })
+        Some(Write {
+            done: store.save(delay, snapshot),
+            effects,
+        })
     }
 
     fn carry_out(&mut self, effects: Vec<Effect>) {
@@ -296,12 +332,23 @@ impl Driver {
     /// Makes the driver stop with `reason`, unless a stop is already requested. If there is a store, the
     /// session is kept for the next process.
     fn request_stop(&mut self, reason: Error) {
-        self.stop.get_or_insert(Stop { reason, should_keep_session: true, reply: None });
+        self.stop.get_or_insert(Stop {
+            reason,
+            should_keep_session: true,
+            reply: None,
+        });
     }
 
     /// Ends the session unless it is kept for the next process, saves the final state, and answers the calls
     /// that are still waiting.
-    async fn shut_down(mut self, Stop { reason, should_keep_session, reply }: Stop) {
+    async fn shut_down(
+        mut self,
+        Stop {
+            reason,
+            should_keep_session,
+            reply,
+        }: Stop,
+    ) {
         let _ = self.stop_reason.set(reason.clone());
         self.commands.close();
         let is_session_kept = should_keep_session && self.store.is_some();
@@ -328,8 +375,12 @@ impl Driver {
         // Release the store's lock before the application learns that the client has stopped.
         self.store = None;
         for (_, outstanding) in std::mem::take(&mut self.session.outstanding) {
-            if let session::Origin::Application { reply: Some(reply), .. } = outstanding.origin {
-                self.session.reply(reply, Err(reason.clone().unknown_if(true)));
+            if let session::Origin::Application {
+                reply: Some(reply), ..
+            } = outstanding.origin
+            {
+                self.session
+                    .reply(reply, Err(reason.clone().unknown_if(true)));
             }
         }
         let mut effects = std::mem::take(&mut self.session.effects);
@@ -350,14 +401,21 @@ impl Driver {
     /// outstanding requests with `reason`, and forgets the session and its groups. Does not close the socket.
     fn give_up_session(&mut self, reason: &Error) {
         if self.inbox.processed > 0 {
-            self.session.send(Upstream::SequenceAck { sequence_id: self.inbox.processed });
+            self.session.send(Upstream::SequenceAck {
+                sequence_id: self.inbox.processed,
+            });
         }
         self.session.handle(Input::Stop);
         while let Some(output) = self.session.protocol.poll_output() {
             match output {
-                Output::Send { socket, frame } => self.session.effects.push(Effect::Send(socket, frame)),
+                Output::Send { socket, frame } => {
+                    self.session.effects.push(Effect::Send(socket, frame))
+                }
                 Output::Outcome { ack_id, outcome } => {
-                    self.finish_request(ack_id, Err(reason.clone().unknown_if(outcome == Outcome::Unknown)));
+                    self.finish_request(
+                        ack_id,
+                        Err(reason.clone().unknown_if(outcome == Outcome::Unknown)),
+                    );
                 }
                 _ => {}
             }

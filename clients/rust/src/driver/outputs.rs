@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use oncewire_protocol::client::{Frame, Input, Outcome, Output, SocketId};
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage, Upstream,
-    decode_downstream,
+    AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage,
+    Upstream, decode_downstream,
 };
 
 use super::Driver;
@@ -38,7 +38,10 @@ impl Driver {
                 if !was_established && self.session.protocol.connection_id().is_none() {
                     self.on_connect_failed(ConnectError::Closed(self.connection.reason.clone()));
                 }
-                self.session.handle(Input::Closed { socket, code: frame.map(|frame| frame.code.into()) });
+                self.session.handle(Input::Closed {
+                    socket,
+                    code: frame.map(|frame| frame.code.into()),
+                });
             }
         }
         self.process_outputs(None);
@@ -59,14 +62,20 @@ impl Driver {
                 self.is_ignoring_messages = true;
                 received = ServerMessage::Unknown;
             }
-            ServerMessage::Control(Downstream::Connected { reconnection_token, position, .. }) => {
+            ServerMessage::Control(Downstream::Connected {
+                reconnection_token,
+                position,
+                ..
+            }) => {
                 if let Some(fields) = position {
                     self.groups.on_initial_rewind(&fields.position);
                 }
                 token = reconnection_token.clone();
                 self.session.is_dirty = true;
             }
-            ServerMessage::Control(Downstream::Ack { ack_id, position, .. }) => {
+            ServerMessage::Control(Downstream::Ack {
+                ack_id, position, ..
+            }) => {
                 if let Some(outstanding) = self.session.outstanding.get_mut(ack_id) {
                     outstanding.position.clone_from(position);
                 }
@@ -75,14 +84,17 @@ impl Driver {
         }
         self.connection.report_frame(&data, token.as_ref());
         let refusal = match &received {
-            ServerMessage::Control(Downstream::Ack { ack_id, error: Some(error), .. }) => {
-                Some((*ack_id, error.clone()))
-            }
+            ServerMessage::Control(Downstream::Ack {
+                ack_id,
+                error: Some(error),
+                ..
+            }) => Some((*ack_id, error.clone())),
             _ => None,
         };
         self.session.handle(Input::Received { socket, received });
         self.process_outputs(Some(&data));
-        if let Some((_, error)) = refusal.filter(|(ack_id, _)| self.session.outstanding.contains_key(ack_id))
+        if let Some((_, error)) =
+            refusal.filter(|(ack_id, _)| self.session.outstanding.contains_key(ack_id))
         {
             self.session.emit(Event::Retrying(error));
         }
@@ -98,22 +110,40 @@ impl Driver {
                 Output::Connect { socket, recovery } => {
                     // A resume acknowledges the messages up to `processed`, which is safe only if they are
                     // saved as processed. While there are unsaved changes, acknowledge none.
-                    let processed = if self.is_saved() { self.inbox.processed } else { 0 };
+                    let processed = if self.is_saved() {
+                        self.inbox.processed
+                    } else {
+                        0
+                    };
                     let received = self.session.protocol.largest_sequence_id();
-                    let resume = recovery.map(|recovery| Resume { recovery, processed, received });
+                    let resume = recovery.map(|recovery| Resume {
+                        recovery,
+                        processed,
+                        received,
+                    });
                     self.connection.dial(socket, resume);
                 }
                 // Pings don't wait for the store, or a slow write would make the socket look dead.
                 Output::Send { socket, frame } if frame.data == self.ping_frame => {
                     self.connection.send(socket, frame)
                 }
-                Output::Send { socket, frame } => self.session.effects.push(Effect::Send(socket, frame)),
+                Output::Send { socket, frame } => {
+                    self.session.effects.push(Effect::Send(socket, frame))
+                }
                 Output::CloseSocket { .. } if self.connection.is_established() => {
-                    self.lose_socket(|connection| connection.drop_socket(&ConnectError::Timeout.to_string()));
+                    self.lose_socket(|connection| {
+                        connection.drop_socket(&ConnectError::Timeout.to_string())
+                    });
                 }
                 Output::CloseSocket { .. } => self.on_connect_failed(ConnectError::Timeout),
-                Output::Connected { connection_id, user_id } => {
-                    self.session.emit(Event::Connected { connection_id, user_id });
+                Output::Connected {
+                    connection_id,
+                    user_id,
+                } => {
+                    self.session.emit(Event::Connected {
+                        connection_id,
+                        user_id,
+                    });
                     self.on_established(false);
                 }
                 Output::Recovered => {
@@ -121,7 +151,10 @@ impl Driver {
                     self.on_established(true);
                 }
                 Output::SessionLost { connection_id } => self.on_session_lost(connection_id),
-                Output::Deliver { message, sequence_id } => {
+                Output::Deliver {
+                    message,
+                    sequence_id,
+                } => {
                     self.on_message(
                         message,
                         sequence_id.unwrap_or_default(),
@@ -129,7 +162,9 @@ impl Driver {
                     );
                 }
                 Output::Outcome { ack_id, outcome } => self.on_outcome(ack_id, outcome),
-                Output::Disconnected { message } => self.connection.disconnect_message = Some(message),
+                Output::Disconnected { message } => {
+                    self.connection.disconnect_message = Some(message)
+                }
                 Output::Response(response) => self.on_response(response),
                 // These never occur, because the driver rejoins groups and decodes frames itself.
                 Output::RejoinFailed { .. } | Output::Undecodable(_) => {}
@@ -146,7 +181,9 @@ impl Driver {
         self.is_ignoring_messages = false;
         self.workers.on_disconnected();
         if was_established {
-            self.session.emit(Event::Disconnected { reason: self.connection.reason.clone() });
+            self.session.emit(Event::Disconnected {
+                reason: self.connection.reason.clone(),
+            });
         }
     }
 
@@ -160,8 +197,12 @@ impl Driver {
     /// does not show that an existing session has ended (R10).
     fn on_connect_failed(&mut self, error: ConnectError) {
         self.lose_socket(|connection| connection.drop_socket(&error.to_string()));
-        let timeout = self.settings.reconnect_timeout.unwrap_or(FIRST_SESSION_TIMEOUT);
-        let is_worth_waiting = error.is_busy() && Duration::from_millis(self.session.now().0) < timeout;
+        let timeout = self
+            .settings
+            .reconnect_timeout
+            .unwrap_or(FIRST_SESSION_TIMEOUT);
+        let is_worth_waiting =
+            error.is_busy() && Duration::from_millis(self.session.now().0) < timeout;
         let is_hopeless = error.is_final() || (self.ready.is_some() && !is_worth_waiting);
         if is_hopeless && self.session.protocol.connection_id().is_none() {
             self.request_stop(Error::Connect(Arc::new(error)));
@@ -194,7 +235,11 @@ impl Driver {
         self.groups.on_session_lost();
         self.watchers.on_session_lost();
         session.is_dirty = true;
-        session.emit(Event::SessionLost { connection_id, reason, unknown });
+        session.emit(Event::SessionLost {
+            connection_id,
+            reason,
+            unknown,
+        });
         if self.settings.stop_on_session_loss {
             self.request_stop(error);
         }
@@ -204,41 +249,75 @@ impl Driver {
     /// repeated it. Unless it goes to the application as an ordinary message, it is marked as processed at
     /// once.
     fn on_message(&mut self, message: Message, sequence_id: SequenceId, frame: Bytes) {
-        let Some(connection_id) = self.session.protocol.connection_id().cloned() else { return };
-        let watermark = Watermark { connection_id, sequence_id };
-        let delivery = message.delivery().filter(|_| !self.has_raw_subscription).cloned();
+        let Some(connection_id) = self.session.protocol.connection_id().cloned() else {
+            return;
+        };
+        let watermark = Watermark {
+            connection_id,
+            sequence_id,
+        };
+        let delivery = message
+            .delivery()
+            .filter(|_| !self.has_raw_subscription)
+            .cloned();
         let group = match &message.sender {
             Sender::Group { group, .. } if message.delivery().is_none() => Some(group.clone()),
             _ => None,
         };
-        let is_presence =
-            group.as_ref().is_some_and(|group| self.watchers.on_message(group, &message.payload.bytes));
-        let arrival = group.as_ref().zip(message.revision).and_then(|(group, revision)| {
-            self.groups.on_message(group, revision, sequence_id, &message.payload.bytes)
-        });
+        let is_presence = group
+            .as_ref()
+            .is_some_and(|group| self.watchers.on_message(group, &message.payload.bytes));
+        let arrival = group
+            .as_ref()
+            .zip(message.revision)
+            .and_then(|(group, revision)| {
+                self.groups
+                    .on_message(group, revision, sequence_id, &message.payload.bytes)
+            });
         let is_repeat = arrival.as_ref().is_some_and(|arrival| arrival.is_repeat);
         let position = arrival.and_then(|arrival| arrival.position);
-        let received = Received { message, frame, watermark: watermark.clone(), position };
+        let received = Received {
+            message,
+            frame,
+            watermark: watermark.clone(),
+            position,
+        };
         self.inbox.track(&mut self.session, &received);
         match delivery {
             // A job is acknowledged on receipt. That can't lose it, because the subscription delivers it
             // again if its lease runs out. If it stayed unacknowledged, a job that crashes this process would
             // be resent on every resume, and as those resends don't count as attempts, it might never become
             // a dead letter.
-            Some(delivery) => self.workers.on_delivery(&mut self.session, received, delivery),
+            Some(delivery) => self
+                .workers
+                .on_delivery(&mut self.session, received, delivery),
             None if is_presence || is_repeat => {}
             None => return self.inbox.deliver(&mut self.session, received),
         }
-        self.inbox.mark_processed(&mut self.session, &watermark, None);
+        self.inbox
+            .mark_processed(&mut self.session, &watermark, None);
     }
 
     fn on_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
-        let Some(outstanding) = self.session.outstanding.get_mut(&ack_id) else { return };
-        let (position, rewind) =
-            outstanding.position.take().map(|fields| (fields.position, fields.rewind)).unzip();
-        let has_input = matches!(outstanding.origin, Origin::Application { input: Some(_), .. });
-        let success =
-            |is_duplicate| Ok(Ack { is_duplicate, position: position.clone(), rewind: rewind.flatten() });
+        let Some(outstanding) = self.session.outstanding.get_mut(&ack_id) else {
+            return;
+        };
+        let (position, rewind) = outstanding
+            .position
+            .take()
+            .map(|fields| (fields.position, fields.rewind))
+            .unzip();
+        let has_input = matches!(
+            outstanding.origin,
+            Origin::Application { input: Some(_), .. }
+        );
+        let success = |is_duplicate| {
+            Ok(Ack {
+                is_duplicate,
+                position: position.clone(),
+                rewind: rewind.flatten(),
+            })
+        };
         let session_lost = || Error::SessionLost(self.connection.reason.clone());
         let result = match outcome {
             Outcome::Done => success(false),
@@ -246,17 +325,26 @@ impl Driver {
             // `PayloadMismatch` says that the ack id was already used for a different request. This ack id is
             // derived from the transaction's input, so an earlier process has committed another transaction
             // for the same input. The input is thus processed, and this counts as a duplicate.
-            Outcome::Refused { error, .. } if has_input && error.name == ErrorName::PayloadMismatch => {
+            Outcome::Refused { error, .. }
+                if has_input && error.name == ErrorName::PayloadMismatch =>
+            {
                 success(true)
             }
             // `may_have_happened` says that the request was sent more than once, and one of the copies is
             // unanswered. A refusal normally proves that this copy was not executed either, or the gateway
             // would have answered `Duplicate`. The exception is `InternalServerError`, a temporary failure
             // that says nothing about other copies. Only then is the outcome in doubt.
-            Outcome::Refused { error, may_have_happened } => {
+            Outcome::Refused {
+                error,
+                may_have_happened,
+            } => {
                 let is_in_doubt = may_have_happened && error.name == ErrorName::InternalServerError;
-                Err(Error::Refused { name: error.name, message: error.message, position }
-                    .unknown_if(is_in_doubt))
+                Err(Error::Refused {
+                    name: error.name,
+                    message: error.message,
+                    position,
+                }
+                .unknown_if(is_in_doubt))
             }
             Outcome::NotExecuted => Err(session_lost()),
             Outcome::Unknown => {
@@ -272,7 +360,10 @@ impl Driver {
     /// Removes an outstanding request, and passes its result to the part of the client that made it.
     pub(super) fn finish_request(&mut self, ack_id: AckId, result: Result<Ack, Error>) {
         let session = &mut self.session;
-        let Some(Outstanding { request, origin, .. }) = session.outstanding.shift_remove(&ack_id) else {
+        let Some(Outstanding {
+            request, origin, ..
+        }) = session.outstanding.shift_remove(&ack_id)
+        else {
             return;
         };
         session.is_dirty |= !matches!(origin, Origin::Subscribe | Origin::Renew);
@@ -294,7 +385,10 @@ impl Driver {
                 }
                 match (reply.filter(|reply| !reply.is_closed()), result) {
                     (Some(reply), result) => session.reply(reply, result),
-                    (None, Err(error)) => session.emit(Event::Failed { request: Box::new(request), error }),
+                    (None, Err(error)) => session.emit(Event::Failed {
+                        request: Box::new(request),
+                        error,
+                    }),
                     (None, Ok(_)) => {}
                 }
             }
@@ -306,15 +400,25 @@ impl Driver {
         let session = &mut self.session;
         match response {
             Downstream::InvokeResponse(response) => {
-                self.invocations.finish(session, &response.invocation_id.clone(), Ok(*response));
+                self.invocations
+                    .finish(session, &response.invocation_id.clone(), Ok(*response));
             }
-            Downstream::InvokeFailed { invocation_id, error } => {
-                self.invocations.finish(session, &invocation_id, Err(Error::refused(error)));
+            Downstream::InvokeFailed {
+                invocation_id,
+                error,
+            } => {
+                self.invocations
+                    .finish(session, &invocation_id, Err(Error::refused(error)));
             }
-            Downstream::StreamAck { stream_id, next_number } => {
-                self.streams.on_ack(session, &stream_id, next_number)
-            }
-            Downstream::StreamNack { stream_id, next_number, .. } => {
+            Downstream::StreamAck {
+                stream_id,
+                next_number,
+            } => self.streams.on_ack(session, &stream_id, next_number),
+            Downstream::StreamNack {
+                stream_id,
+                next_number,
+                ..
+            } => {
                 self.streams.on_nack(session, &stream_id, next_number);
             }
             Downstream::StreamClosed { stream_id, error } => {

@@ -29,7 +29,11 @@ pub(super) enum Effect {
 pub(super) enum Origin {
     /// A request of the application, or one restored from the client's store, for which `reply` is `None`.
     /// `input` is the received message that a transaction marks as processed.
-    Application { reply: Option<Reply<Ack>>, input: Option<Watermark>, _capacity: Option<Capacity> },
+    Application {
+        reply: Option<Reply<Ack>>,
+        input: Option<Watermark>,
+        _capacity: Option<Capacity>,
+    },
     /// A join that restores a group membership after a lost session.
     Rejoin,
     /// A worker's `subscribe` request, which is sent again on each new socket.
@@ -55,7 +59,10 @@ impl Outstanding {
     /// transaction with an input is not saved: if it was not executed, the gateway delivers its input message
     /// again.
     fn is_durable(&self) -> bool {
-        matches!(self.origin, Origin::Application { input: None, .. } | Origin::Cleanup)
+        matches!(
+            self.origin,
+            Origin::Application { input: None, .. } | Origin::Cleanup
+        )
     }
 }
 
@@ -85,10 +92,22 @@ impl Session {
         // example because it has been lowered, some get no permits. Give permits to the newest requests
         // first: they finish last, so `flush` still waits for all restored requests.
         let restore = |request: &Upstream| {
-            let origin = Origin::Application { reply: None, input: None, _capacity: capacity_for(request) };
-            Some((request.ack_id()?, Outstanding { request: request.clone(), origin, position: None }))
+            let origin = Origin::Application {
+                reply: None,
+                input: None,
+                _capacity: capacity_for(request),
+            };
+            Some((
+                request.ack_id()?,
+                Outstanding {
+                    request: request.clone(),
+                    origin,
+                    position: None,
+                },
+            ))
         };
-        let mut outstanding: IndexMap<_, _> = saved.requests.iter().rev().filter_map(restore).collect();
+        let mut outstanding: IndexMap<_, _> =
+            saved.requests.iter().rev().filter_map(restore).collect();
         outstanding.reverse();
         let protocol = client::Client::restore(settings.for_protocol(), ClientTime(0), saved);
         Self {
@@ -138,7 +157,14 @@ impl Session {
         // The store must be written, except for a transaction with an input. Such a request is not saved, and
         // its ack id is derived from the input, so the saved `next_ack_id` does not change either.
         self.is_dirty |= !matches!(origin, Origin::Application { input: Some(_), .. });
-        self.outstanding.insert(ack_id, Outstanding { request, origin, position: None });
+        self.outstanding.insert(
+            ack_id,
+            Outstanding {
+                request,
+                origin,
+                position: None,
+            },
+        );
     }
 
     /// Queues `action`, to run once the current state is in the store.
@@ -164,12 +190,17 @@ impl Session {
     /// Returns the session's part of the snapshot. `acknowledged` is the sequence id up to which all messages
     /// are processed.
     pub fn saved_state(&self, acknowledged: SequenceId) -> SavedState {
-        let durable = self.outstanding.values().filter(|outstanding| outstanding.is_durable());
+        let durable = self
+            .outstanding
+            .values()
+            .filter(|outstanding| outstanding.is_durable());
         SavedState {
             recovery: self.protocol.recovery(),
             acknowledged,
             next_ack_id: self.protocol.next_ack_id(),
-            requests: durable.map(|outstanding| outstanding.request.clone()).collect(),
+            requests: durable
+                .map(|outstanding| outstanding.request.clone())
+                .collect(),
         }
     }
 }

@@ -5,7 +5,9 @@ use std::io;
 
 use bytes::Bytes;
 use oncewire_protocol::client::{Recovery, SavedState};
-use oncewire_protocol::wire::{ConnectionId, GroupName, ReconnectionToken, decode_upstream, encode_upstream};
+use oncewire_protocol::wire::{
+    ConnectionId, GroupName, ReconnectionToken, decode_upstream, encode_upstream,
+};
 use prost::Message as _;
 
 use super::groups::Group;
@@ -68,16 +70,32 @@ struct Stored {
 
 impl Snapshot {
     pub(super) fn encode(self) -> Vec<u8> {
-        let SavedState { recovery, acknowledged, next_ack_id, requests } = self.session;
+        let SavedState {
+            recovery,
+            acknowledged,
+            next_ack_id,
+            requests,
+        } = self.session;
         let encoding = self.protocol.subprotocol().encoding();
         let stored = Stored {
             is_protobuf: self.protocol == Protocol::Protobuf,
-            connection_id: recovery.as_ref().map(|recovery| recovery.connection_id.to_string()),
-            reconnection_token: recovery.map(|recovery| recovery.reconnection_token.0).unwrap_or_default(),
+            connection_id: recovery
+                .as_ref()
+                .map(|recovery| recovery.connection_id.to_string()),
+            reconnection_token: recovery
+                .map(|recovery| recovery.reconnection_token.0)
+                .unwrap_or_default(),
             processed: acknowledged,
             next_ack_id,
-            requests: requests.iter().map(|request| encode_upstream(encoding, request)).collect(),
-            groups: self.groups.into_iter().map(|(name, group)| (name.to_string(), group)).collect(),
+            requests: requests
+                .iter()
+                .map(|request| encode_upstream(encoding, request))
+                .collect(),
+            groups: self
+                .groups
+                .into_iter()
+                .map(|(name, group)| (name.to_string(), group))
+                .collect(),
             watched: self.watched.iter().map(GroupName::to_string).collect(),
             state: self.state,
             jobs: self.jobs,
@@ -92,10 +110,22 @@ impl Snapshot {
     }
 
     fn try_decode(value: &[u8]) -> Option<Self> {
-        let stored = Stored::decode(value).ok().filter(|stored| stored.version == FORMAT_VERSION)?;
-        let protocol = if stored.is_protobuf { Protocol::Protobuf } else { Protocol::Json };
-        let request =
-            |frame| decode_upstream(protocol.subprotocol().encoding(), protocol.frame_kind(), frame).ok();
+        let stored = Stored::decode(value)
+            .ok()
+            .filter(|stored| stored.version == FORMAT_VERSION)?;
+        let protocol = if stored.is_protobuf {
+            Protocol::Protobuf
+        } else {
+            Protocol::Json
+        };
+        let request = |frame| {
+            decode_upstream(
+                protocol.subprotocol().encoding(),
+                protocol.frame_kind(),
+                frame,
+            )
+            .ok()
+        };
         let group = |(name, group): (String, Group)| Some((GroupName::new(&name).ok()?, group));
         let session = SavedState {
             recovery: stored.connection_id.map(|id| Recovery {
@@ -109,8 +139,16 @@ impl Snapshot {
         Some(Self {
             protocol,
             session,
-            groups: stored.groups.into_iter().map(group).collect::<Option<_>>()?,
-            watched: stored.watched.iter().map(|name| GroupName::new(name).ok()).collect::<Option<_>>()?,
+            groups: stored
+                .groups
+                .into_iter()
+                .map(group)
+                .collect::<Option<_>>()?,
+            watched: stored
+                .watched
+                .iter()
+                .map(|name| GroupName::new(name).ok())
+                .collect::<Option<_>>()?,
             jobs: stored.jobs,
             state: stored.state,
         })
@@ -129,10 +167,18 @@ mod tests {
             connection_id: ConnectionId::new("c"),
             reconnection_token: ReconnectionToken("t".into()),
         };
-        let requests = vec![Upstream::LeaveGroup { group: group.clone(), ack_id: Some(6) }];
+        let requests = vec![Upstream::LeaveGroup {
+            group: group.clone(),
+            ack_id: Some(6),
+        }];
         Snapshot {
             protocol,
-            session: SavedState { recovery: Some(recovery), acknowledged: 41, next_ack_id: 7, requests },
+            session: SavedState {
+                recovery: Some(recovery),
+                acknowledged: 41,
+                next_ack_id: 7,
+                requests,
+            },
             groups: [(group.clone(), Group::default())].into(),
             watched: vec![group],
             jobs: [("delivery".into(), "subscription".into())].into(),
@@ -146,14 +192,24 @@ mod tests {
             let value = sample(protocol).encode();
             assert_eq!(Snapshot::decode(&value).unwrap(), sample(protocol));
             for length in 0..value.len() {
-                assert!(Snapshot::decode(&value[..length]).is_err(), "{length} bytes");
+                assert!(
+                    Snapshot::decode(&value[..length]).is_err(),
+                    "{length} bytes"
+                );
             }
         }
     }
 
     #[test]
     fn a_newer_format_is_refused() {
-        let value = Stored { version: FORMAT_VERSION + 1, ..Stored::default() }.encode_to_vec();
-        assert_eq!(Snapshot::decode(&value).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        let value = Stored {
+            version: FORMAT_VERSION + 1,
+            ..Stored::default()
+        }
+        .encode_to_vec();
+        assert_eq!(
+            Snapshot::decode(&value).unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 }

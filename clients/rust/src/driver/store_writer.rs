@@ -25,7 +25,9 @@ impl StoreWriter {
         let store = Arc::clone(&self.0);
         let load = move || {
             let mut store = store.lock();
-            let value = store.load()?.unwrap_or_else(|| Snapshot::default().encode());
+            let value = store
+                .load()?
+                .unwrap_or_else(|| Snapshot::default().encode());
             let snapshot = Snapshot::decode(&value)?;
             store.save(&value).map(|()| snapshot)
         };
@@ -33,7 +35,11 @@ impl StoreWriter {
     }
 
     /// Writes the snapshot after `delay`.
-    pub(super) fn save(&self, delay: Duration, snapshot: Snapshot) -> BoxFuture<'static, io::Result<()>> {
+    pub(super) fn save(
+        &self,
+        delay: Duration,
+        snapshot: Snapshot,
+    ) -> BoxFuture<'static, io::Result<()>> {
         let store = Arc::clone(&self.0);
         async move {
             if !delay.is_zero() {

@@ -33,15 +33,27 @@ struct Stream {
 impl Stream {
     /// Sends a request of this stream. Does nothing if the client is not connected.
     fn send(&self, session: &mut Session, action: StreamAction) {
-        session.send(Upstream::Stream { stream_id: self.id.clone(), action, ack_id: None });
+        session.send(Upstream::Stream {
+            stream_id: self.id.clone(),
+            action,
+            ack_id: None,
+        });
     }
 
     /// Sends the elements of `parts` from the index `first_index` on.
     fn send_parts(&self, session: &mut Session, first_index: usize) {
-        for ((payload, _), number) in
-            self.parts.range(first_index..).zip(self.first_number + first_index as u64..)
+        for ((payload, _), number) in self
+            .parts
+            .range(first_index..)
+            .zip(self.first_number + first_index as u64..)
         {
-            self.send(session, StreamAction::Part { number, payload: payload.clone() });
+            self.send(
+                session,
+                StreamAction::Part {
+                    number,
+                    payload: payload.clone(),
+                },
+            );
         }
     }
 
@@ -49,7 +61,10 @@ impl Stream {
     /// parts. The end carries no part number, so the gateway can't tell whether parts are missing before it.
     /// If it were sent earlier and a part were refused, the stream would end without that part.
     fn send_end_if_due(&self, session: &mut Session) {
-        if let Some((error, _)) = self.end.as_ref().filter(|_| self.start.is_none() && self.parts.is_empty())
+        if let Some((error, _)) = self
+            .end
+            .as_ref()
+            .filter(|_| self.start.is_none() && self.parts.is_empty())
         {
             self.send(session, StreamAction::End(error.clone()));
         }
@@ -58,7 +73,12 @@ impl Stream {
     /// Records `error` for the `StreamWriter`, and fails the calls that wait for the stream's start or end.
     fn fail(self, session: &mut Session, error: Error) {
         let _ = self.failure.set(error.clone());
-        for reply in self.start.map(|(_, reply)| reply).into_iter().chain(self.end.map(|(_, reply)| reply)) {
+        for reply in self
+            .start
+            .map(|(_, reply)| reply)
+            .into_iter()
+            .chain(self.end.map(|(_, reply)| reply))
+        {
             session.reply(reply, Err(error.clone()));
         }
     }
@@ -70,7 +90,14 @@ pub(super) struct Streams(BTreeMap<StreamId, Stream>);
 impl Streams {
     pub fn on_command(&mut self, session: &mut Session, id: StreamId, command: StreamCommand) {
         match (command, self.0.get_mut(&id)) {
-            (StreamCommand::Open { options, failure, reply }, _) => {
+            (
+                StreamCommand::Open {
+                    options,
+                    failure,
+                    reply,
+                },
+                _,
+            ) => {
                 let (start, parts) = (Some((options.clone(), reply)), VecDeque::new());
                 let stream = Stream {
                     id: id.clone(),
@@ -88,7 +115,9 @@ impl Streams {
                 stream.parts.push_back((payload, capacity));
                 stream.send_parts(session, stream.parts.len() - 1);
             }
-            (StreamCommand::KeepAlive, Some(stream)) => stream.send(session, StreamAction::KeepAlive),
+            (StreamCommand::KeepAlive, Some(stream)) => {
+                stream.send(session, StreamAction::KeepAlive)
+            }
             (StreamCommand::End(error, reply), Some(stream)) if stream.end.is_none() => {
                 stream.end = Some((error, reply));
                 stream.send_end_if_due(session);
@@ -113,7 +142,9 @@ impl Streams {
     /// Handles a stream ack, which confirms the start and says that all parts before `next_number` are
     /// stored.
     pub fn on_ack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
-        let Some(stream) = self.0.get_mut(id) else { return };
+        let Some(stream) = self.0.get_mut(id) else {
+            return;
+        };
         let was_waiting = stream.start.is_some() || !stream.parts.is_empty();
         if let Some((_, reply)) = stream.start.take() {
             session.reply(reply, Ok(()));
@@ -139,9 +170,14 @@ impl Streams {
     /// Handles the gateway's report that a stream has ended. The stream fails, unless the report confirms the
     /// end or abort that the application has asked for.
     pub fn on_closed(&mut self, session: &mut Session, id: &StreamId, error: Option<AckError>) {
-        let Some(mut stream) = self.0.remove(id) else { return };
+        let Some(mut stream) = self.0.remove(id) else {
+            return;
+        };
         // The gateway confirms an abort by repeating the abort's error, `UserError`, so that is no failure.
-        match (error.filter(|error| error.name != ErrorName::UserError), stream.end.take()) {
+        match (
+            error.filter(|error| error.name != ErrorName::UserError),
+            stream.end.take(),
+        ) {
             (None, Some((_, reply))) => session.reply(reply, Ok(())),
             (error, end) => {
                 stream.end = end;

@@ -38,7 +38,9 @@ impl Watchers {
     /// Applies a message that was sent to `group` to that group's roster, if it has one. Returns false if
     /// `group` is not one of these companion groups, so that the message is for the application.
     pub fn on_message(&self, group: &GroupName, data: &[u8]) -> bool {
-        let Some(roster) = self.0.get(group) else { return false };
+        let Some(roster) = self.0.get(group) else {
+            return false;
+        };
         if let Some(roster) = roster {
             roster.send_if_modified(|roster| roster.apply(data));
         }
@@ -47,10 +49,11 @@ impl Watchers {
 
     /// Drops the rosters that nobody reads, and returns their companion groups, which the session must leave.
     pub fn remove_dropped(&mut self) -> Vec<GroupName> {
-        let closed = self
-            .0
-            .iter_mut()
-            .filter_map(|(group, roster)| roster.take_if(|roster| roster.is_closed()).map(|_| group.clone()));
+        let closed = self.0.iter_mut().filter_map(|(group, roster)| {
+            roster
+                .take_if(|roster| roster.is_closed())
+                .map(|_| group.clone())
+        });
         closed.collect()
     }
 

@@ -68,15 +68,29 @@ impl Workers {
     /// a job, the request is resent first, so abandoning that job has no effect.
     pub fn restore(session: &mut Session, jobs: BTreeMap<String, String>) -> Self {
         for (delivery, subscription) in jobs {
-            let settle = Settle { subscription, delivery, outcome: Outcome::Abandon, delay_seconds: None };
-            session.submit(Upstream::Settle { settle, ack_id: None }, Origin::Cleanup);
+            let settle = Settle {
+                subscription,
+                delivery,
+                outcome: Outcome::Abandon,
+                delay_seconds: None,
+            };
+            session.submit(
+                Upstream::Settle {
+                    settle,
+                    ack_id: None,
+                },
+                Origin::Cleanup,
+            );
         }
         Self::default()
     }
 
     /// Returns the jobs to save in the client's store: a map from delivery id to subscription name.
     pub fn stored(&self) -> BTreeMap<String, String> {
-        self.leases.iter().map(|(id, lease)| (id.clone(), lease.delivery.subscription.clone())).collect()
+        self.leases
+            .iter()
+            .map(|(id, lease)| (id.clone(), lease.delivery.subscription.clone()))
+            .collect()
     }
 
     /// Adds a worker for the subscription `name`, and subscribes it now if the client is connected. Replies
@@ -93,15 +107,30 @@ impl Workers {
         reply: Reply<()>,
     ) {
         if self.workers.contains_key(&name) {
-            return session
-                .reply(reply, Err(Error::invalid("subscription", "this client is already its worker")));
+            return session.reply(
+                reply,
+                Err(Error::invalid(
+                    "subscription",
+                    "this client is already its worker",
+                )),
+            );
         }
-        for lease in self.leases.values_mut().filter(|lease| lease.delivery.subscription == name) {
+        for lease in self
+            .leases
+            .values_mut()
+            .filter(|lease| lease.delivery.subscription == name)
+        {
             if matches!(lease.timer, Timer::UnclaimedUntil(_)) {
                 renew(session, lease);
             }
         }
-        let mut worker = Worker { credit, jobs, reply: Some(reply), ack_id: None, is_subscribed: false };
+        let mut worker = Worker {
+            credit,
+            jobs,
+            reply: Some(reply),
+            ack_id: None,
+            is_subscribed: false,
+        };
         if session.protocol.can_send() {
             submit_subscribe(session, &name, &mut worker);
         }
@@ -123,9 +152,25 @@ impl Workers {
     }
 
     /// Handles the outcome of a worker's `subscribe` request. A refusal removes the worker.
-    pub fn on_subscribed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
-        let Upstream::Subscribe { subscription: name, ack_id, .. } = request else { return };
-        let Some(worker) = self.workers.get_mut(name).filter(|worker| worker.ack_id == *ack_id) else {
+    pub fn on_subscribed(
+        &mut self,
+        session: &mut Session,
+        request: &Upstream,
+        result: Result<Ack, Error>,
+    ) {
+        let Upstream::Subscribe {
+            subscription: name,
+            ack_id,
+            ..
+        } = request
+        else {
+            return;
+        };
+        let Some(worker) = self
+            .workers
+            .get_mut(name)
+            .filter(|worker| worker.ack_id == *ack_id)
+        else {
             return;
         };
         let result = match result {
@@ -150,9 +195,18 @@ impl Workers {
     /// current socket, and is withheld otherwise.
     pub fn on_delivery(&mut self, session: &mut Session, received: Received, delivery: Delivery) {
         let (is_settled, receiver) = watch::channel(false);
-        let job = Lease { received, delivery: delivery.clone(), is_settled: receiver };
+        let job = Lease {
+            received,
+            delivery: delivery.clone(),
+            is_settled: receiver,
+        };
         let timer = Timer::UnclaimedUntil(session.now().plus_ms(lease_ms(&delivery)));
-        let mut lease = HeldLease { delivery, is_settled, withheld: Some(job), timer };
+        let mut lease = HeldLease {
+            delivery,
+            is_settled,
+            withheld: Some(job),
+            timer,
+        };
         match self.workers.get(&lease.delivery.subscription) {
             Some(worker) if worker.is_subscribed => {
                 lease.timer = renew_after(session.now(), &lease.delivery);
@@ -174,10 +228,25 @@ impl Workers {
     ///   abandoned if the worker is gone.
     /// * A refusal cancels the job, unless it is the temporary `InternalServerError`.
     /// * After any other error, the renewal is repeated.
-    pub fn on_renewed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
-        let Upstream::Settle { settle: Settle { delivery: id, .. }, .. } = request else { return };
-        let Some(lease) = self.leases.get_mut(id) else { return };
-        let Timer::RenewingSince(since) = lease.timer else { return };
+    pub fn on_renewed(
+        &mut self,
+        session: &mut Session,
+        request: &Upstream,
+        result: Result<Ack, Error>,
+    ) {
+        let Upstream::Settle {
+            settle: Settle { delivery: id, .. },
+            ..
+        } = request
+        else {
+            return;
+        };
+        let Some(lease) = self.leases.get_mut(id) else {
+            return;
+        };
+        let Timer::RenewingSince(since) = lease.timer else {
+            return;
+        };
         match result {
             Ok(_) => {
                 let timer = renew_after(since, &lease.delivery);
@@ -203,7 +272,12 @@ impl Workers {
     /// Handles the outcome of one of the application's requests, if that request settles jobs. A success ends
     /// their leases. After the error `Stale`, which suggests that a lease was lost, the leases are renewed.
     /// Each job whose renewal is refused is then cancelled.
-    pub fn on_outcome(&mut self, session: &mut Session, request: &Upstream, result: &Result<Ack, Error>) {
+    pub fn on_outcome(
+        &mut self,
+        session: &mut Session,
+        request: &Upstream,
+        result: &Result<Ack, Error>,
+    ) {
         let settlements = match request {
             Upstream::Settle { settle, .. } => std::slice::from_ref(settle),
             Upstream::Transaction { settlements, .. } => settlements,
@@ -220,7 +294,12 @@ impl Workers {
                 // `Stale` if this session publishes as a producer that a newer instance has replaced. Renew
                 // each lease to find out.
                 Err(error) if error.name() == Some(ErrorName::Stale) => {
-                    if let Some(lease @ HeldLease { timer: Timer::RenewAt(_), .. }) = self.leases.get_mut(id)
+                    if let Some(
+                        lease @ HeldLease {
+                            timer: Timer::RenewAt(_),
+                            ..
+                        },
+                    ) = self.leases.get_mut(id)
                     {
                         renew(session, lease);
                     }
@@ -233,14 +312,26 @@ impl Workers {
     /// Abandons a job that the application has dropped without settling it.
     pub fn abandon(&mut self, session: &mut Session, id: &str) {
         if let Some(lease) = self.leases.remove(id) {
-            session.submit(settle_request(&lease.delivery, Outcome::Abandon), Origin::Cleanup);
+            session.submit(
+                settle_request(&lease.delivery, Outcome::Abandon),
+                Origin::Cleanup,
+            );
         }
     }
 
     /// Unsubscribes the workers that the application has dropped.
     pub fn remove_dropped(&mut self, session: &mut Session) {
-        for (subscription, _) in self.workers.extract_if(.., |_, worker| worker.jobs.is_closed()) {
-            session.submit(Upstream::Unsubscribe { subscription, ack_id: None }, Origin::Cleanup);
+        for (subscription, _) in self
+            .workers
+            .extract_if(.., |_, worker| worker.jobs.is_closed())
+        {
+            session.submit(
+                Upstream::Unsubscribe {
+                    subscription,
+                    ack_id: None,
+                },
+                Origin::Cleanup,
+            );
         }
     }
 
@@ -261,7 +352,10 @@ impl Workers {
         self.leases.retain(|_, lease| match lease.timer {
             // The application dropped its `Subscription` before the job reached it.
             Timer::RenewAt(_) if lease.is_settled.is_closed() => {
-                session.submit(settle_request(&lease.delivery, Outcome::Abandon), Origin::Cleanup);
+                session.submit(
+                    settle_request(&lease.delivery, Outcome::Abandon),
+                    Origin::Cleanup,
+                );
                 false
             }
             Timer::RenewAt(time) if time <= now => {
@@ -271,7 +365,11 @@ impl Workers {
             Timer::UnclaimedUntil(time) => now < time,
             Timer::RenewAt(_) | Timer::RenewingSince(_) => true,
         });
-        self.next_deadline = self.leases.values().filter_map(|lease| lease.timer.deadline()).min();
+        self.next_deadline = self
+            .leases
+            .values()
+            .filter_map(|lease| lease.timer.deadline())
+            .min();
     }
 
     /// Moves `next_deadline` to the timer's deadline, if that is earlier.
@@ -290,8 +388,13 @@ impl Timer {
 }
 
 fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
-    let request = Upstream::Subscribe { subscription: name.to_owned(), credit: worker.credit, ack_id: None };
-    (worker.ack_id, worker.is_subscribed) = (Some(session.submit(request, Origin::Subscribe)), false);
+    let request = Upstream::Subscribe {
+        subscription: name.to_owned(),
+        credit: worker.credit,
+        ack_id: None,
+    };
+    (worker.ack_id, worker.is_subscribed) =
+        (Some(session.submit(request, Origin::Subscribe)), false);
 }
 
 /// Passes the lease's withheld job, if any, to the application once the current state is in the store.
@@ -304,7 +407,10 @@ fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
 
 fn renew(session: &mut Session, lease: &mut HeldLease) {
     lease.timer = Timer::RenewingSince(session.now());
-    session.submit(settle_request(&lease.delivery, Outcome::Renew), Origin::Renew);
+    session.submit(
+        settle_request(&lease.delivery, Outcome::Renew),
+        Origin::Renew,
+    );
 }
 
 /// Returns the timer for renewing a lease that began, or was last renewed, at `start`.
@@ -318,9 +424,16 @@ fn lease_ms(delivery: &Delivery) -> u64 {
 }
 
 fn settle_request(delivery: &Delivery, outcome: Outcome) -> Upstream {
-    let Delivery { id, subscription, .. } = delivery.clone();
+    let Delivery {
+        id, subscription, ..
+    } = delivery.clone();
     Upstream::Settle {
-        settle: Settle { subscription, delivery: id, outcome, delay_seconds: None },
+        settle: Settle {
+            subscription,
+            delivery: id,
+            outcome,
+            delay_seconds: None,
+        },
         ack_id: None,
     }
 }

@@ -28,8 +28,10 @@ fn a_socket_idle_for_120_seconds_is_closed_and_the_session_resumed() {
 
 #[test]
 fn any_incoming_frame_resets_the_idle_timeout() {
-    let mut harness =
-        Harness::connected_with(ClientSettings { ping_interval_ms: None, ..ClientSettings::default() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        ping_interval_ms: None,
+        ..ClientSettings::default()
+    });
     for text in [PONG, r#"{"type":"news"}"#, &success(77), "no JSON"] {
         harness.wait_ms(119_999);
         harness.receive(text);
@@ -44,7 +46,12 @@ fn any_incoming_frame_resets_the_idle_timeout() {
 fn a_client_without_keepalive_has_no_timer() {
     let harness = Harness::connected();
     assert_eq!(harness.client.poll_timeout(), None);
-    assert_eq!(Harness::connected_with(ClientSettings::like_python()).client.poll_timeout(), None);
+    assert_eq!(
+        Harness::connected_with(ClientSettings::like_python())
+            .client
+            .poll_timeout(),
+        None
+    );
 }
 
 #[test]
@@ -65,7 +72,9 @@ fn the_disconnect_reason_is_forwarded() {
 #[test]
 fn invocation_and_stream_responses_are_forwarded() {
     let mut harness = Harness::connected();
-    harness.receive(r#"{"type":"streamClosed","streamId":"s","error":{"name":"BadRequest","message":"m"}}"#);
+    harness.receive(
+        r#"{"type":"streamClosed","streamId":"s","error":{"name":"BadRequest","message":"m"}}"#,
+    );
     harness
         .expect(&[r#"StreamClosed { stream_id: StreamId("s"), error: Some(AckError { name: BadRequest, message: "m" }) }"#]);
 }
@@ -79,7 +88,14 @@ fn debug_shows_neither_payloads_nor_tokens() {
     while let Some(output) = harness.client.poll_output() {
         outputs.push(output);
     }
-    assert!(outputs.iter().any(|output| matches!(output, Output::Send { .. })));
+    assert!(
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::Send { .. }))
+    );
     let debug_output = format!("{outputs:?} {:?}", harness.client);
-    assert!(!debug_output.contains("secret") && !debug_output.contains("token-c1"), "{debug_output}");
+    assert!(
+        !debug_output.contains("secret") && !debug_output.contains("token-c1"),
+        "{debug_output}"
+    );
 }

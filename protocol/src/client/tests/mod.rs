@@ -9,7 +9,9 @@ mod sequence;
 
 use bytes::Bytes;
 
-use super::{Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, RequestError, SocketId};
+use super::{
+    Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, RequestError, SocketId,
+};
 use crate::wire::{AckId, FrameKind, GroupName, Metadata, Payload, PayloadKind, Upstream};
 
 /// A client and its most recent socket.
@@ -51,11 +53,15 @@ impl Harness {
     }
 
     fn open(&mut self) {
-        self.input(Input::Opened { socket: self.socket });
+        self.input(Input::Opened {
+            socket: self.socket,
+        });
     }
 
     fn fail_connect(&mut self) {
-        self.input(Input::ConnectFailed { socket: self.socket });
+        self.input(Input::ConnectFailed {
+            socket: self.socket,
+        });
     }
 
     fn receive(&mut self, text: &str) {
@@ -63,16 +69,25 @@ impl Harness {
     }
 
     fn receive_on(&mut self, socket: SocketId, text: &str) {
-        let frame = Frame { kind: FrameKind::Text, data: Bytes::copy_from_slice(text.as_bytes()) };
+        let frame = Frame {
+            kind: FrameKind::Text,
+            data: Bytes::copy_from_slice(text.as_bytes()),
+        };
         self.input(Input::Frame { socket, frame });
     }
 
     fn drop_socket(&mut self) {
-        self.input(Input::Closed { socket: self.socket, code: None });
+        self.input(Input::Closed {
+            socket: self.socket,
+            code: None,
+        });
     }
 
     fn close_with(&mut self, code: u16) {
-        self.input(Input::Closed { socket: self.socket, code: Some(code) });
+        self.input(Input::Closed {
+            socket: self.socket,
+            code: Some(code),
+        });
     }
 
     fn request(&mut self, request: Upstream) {
@@ -86,7 +101,11 @@ impl Harness {
     /// Lets time pass, firing each timer when it is due.
     fn wait_ms(&mut self, ms: u64) {
         let end = self.now.plus_ms(ms);
-        while let Some(deadline) = self.client.poll_timeout().filter(|deadline| *deadline <= end) {
+        while let Some(deadline) = self
+            .client
+            .poll_timeout()
+            .filter(|deadline| *deadline <= end)
+        {
             self.now = self.now.max(deadline);
             self.input(Input::Timeout);
             self.drain();
@@ -119,36 +138,66 @@ impl Harness {
 }
 
 fn no_keepalive() -> ClientSettings {
-    ClientSettings { ping_interval_ms: None, idle_timeout_ms: None, ..ClientSettings::default() }
+    ClientSettings {
+        ping_interval_ms: None,
+        idle_timeout_ms: None,
+        ..ClientSettings::default()
+    }
 }
 
 fn describe(output: Output) -> String {
     match output {
         Output::Connect { recovery: None, .. } => "connect".into(),
-        Output::Connect { recovery: Some(recovery), .. } => {
-            format!("connect to recover {} with {}", recovery.connection_id, recovery.reconnection_token.0)
+        Output::Connect {
+            recovery: Some(recovery),
+            ..
+        } => {
+            format!(
+                "connect to recover {} with {}",
+                recovery.connection_id, recovery.reconnection_token.0
+            )
         }
         Output::Send { frame, .. } => format!("send {}", String::from_utf8_lossy(&frame.data)),
-        Output::CloseSocket { code: Some(code), .. } => format!("close {code}"),
+        Output::CloseSocket {
+            code: Some(code), ..
+        } => format!("close {code}"),
         Output::CloseSocket { code: None, .. } => "close".into(),
         Output::Connected { connection_id, .. } => format!("connected {connection_id}"),
         Output::Recovered => "recovered".into(),
         Output::SessionLost { connection_id } => format!("lost {connection_id}"),
-        Output::Deliver { message, sequence_id: Some(id) } => {
-            format!("deliver {id} {}", String::from_utf8_lossy(&message.payload.bytes))
+        Output::Deliver {
+            message,
+            sequence_id: Some(id),
+        } => {
+            format!(
+                "deliver {id} {}",
+                String::from_utf8_lossy(&message.payload.bytes)
+            )
         }
-        Output::Deliver { message, sequence_id: None } => {
-            format!("deliver {}", String::from_utf8_lossy(&message.payload.bytes))
+        Output::Deliver {
+            message,
+            sequence_id: None,
+        } => {
+            format!(
+                "deliver {}",
+                String::from_utf8_lossy(&message.payload.bytes)
+            )
         }
         Output::Outcome { ack_id, outcome } => match outcome {
-            Outcome::Refused { error, may_have_happened } => {
+            Outcome::Refused {
+                error,
+                may_have_happened,
+            } => {
                 let qualifier = if may_have_happened { " perhaps" } else { "" };
                 format!("{ack_id} refused{qualifier}: {}", error.name.as_str())
             }
             other => format!("{ack_id} {other:?}").to_lowercase(),
         },
         Output::RejoinFailed { group, error } => {
-            format!("not rejoined {group}: {}", error.map_or("no answer", |error| error.name.as_str()))
+            format!(
+                "not rejoined {group}: {}",
+                error.map_or("no answer", |error| error.name.as_str())
+            )
         }
         Output::Disconnected { message } => format!("told: {message}"),
         Output::Response(response) => format!("{response:?}"),
@@ -173,7 +222,9 @@ fn success(ack_id: AckId) -> String {
 }
 
 fn failure(ack_id: AckId, name: &str) -> String {
-    format!(r#"{{"type":"ack","ackId":{ack_id},"success":false,"error":{{"name":"{name}","message":"m"}}}}"#)
+    format!(
+        r#"{{"type":"ack","ackId":{ack_id},"success":false,"error":{{"name":"{name}","message":"m"}}}}"#
+    )
 }
 
 fn group(name: &str) -> GroupName {
@@ -181,17 +232,27 @@ fn group(name: &str) -> GroupName {
 }
 
 fn join(name: &str, ack_id: AckId) -> Upstream {
-    Upstream::JoinGroup { group: group(name), ack_id: Some(ack_id), rewind: None }
+    Upstream::JoinGroup {
+        group: group(name),
+        ack_id: Some(ack_id),
+        rewind: None,
+    }
 }
 
 fn leave(name: &str, ack_id: AckId) -> Upstream {
-    Upstream::LeaveGroup { group: group(name), ack_id: Some(ack_id) }
+    Upstream::LeaveGroup {
+        group: group(name),
+        ack_id: Some(ack_id),
+    }
 }
 
 fn publish(text: &str, ack_id: impl Into<Option<AckId>>) -> Upstream {
     Upstream::SendToGroup {
         group: group("g"),
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::copy_from_slice(text.as_bytes()),
+        },
         metadata: Metadata::default(),
         ack_id: ack_id.into(),
         no_echo: false,
@@ -204,7 +265,9 @@ fn sent_join(name: &str, ack_id: AckId) -> String {
 }
 
 fn sent_publish(text: &str, ack_id: AckId) -> String {
-    format!(r#"send {{"type":"sendToGroup","group":"g","ackId":{ack_id},"dataType":"text","data":"{text}"}}"#)
+    format!(
+        r#"send {{"type":"sendToGroup","group":"g","ackId":{ack_id},"dataType":"text","data":"{text}"}}"#
+    )
 }
 
 fn sent_sequence_ack(sequence_id: u64) -> String {

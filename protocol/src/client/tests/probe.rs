@@ -9,9 +9,16 @@ const PONG: &str = r#"{"type":"pong"}"#;
 const REDIAL: [&str; 2] = ["close", "connect to recover c1 with token-c1"];
 
 fn probing() -> Harness {
-    let probe =
-        Some(ProbeSettings { silence_ms: 15_000, response_timeout_ms: 5_000, ack_timeout_ms: 30_000 });
-    Harness::connected_with(ClientSettings { probe, ack_timeout_ms: None, ..no_keepalive() })
+    let probe = Some(ProbeSettings {
+        silence_ms: 15_000,
+        response_timeout_ms: 5_000,
+        ack_timeout_ms: 30_000,
+    });
+    Harness::connected_with(ClientSettings {
+        probe,
+        ack_timeout_ms: None,
+        ..no_keepalive()
+    })
 }
 
 /// Asserts that nothing happens for `ms` milliseconds, and then `expected` does.
@@ -56,7 +63,9 @@ fn the_bytes_of_an_unfinished_frame_keep_the_socket() {
     expect_after(&mut harness, 15_000, &[PING]);
     for _ in 0..10 {
         harness.wait_ms(4_999);
-        harness.input(Input::Traffic { socket: harness.socket });
+        harness.input(Input::Traffic {
+            socket: harness.socket,
+        });
     }
     harness.expect(&[]);
 }
@@ -79,7 +88,12 @@ fn a_slow_event_handler_causes_no_reconnect() {
     let mut harness = probing();
     let (event, metadata) = (EventName::new("slow").unwrap(), Metadata::default());
     let payload = Payload::text("x".into()).unwrap();
-    harness.request(Upstream::Event { event, payload, metadata, ack_id: Some(1) });
+    harness.request(Upstream::Event {
+        event,
+        payload,
+        metadata,
+        ack_id: Some(1),
+    });
     harness.request(publish("a", 2));
     harness.drain();
     harness.outputs.clear();

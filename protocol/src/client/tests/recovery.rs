@@ -174,7 +174,10 @@ fn input_from_an_older_socket_is_ignored() {
     harness.drop_and_resume();
     harness.expect(&["recovered"]);
     harness.receive_on(old, &message(1, "a"));
-    harness.input(Input::Closed { socket: old, code: Some(1008) });
+    harness.input(Input::Closed {
+        socket: old,
+        code: Some(1008),
+    });
     harness.input(Input::ConnectFailed { socket: old });
     harness.input(Input::Opened { socket: old });
     harness.expect(&[]);
@@ -209,8 +212,10 @@ fn a_different_connection_id_after_a_resume_starts_a_new_session() {
 
 #[test]
 fn without_a_reliable_subprotocol_each_socket_is_a_session() {
-    let mut harness =
-        Harness::connected_with(ClientSettings { subprotocol: Subprotocol::Json, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        subprotocol: Subprotocol::Json,
+        ..no_keepalive()
+    });
     harness.wait_ms(5_000);
     harness.drop_socket();
     harness.expect(&["lost c1", "connect"]);
@@ -222,7 +227,10 @@ fn a_stopped_client_closes_and_does_not_reconnect_until_restarted() {
     let old = harness.socket;
     harness.input(Input::Stop);
     harness.expect(&["close 1000", "lost c1"]);
-    harness.input(Input::Closed { socket: old, code: Some(1000) });
+    harness.input(Input::Closed {
+        socket: old,
+        code: Some(1000),
+    });
     harness.wait_ms(100_000);
     harness.input(Input::Stop);
     harness.expect(&[]);
@@ -235,7 +243,10 @@ fn a_stopped_client_closes_and_does_not_reconnect_until_restarted() {
 
 #[test]
 fn a_client_can_be_stopped_during_and_between_connection_attempts() {
-    let mut harness = Harness::connected_with(ClientSettings { stop_code: None, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        stop_code: None,
+        ..no_keepalive()
+    });
     harness.drop_socket();
     harness.expect(&[RECOVER]);
     harness.input(Input::Stop);

@@ -64,7 +64,11 @@ fn failed_requests_are_sent_again_together_and_a_new_one_waits_for_them() {
     harness.request(publish("c", 3));
     harness.expect(&[&sent_publish("a", 1), &sent_publish("b", 2)]);
     harness.wait_ms(500);
-    harness.expect(&[&sent_publish("a", 1), &sent_publish("b", 2), &sent_publish("c", 3)]);
+    harness.expect(&[
+        &sent_publish("a", 1),
+        &sent_publish("b", 2),
+        &sent_publish("c", 3),
+    ]);
 }
 
 #[test]
@@ -97,7 +101,10 @@ fn a_request_that_is_never_acknowledged_has_an_unknown_outcome() {
 
 #[test]
 fn without_an_ack_timeout_a_request_waits_indefinitely() {
-    let mut harness = Harness::connected_with(ClientSettings { ack_timeout_ms: None, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        ack_timeout_ms: None,
+        ..no_keepalive()
+    });
     harness.request(publish("a", 7));
     harness.wait_ms(100_000_000);
     harness.receive(&success(7));
@@ -204,12 +211,20 @@ fn unexecuted_requests_are_sent_in_the_new_session() {
     harness.open();
     harness.expect(&[]);
     harness.receive(&connected("c2"));
-    harness.expect(&["connected c2", &sent_publish("failed", 2), &sent_publish("waiting", 3)]);
+    harness.expect(&[
+        "connected c2",
+        &sent_publish("failed", 2),
+        &sent_publish("waiting", 3),
+    ]);
 }
 
 #[test]
 fn resend_to_new_session_resends_unacknowledged_requests_up_to_the_retry_limit() {
-    let settings = ClientSettings { resend_to_new_session: true, request_retries_max: 2, ..no_keepalive() };
+    let settings = ClientSettings {
+        resend_to_new_session: true,
+        request_retries_max: 2,
+        ..no_keepalive()
+    };
     let mut harness = Harness::connected_with(settings);
     harness.request(publish("a", 1));
     harness.expect(&[&sent_publish("a", 1)]);
@@ -235,7 +250,10 @@ fn requests_wait_for_the_connected_message_unless_configured_otherwise() {
     harness.receive(&connected("c1"));
     harness.expect(&["connected c1", &sent_publish("a", 1)]);
 
-    let mut harness = Harness::new(ClientSettings { requests_before_connected: true, ..no_keepalive() });
+    let mut harness = Harness::new(ClientSettings {
+        requests_before_connected: true,
+        ..no_keepalive()
+    });
     harness.request(publish("a", 1));
     harness.input(Input::Start);
     harness.open_first_socket();
@@ -249,7 +267,10 @@ fn requests_wait_for_the_connected_message_unless_configured_otherwise() {
 
 #[test]
 fn requests_sent_before_connected_have_an_unknown_outcome_if_the_socket_is_lost() {
-    let mut harness = Harness::new(ClientSettings { requests_before_connected: true, ..no_keepalive() });
+    let mut harness = Harness::new(ClientSettings {
+        requests_before_connected: true,
+        ..no_keepalive()
+    });
     harness.request(publish("a", 1));
     harness.input(Input::Start);
     harness.open_first_socket();
@@ -262,12 +283,18 @@ fn requests_sent_before_connected_have_an_unknown_outcome_if_the_socket_is_lost(
 #[test]
 fn a_request_without_an_ack_id_is_sent_now_or_not_at_all() {
     let mut harness = Harness::new(no_keepalive());
-    assert_eq!(harness.try_request(publish("a", None)), Err(RequestError::NotConnected));
+    assert_eq!(
+        harness.try_request(publish("a", None)),
+        Err(RequestError::NotConnected)
+    );
     let mut harness = Harness::connected();
     harness.request(publish("a", None));
     harness.expect(&[r#"send {"type":"sendToGroup","group":"g","dataType":"text","data":"a"}"#]);
     harness.drop_socket();
-    assert_eq!(harness.try_request(publish("b", None)), Err(RequestError::NotConnected));
+    assert_eq!(
+        harness.try_request(publish("b", None)),
+        Err(RequestError::NotConnected)
+    );
     harness.expect(&["connect to recover c1 with token-c1"]);
     harness.open();
     harness.expect(&["recovered"]);
@@ -275,24 +302,43 @@ fn a_request_without_an_ack_id_is_sent_now_or_not_at_all() {
 
 #[test]
 fn pending_requests_are_limited_by_count() {
-    let mut harness = Harness::connected_with(ClientSettings { pending_requests_max: 2, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        pending_requests_max: 2,
+        ..no_keepalive()
+    });
     harness.request(publish("a", 1));
     harness.request(publish("b", 2));
-    assert_eq!(harness.try_request(publish("c", 3)), Err(RequestError::TooManyPending));
+    assert_eq!(
+        harness.try_request(publish("c", 3)),
+        Err(RequestError::TooManyPending)
+    );
     harness.receive(&success(1));
     harness.request(publish("c", 3));
-    harness.expect(&[&sent_publish("a", 1), &sent_publish("b", 2), "1 done", &sent_publish("c", 3)]);
+    harness.expect(&[
+        &sent_publish("a", 1),
+        &sent_publish("b", 2),
+        "1 done",
+        &sent_publish("c", 3),
+    ]);
 }
 
 #[test]
 fn pending_requests_are_limited_by_bytes() {
     let bytes = sent_publish("a", 1).len() - "send ".len();
-    let mut harness =
-        Harness::connected_with(ClientSettings { pending_bytes_max: 2 * bytes, ..no_keepalive() });
-    assert_eq!(harness.try_request(publish(&"a".repeat(bytes + 2), 1)), Err(RequestError::TooManyPending));
+    let mut harness = Harness::connected_with(ClientSettings {
+        pending_bytes_max: 2 * bytes,
+        ..no_keepalive()
+    });
+    assert_eq!(
+        harness.try_request(publish(&"a".repeat(bytes + 2), 1)),
+        Err(RequestError::TooManyPending)
+    );
     harness.request(publish("a", 1));
     harness.request(publish("b", 2));
-    assert_eq!(harness.try_request(publish("", 3)), Err(RequestError::TooManyPending));
+    assert_eq!(
+        harness.try_request(publish("", 3)),
+        Err(RequestError::TooManyPending)
+    );
     harness.receive(&success(1));
     harness.request(publish("c", 3));
     assert_eq!(harness.client.pending_requests(), 2);
@@ -302,7 +348,10 @@ fn pending_requests_are_limited_by_bytes() {
 fn an_ack_id_cannot_be_reused_while_its_request_is_pending() {
     let mut harness = Harness::connected();
     harness.request(publish("a", 1));
-    assert_eq!(harness.try_request(publish("b", 1)), Err(RequestError::AckIdPending));
+    assert_eq!(
+        harness.try_request(publish("b", 1)),
+        Err(RequestError::AckIdPending)
+    );
     harness.receive(&success(1));
     harness.request(publish("b", 1));
     harness.expect(&[&sent_publish("a", 1), "1 done", &sent_publish("b", 1)]);
@@ -328,7 +377,10 @@ fn stopping_gives_every_request_its_outcome() {
     harness.request(publish("sent", 1));
     harness.drop_socket();
     harness.request(publish("waiting", 2));
-    harness.expect(&[&sent_publish("sent", 1), "connect to recover c1 with token-c1"]);
+    harness.expect(&[
+        &sent_publish("sent", 1),
+        "connect to recover c1 with token-c1",
+    ]);
     harness.input(Input::Stop);
     harness.expect(&["close 1000", "1 unknown", "2 notexecuted", "lost c1"]);
     assert_eq!(harness.client.pending_requests(), 0);
@@ -339,7 +391,11 @@ fn a_new_session_joins_the_groups_again_before_anything_else() {
     let mut harness = Harness::connected();
     for (ack_id, name) in (1..).zip(["x", "g", "left", "refused"]) {
         harness.request(join(name, ack_id));
-        harness.receive(&if name == "refused" { failure(ack_id, "Forbidden") } else { success(ack_id) });
+        harness.receive(&if name == "refused" {
+            failure(ack_id, "Forbidden")
+        } else {
+            success(ack_id)
+        });
     }
     harness.request(leave("left", 5));
     harness.receive(&success(5));
@@ -348,7 +404,12 @@ fn a_new_session_joins_the_groups_again_before_anything_else() {
     harness.request(publish("a", 6));
     harness.open_after_session_loss();
     harness.receive(&connected("c2"));
-    harness.expect(&["connected c2", &sent_join("g", 7), &sent_join("x", 8), &sent_publish("a", 6)]);
+    harness.expect(&[
+        "connected c2",
+        &sent_join("g", 7),
+        &sent_join("x", 8),
+        &sent_publish("a", 6),
+    ]);
     harness.receive(&success(7));
     harness.receive(&failure(8, "Forbidden"));
     harness.receive(&success(6));
@@ -384,7 +445,11 @@ fn a_group_that_was_being_left_when_the_session_was_lost_is_not_joined_again() {
 
 #[test]
 fn a_client_that_does_not_rejoin_remembers_no_groups() {
-    let settings = ClientSettings { auto_rejoin: false, rejoin_groups_max: 0, ..no_keepalive() };
+    let settings = ClientSettings {
+        auto_rejoin: false,
+        rejoin_groups_max: 0,
+        ..no_keepalive()
+    };
     let mut harness = Harness::connected_with(settings);
     harness.request(join("g", 1));
     harness.receive(&success(1));
@@ -397,21 +462,36 @@ fn a_client_that_does_not_rejoin_remembers_no_groups() {
 
 #[test]
 fn groups_that_are_being_joined_count_as_groups_to_rejoin() {
-    let mut harness = Harness::connected_with(ClientSettings { rejoin_groups_max: 2, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        rejoin_groups_max: 2,
+        ..no_keepalive()
+    });
     harness.request(join("a", 1));
     harness.request(join("b", 2));
-    assert_eq!(harness.try_request(join("c", 3)), Err(RequestError::TooManyGroups));
+    assert_eq!(
+        harness.try_request(join("c", 3)),
+        Err(RequestError::TooManyGroups)
+    );
     harness.request(join("b", 4));
     harness.receive(&success(1));
-    assert_eq!(harness.try_request(join("c", 5)), Err(RequestError::TooManyGroups));
+    assert_eq!(
+        harness.try_request(join("c", 5)),
+        Err(RequestError::TooManyGroups)
+    );
 }
 
 #[test]
 fn the_number_of_groups_to_rejoin_is_limited() {
-    let mut harness = Harness::connected_with(ClientSettings { rejoin_groups_max: 1, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        rejoin_groups_max: 1,
+        ..no_keepalive()
+    });
     harness.request(join("a", 1));
     harness.receive(&success(1));
-    assert_eq!(harness.try_request(join("b", 2)), Err(RequestError::TooManyGroups));
+    assert_eq!(
+        harness.try_request(join("b", 2)),
+        Err(RequestError::TooManyGroups)
+    );
     harness.request(join("a", 3));
     harness.receive(&success(3));
     harness.request(leave("a", 4));
@@ -461,7 +541,10 @@ fn ack_timeouts_do_not_fire_without_a_socket() {
 
 #[test]
 fn official_sdk_presets_send_requests_before_the_connected_message() {
-    for settings in [ClientSettings::like_javascript(), ClientSettings::like_python()] {
+    for settings in [
+        ClientSettings::like_javascript(),
+        ClientSettings::like_python(),
+    ] {
         let mut harness = Harness::new(settings);
         harness.request(publish("a", 1));
         harness.input(Input::Start);
@@ -472,8 +555,11 @@ fn official_sdk_presets_send_requests_before_the_connected_message() {
 
 #[test]
 fn the_javascript_preset_has_no_ack_timeout_and_stops_without_a_close_code() {
-    let settings =
-        ClientSettings { ping_interval_ms: None, idle_timeout_ms: None, ..ClientSettings::like_javascript() };
+    let settings = ClientSettings {
+        ping_interval_ms: None,
+        idle_timeout_ms: None,
+        ..ClientSettings::like_javascript()
+    };
     let mut harness = Harness::connected_with(settings);
     harness.request(publish("a", 7));
     harness.wait_ms(1_000_000);

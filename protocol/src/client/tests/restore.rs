@@ -20,8 +20,16 @@ fn settings() -> ClientSettings {
 /// Returns a client whose socket for resuming the saved session `c1` has just opened.
 fn restored() -> Harness {
     let reconnection_token = ReconnectionToken("token-c1".into());
-    let recovery = Some(Recovery { connection_id: ConnectionId::new("c1"), reconnection_token });
-    let saved = SavedState { recovery, acknowledged: 4, next_ack_id: 9, requests: vec![publish("old", 7)] };
+    let recovery = Some(Recovery {
+        connection_id: ConnectionId::new("c1"),
+        reconnection_token,
+    });
+    let saved = SavedState {
+        recovery,
+        acknowledged: 4,
+        next_ack_id: 9,
+        requests: vec![publish("old", 7)],
+    };
     let mut harness = Harness::new(settings());
     harness.client = Client::restore(settings(), harness.now, saved);
     harness.input(Input::Start);
@@ -38,7 +46,12 @@ fn a_restored_client_resends_in_order_and_skips_what_was_processed() {
     let mut harness = restored();
     harness.receive(&message(4, "processed"));
     harness.receive(&message(5, "next"));
-    harness.expect(&["recovered", &sent_publish("old", 7), &sent_publish("new", 9), "deliver 5 next"]);
+    harness.expect(&[
+        "recovered",
+        &sent_publish("old", 7),
+        &sent_publish("new", 9),
+        "deliver 5 next",
+    ]);
     harness.wait_ms(1_000);
     harness.expect(&[&sent_sequence_ack(4)]);
 }
@@ -101,8 +114,20 @@ fn a_full_backlog_is_retried_with_backoff_and_does_not_hold_up_settlements() {
     harness.receive(&failure(1, "TooManyRequests"));
     harness.request(publish("b", 2));
     let (subscription, delivery) = ("s".to_owned(), "d".to_owned());
-    let settle = Settle { subscription, delivery, outcome: wire::Outcome::Complete, delay_seconds: None };
-    harness.request(Upstream::Settle { settle, ack_id: Some(3) });
+    let settle = Settle {
+        subscription,
+        delivery,
+        outcome: wire::Outcome::Complete,
+        delay_seconds: None,
+    };
+    harness.request(Upstream::Settle {
+        settle,
+        ack_id: Some(3),
+    });
     harness.drain();
-    assert!(matches!(&harness.outputs[..], [sent] if sent.contains("settle")), "{:?}", harness.outputs);
+    assert!(
+        matches!(&harness.outputs[..], [sent] if sent.contains("settle")),
+        "{:?}",
+        harness.outputs
+    );
 }

@@ -52,7 +52,10 @@ fn a_jump_of_more_than_300_is_acknowledged_at_once() {
 
 #[test]
 fn without_the_quick_ack_a_jump_waits_like_any_other_id() {
-    let mut harness = Harness::connected_with(ClientSettings { quick_ack: false, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        quick_ack: false,
+        ..no_keepalive()
+    });
     harness.receive(&message(1, "a"));
     harness.receive(&message(1_000, "b"));
     harness.expect(&["deliver 1 a", "deliver 1000 b"]);
@@ -114,8 +117,10 @@ fn sequence_ids_restart_in_a_new_session() {
 
 #[test]
 fn messages_without_ids_are_delivered_and_not_acknowledged() {
-    let mut harness =
-        Harness::connected_with(ClientSettings { subprotocol: Subprotocol::Json, ..no_keepalive() });
+    let mut harness = Harness::connected_with(ClientSettings {
+        subprotocol: Subprotocol::Json,
+        ..no_keepalive()
+    });
     for _ in 0..2 {
         harness.receive(r#"{"type":"message","from":"server","dataType":"json","data":{"n":1}}"#);
     }

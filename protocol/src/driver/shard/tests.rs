@@ -5,7 +5,8 @@ use crate::hub::{NewSession, OpenRequest, ShardConfig, ShardId};
 use crate::log::{BootId, SessionIdentity};
 use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
 use crate::wire::{
-    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, Upstream,
+    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol,
+    Upstream,
 };
 
 const NOW: Time = Time(1_000_000);
@@ -13,8 +14,15 @@ const BOOT: BootId = BootId(1);
 
 fn settings() -> ShardConfig {
     ShardConfig {
-        outbox: OutboxLimits { messages_max: 100, bytes_max: 1 << 20 },
-        requests: RequestLimits { requests_max: 100, request_bytes_max: 1 << 20, reply_bytes_max: 1 << 20 },
+        outbox: OutboxLimits {
+            messages_max: 100,
+            bytes_max: 1 << 20,
+        },
+        requests: RequestLimits {
+            requests_max: 100,
+            request_bytes_max: 1 << 20,
+            reply_bytes_max: 1 << 20,
+        },
         ack_window_ids: 100,
         session_retention_seconds: 60,
         groups_per_session_max: 10,
@@ -33,9 +41,19 @@ struct Fixture {
 impl Fixture {
     /// Creates a driver whose log already has `records` records.
     fn new(records: u64, is_log_persistent: bool) -> Self {
-        let shard = Shard::new(settings(), ShardId::UNSHARDED, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
+        let shard = Shard::new(
+            settings(),
+            ShardId::UNSHARDED,
+            BOOT,
+            Arc::new(MemoryBudget::new(usize::MAX)),
+        );
         let driver = ShardDriver::new(shard, Offset(0), Offset(records), is_log_persistent);
-        Self { driver, next_offset: 0, attachments: Vec::new(), open_count: 0 }
+        Self {
+            driver,
+            next_offset: 0,
+            attachments: Vec::new(),
+            open_count: 0,
+        }
     }
 
     /// Creates a driver that has booted and accepts sockets.
@@ -51,7 +69,13 @@ impl Fixture {
     fn shared() -> Self {
         let mut fixture = Self::new(0, true);
         let name = crate::log::NodeName::new("gw").unwrap();
-        fixture.records(vec![Arc::new(Shard::node_started_record(BOOT, name, Offset(0), NOW, false))]);
+        fixture.records(vec![Arc::new(Shard::node_started_record(
+            BOOT,
+            name,
+            Offset(0),
+            NOW,
+            false,
+        ))]);
         fixture.turn();
         fixture
     }
@@ -76,23 +100,38 @@ impl Fixture {
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
             },
-            roles: vec!["webpubsub.joinLeaveGroup".to_owned(), "webpubsub.sendToGroup".to_owned()],
+            roles: vec![
+                "webpubsub.joinLeaveGroup".to_owned(),
+                "webpubsub.sendToGroup".to_owned(),
+            ],
             groups: Vec::new(),
             reconnection_token: Some(ReconnectionToken("token".to_owned())),
             state: None,
             producer: None,
             token_lifetime_ms: None,
         };
-        self.driver
-            .handle(NOW, OpenRequest { open_id: OpenId(self.open_count), session, rewind: None }.into());
+        self.driver.handle(
+            NOW,
+            OpenRequest {
+                open_id: OpenId(self.open_count),
+                session,
+                rewind: None,
+            }
+            .into(),
+        );
     }
 
     fn join(&mut self, client: usize, ack_id: u64) {
         let group = GroupName::new("group").unwrap();
-        let message = Upstream::JoinGroup { group, ack_id: Some(ack_id), rewind: None };
+        let message = Upstream::JoinGroup {
+            group,
+            ack_id: Some(ack_id),
+            rewind: None,
+        };
         let session = self.attachments[client].session;
         let requests = vec![Request { message, bytes: 10 }];
-        self.driver.handle(NOW, Input::Requests { session, requests });
+        self.driver
+            .handle(NOW, Input::Requests { session, requests });
     }
 
     /// Sends one publish for each ack id, all at once. Two such publishes fit `APPEND_BYTES_MAX`, and three don't.
@@ -101,7 +140,10 @@ impl Fixture {
         let request = |ack_id| {
             let message = Upstream::SendToGroup {
                 group: GroupName::new("group").unwrap(),
-                payload: Payload { kind: PayloadKind::Binary, bytes: vec![7; bytes].into() },
+                payload: Payload {
+                    kind: PayloadKind::Binary,
+                    bytes: vec![7; bytes].into(),
+                },
                 metadata: Metadata::default(),
                 ack_id: Some(ack_id),
                 no_echo: false,
@@ -110,7 +152,13 @@ impl Fixture {
             Request { message, bytes }
         };
         let session = self.attachments[client].session;
-        self.driver.handle(NOW, Input::Requests { session, requests: ack_ids.map(request).collect() });
+        self.driver.handle(
+            NOW,
+            Input::Requests {
+                session,
+                requests: ack_ids.map(request).collect(),
+            },
+        );
     }
 
     /// Runs the driver's due work and returns the appends that it requests.
@@ -142,20 +190,35 @@ impl Fixture {
 fn startup_reports_replayed_and_then_live() {
     let mut fixture = Fixture::new(2, true);
     assert!(fixture.driver.poll_output().is_none());
-    let earlier_boot = |boot| Arc::new(Shard::booted_record(BootId(boot), Time(boot as u64), false));
+    let earlier_boot =
+        |boot| Arc::new(Shard::booted_record(BootId(boot), Time(boot as u64), false));
     fixture.records(vec![earlier_boot(7)]);
-    assert!(fixture.driver.poll_output().is_none(), "there is more in the log");
+    assert!(
+        fixture.driver.poll_output().is_none(),
+        "there is more in the log"
+    );
     fixture.records(vec![earlier_boot(8)]);
-    let summary = ReplaySummary { time: Time(8), pending_notifications: 0 };
+    let summary = ReplaySummary {
+        time: Time(8),
+        pending_notifications: 0,
+    };
     assert!(
         matches!(fixture.driver.poll_output(), Some(ShardOutput::Replayed(reported)) if reported == summary)
     );
     assert!(fixture.driver.poll_output().is_none());
-    assert!(!fixture.driver.has_applied(None), "a shard that is not live must not be visible");
+    assert!(
+        !fixture.driver.has_applied(None),
+        "a shard that is not live must not be visible"
+    );
     fixture.records(vec![Arc::new(Shard::booted_record(BOOT, NOW, false))]);
-    assert!(matches!(fixture.driver.poll_output(), Some(ShardOutput::Live)));
+    assert!(matches!(
+        fixture.driver.poll_output(),
+        Some(ShardOutput::Live)
+    ));
     assert!(fixture.driver.poll_output().is_none());
-    assert!(fixture.driver.has_applied(Some(Offset(2))) && !fixture.driver.has_applied(Some(Offset(3))));
+    assert!(
+        fixture.driver.has_applied(Some(Offset(2))) && !fixture.driver.has_applied(Some(Offset(3)))
+    );
 }
 
 #[test]
@@ -171,14 +234,22 @@ fn appends_of_one_turn_are_merged_and_fail_together() {
     let (handle, records) = appends.pop().unwrap();
     assert!(appends.is_empty());
     assert_eq!((handle.ids().len(), records.len()), (3, 3));
-    fixture.driver.append_done(NOW, handle, Err(FailureCertainty::Definite));
+    fixture
+        .driver
+        .append_done(NOW, handle, Err(FailureCertainty::Definite));
     assert!(fixture.turn().is_empty());
     // Each client has received its response and sends its next request.
     for client in 0..3 {
         fixture.join(client, 2);
     }
     let appends = fixture.turn();
-    assert_eq!(appends.iter().map(|(_, records)| records.len()).sum::<usize>(), 3);
+    assert_eq!(
+        appends
+            .iter()
+            .map(|(_, records)| records.len())
+            .sum::<usize>(),
+        3
+    );
 }
 
 #[test]
@@ -187,7 +258,10 @@ fn a_shared_log_gets_merged_appends_of_a_limited_size() {
     (0..3).for_each(|_| fixture.open());
     fixture.commit_appends();
     (0..3).for_each(|client| fixture.publish_large(client, 1..2));
-    assert_eq!(Vec::from_iter(fixture.turn().iter().map(|(_, records)| records.len())), [2, 1]);
+    assert_eq!(
+        Vec::from_iter(fixture.turn().iter().map(|(_, records)| records.len())),
+        [2, 1]
+    );
 }
 
 #[test]
@@ -199,7 +273,9 @@ fn a_session_retries_a_refused_batch_in_smaller_ones() {
         fixture.publish_large(0, 1..4);
         let (handle, records) = fixture.turn().pop().unwrap();
         assert_eq!(records.len(), expected);
-        fixture.driver.append_done(NOW, handle, Err(FailureCertainty::Definite));
+        fixture
+            .driver
+            .append_done(NOW, handle, Err(FailureCertainty::Definite));
     }
 }
 
@@ -243,30 +319,61 @@ fn checkpoint_steps_stop_when_draining_starts() {
     let deadline = Some(Time(5));
     assert_eq!(fixture.driver.poll_timeout(deadline), deadline);
     assert!(fixture.driver.is_idle());
-    assert!(fixture.driver.checkpoint_step(|_| CheckpointStep::Continue).is_none());
+    assert!(
+        fixture
+            .driver
+            .checkpoint_step(|_| CheckpointStep::Continue)
+            .is_none()
+    );
     assert!(fixture.driver.needs_turn() && !fixture.driver.is_idle());
-    assert_eq!(fixture.driver.checkpoint_step(|_| CheckpointStep::Write(Vec::new())), Some(Vec::new()));
-    assert!(!fixture.driver.needs_turn() && !fixture.driver.is_idle(), "it is being written");
+    assert_eq!(
+        fixture
+            .driver
+            .checkpoint_step(|_| CheckpointStep::Write(Vec::new())),
+        Some(Vec::new())
+    );
+    assert!(
+        !fixture.driver.needs_turn() && !fixture.driver.is_idle(),
+        "it is being written"
+    );
     fixture.driver.on_checkpoint_written();
     assert!(fixture.driver.is_idle());
     fixture.driver.checkpoint_step(|_| CheckpointStep::Continue);
     fixture.driver.drain(NOW);
-    assert!(fixture.driver.checkpoint_step(|_| unreachable!("a step of a process that ends")).is_none());
+    assert!(
+        fixture
+            .driver
+            .checkpoint_step(|_| unreachable!("a step of a process that ends"))
+            .is_none()
+    );
     assert!(!fixture.driver.needs_turn());
     assert_eq!(fixture.driver.poll_timeout(deadline), None);
 }
 
 #[test]
 fn pending_records_are_applied_turn_by_turn_and_block_new_ones() {
-    let mut shard = Shard::new(settings(), ShardId::UNSHARDED, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
+    let mut shard = Shard::new(
+        settings(),
+        ShardId::UNSHARDED,
+        BOOT,
+        Arc::new(MemoryBudget::new(usize::MAX)),
+    );
     shard.set_fold_steps_max(1);
     let driver = ShardDriver::new(shard, Offset(0), Offset(3), true);
-    let mut fixture = Fixture { driver, next_offset: 0, attachments: Vec::new(), open_count: 0 };
+    let mut fixture = Fixture {
+        driver,
+        next_offset: 0,
+        attachments: Vec::new(),
+        open_count: 0,
+    };
     let booted = |boot| Arc::new(Shard::booted_record(BootId(boot), Time(1), false));
     fixture.records((7..10).map(booted).collect());
     for applied in [0, 1, 2] {
         fixture.turn();
-        assert_eq!(fixture.driver.shard().applied_offset(), Some(Offset(applied)));
+        assert_eq!(
+            fixture.driver.shard().applied_offset(),
+            Some(Offset(applied))
+        );
         assert_eq!(fixture.driver.accepts_records(), applied == 2);
         assert_eq!(fixture.driver.needs_turn(), applied < 2);
     }
@@ -278,11 +385,19 @@ fn a_due_timer_fires_in_any_turn() {
     fixture.open();
     fixture.commit_appends();
     let session = fixture.attachments[0].session;
-    let lost = Input::SocketClosed { session, end: crate::hub::SocketEnd::Lost };
+    let lost = Input::SocketClosed {
+        session,
+        end: crate::hub::SocketEnd::Lost,
+    };
     fixture.driver.handle(NOW, lost);
     fixture.turn();
     let deadline = fixture.driver.poll_timeout(None).unwrap();
-    assert!(fixture.driver.poll_wakeup(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(
+        fixture
+            .driver
+            .poll_wakeup(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
+    );
     fixture.driver.run_due_work(Time(deadline.0 - 1));
     assert!(fixture.turn().is_empty());
     fixture.driver.run_due_work(deadline);
@@ -295,5 +410,10 @@ fn a_node_gone_record_is_not_merged_with_other_appends_in_a_shared_log() {
     fixture.open();
     fixture.driver.handle(NOW, Input::DeclareGone(BOOT));
     let outputs = std::iter::from_fn(|| fixture.driver.poll_output());
-    assert_eq!(outputs.filter(|output| matches!(output, ShardOutput::Append(..))).count(), 2);
+    assert_eq!(
+        outputs
+            .filter(|output| matches!(output, ShardOutput::Append(..)))
+            .count(),
+        2
+    );
 }

@@ -79,7 +79,10 @@ mod tests {
         pongs.write(&mut out);
         assert_eq!(out, b"\x89\x00\x8a\x02ab"[..]);
         assert_eq!(close(&Close::NORMAL), b"\x88\x02\x03\xe8"[..]);
-        assert_eq!(close(&Close::INTERNAL_ERROR), b"\x88\x17\x03\xf3Internal server error"[..]);
+        assert_eq!(
+            close(&Close::INTERNAL_ERROR),
+            b"\x88\x17\x03\xf3Internal server error"[..]
+        );
         assert_eq!(close_echo(Some(4001)), b"\x88\x02\x0f\xa1"[..]);
         assert_eq!(close_echo(None), b"\x88\x00"[..]);
     }
@@ -97,13 +100,18 @@ mod tests {
             let mut out = BytesMut::new();
             pongs.write(&mut out);
             assert!(pongs.0.is_empty());
-            out.chunks(payload(0).len() + 2).map(|frame| frame[2]).collect::<Vec<_>>()
+            out.chunks(payload(0).len() + 2)
+                .map(|frame| frame[2])
+                .collect::<Vec<_>>()
         };
         let ping_ids = |pings: std::ops::Range<u8>| pings.collect::<Vec<_>>();
         assert_eq!(written_ids(pongs_for(0..PINGS_MAX)), ping_ids(0..PINGS_MAX));
         assert_eq!(written_ids(pongs_for(0..PINGS_MAX + 1)), [PINGS_MAX]);
-        for (first, second, expected) in [(0..0, 0..3, 0..3), (0..60, 60..64, 0..64), (0..60, 60..65, 60..65)]
-        {
+        for (first, second, expected) in [
+            (0..0, 0..3, 0..3),
+            (0..60, 60..64, 0..64),
+            (0..60, 60..65, 60..65),
+        ] {
             let mut pongs = pongs_for(first);
             pongs.append(&mut pongs_for(second));
             assert_eq!(written_ids(pongs), ping_ids(expected));

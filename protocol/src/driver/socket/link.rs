@@ -67,10 +67,16 @@ struct Mailbox {
 
 impl Link {
     /// Creates the link for a newly attached socket.
-    #[expect(clippy::new_without_default, reason = "a new link starts with activity recorded")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "a new link starts with activity recorded"
+    )]
     pub fn new() -> Self {
         // The client's WebSocket handshake counts as its first sign of life.
-        let state = State { has_activity: AtomicBool::new(true), ..State::default() };
+        let state = State {
+            has_activity: AtomicBool::new(true),
+            ..State::default()
+        };
         Self(Arc::new(state))
     }
 
@@ -126,12 +132,17 @@ impl Link {
         let mut mailbox = self.0.mailbox.lock();
         register(&mut mailbox.reader_waker, context);
         // Both flags are set under the lock, so no wakeup can be missed.
-        if self.should_reader_stop() { Poll::Ready(()) } else { Poll::Pending }
+        if self.should_reader_stop() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Returns true if [`Link::poll_reader_stop`] would be ready. Takes no lock.
     pub fn should_reader_stop(&self) -> bool {
-        self.0.is_writer_done.load(Ordering::Acquire) || self.0.is_abort_requested.load(Ordering::Acquire)
+        self.0.is_writer_done.load(Ordering::Acquire)
+            || self.0.is_abort_requested.load(Ordering::Acquire)
     }
 
     /// Returns true if `request_abort` was called, and clears that request.
@@ -177,8 +188,14 @@ impl Link {
         let mut mailbox = self.0.mailbox.lock();
         register(&mut mailbox.writer_waker, context);
         pongs.append(&mut mailbox.pongs);
-        self.0.has_mail.store(mailbox.is_reader_done, Ordering::Release);
-        if mailbox.is_reader_done { Poll::Ready(()) } else { Poll::Pending }
+        self.0
+            .has_mail
+            .store(mailbox.is_reader_done, Ordering::Release);
+        if mailbox.is_reader_done {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Returns a guard that, when dropped, notifies the reader that the writer has finished.

@@ -82,7 +82,10 @@ impl SocketReader {
         match decoded {
             Ok(message) => {
                 let request = attachment.receive(message);
-                batch.requests.extend(request.map(|message| Request { message, bytes: data.len() }));
+                batch.requests.extend(request.map(|message| Request {
+                    message,
+                    bytes: data.len(),
+                }));
                 Ok(())
             }
             Err(error) => {
@@ -98,7 +101,10 @@ impl SocketReader {
 pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
     let bytes = requests.iter().map(|request| request.bytes).sum();
     attachment.outbox.lock().add_requests(requests.len(), bytes);
-    Input::Requests { session: attachment.session, requests }
+    Input::Requests {
+        session: attachment.session,
+        requests,
+    }
 }
 
 impl ReadEnd {

@@ -80,7 +80,11 @@ impl Default for Scratch {
 impl Scratch {
     /// Creates a buffer that limits each write to `write_bytes_max` instead of [`WRITE_BYTES_MAX`].
     pub fn with_write_limit(write_bytes_max: usize) -> Self {
-        Self { out: BytesMut::new(), sent: Vec::new(), write_bytes_max }
+        Self {
+            out: BytesMut::new(),
+            sent: Vec::new(),
+            write_bytes_max,
+        }
     }
 }
 
@@ -170,7 +174,10 @@ impl SocketWriter {
     /// register the new waker with its own event sources, such as the ping timer.
     #[inline]
     pub fn update_waker(&mut self, waker: &Waker) -> bool {
-        let is_registered = self.registered_waker.as_ref().is_some_and(|current| current.will_wake(waker));
+        let is_registered = self
+            .registered_waker
+            .as_ref()
+            .is_some_and(|current| current.will_wake(waker));
         if !is_registered {
             self.registered_waker = Some(waker.clone());
             self.needs_registration = true;
@@ -186,7 +193,11 @@ impl SocketWriter {
     pub fn tick(&mut self) -> Option<CloseMode> {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_activity() || is_silence_expected;
-        self.silent_intervals = if is_alive { 0 } else { self.silent_intervals + 1 };
+        self.silent_intervals = if is_alive {
+            0
+        } else {
+            self.silent_intervals + 1
+        };
         self.is_ping_due = true;
         (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(CloseMode::Abort)
     }
@@ -201,7 +212,8 @@ impl SocketWriter {
         context: &mut Context<'_>,
     ) -> Poll<CloseMode> {
         for _ in 0..WRITES_PER_TURN_MAX {
-            let should_poll_link = std::mem::take(&mut self.needs_registration) || self.link.has_mail();
+            let should_poll_link =
+                std::mem::take(&mut self.needs_registration) || self.link.has_mail();
             if should_poll_link && self.link.poll_reader(context, &mut self.pongs).is_ready() {
                 return Poll::Ready(self.detached_close_mode());
             }
@@ -210,7 +222,11 @@ impl SocketWriter {
                 WriteStep::Idle => return Poll::Pending,
                 WriteStep::Ended(close_mode) => return Poll::Ready(close_mode),
                 WriteStep::Blocked => {
-                    if !self.outbox.lock().should_abort_write(self.attach_id, context.waker()) {
+                    if !self
+                        .outbox
+                        .lock()
+                        .should_abort_write(self.attach_id, context.waker())
+                    {
                         return Poll::Pending;
                     }
                     return Poll::Ready(self.requested_close_mode(now, context));
@@ -235,7 +251,14 @@ impl SocketWriter {
     fn requested_close_mode(&self, now: impl CurrentTime, context: &Context<'_>) -> CloseMode {
         // In both cases, `transmit` only reports how to close, and produces no frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-        match self.outbox.lock().transmit(self.attach_id, now, 0, &mut out, &mut sent, context.waker()) {
+        match self.outbox.lock().transmit(
+            self.attach_id,
+            now,
+            0,
+            &mut out,
+            &mut sent,
+            context.waker(),
+        ) {
             TransmitStatus::Close(close) => CloseMode::Close(frames::close(&close)),
             TransmitStatus::Abort
             | TransmitStatus::Idle
@@ -302,20 +325,33 @@ impl SocketWriter {
         scratch: &mut Scratch,
         context: &mut Context<'_>,
     ) -> WriteStep {
-        let Scratch { out, sent, write_bytes_max } = scratch;
+        let Scratch {
+            out,
+            sent,
+            write_bytes_max,
+        } = scratch;
         if std::mem::take(&mut self.is_ping_due) {
             frames::write_ping(out);
         }
         self.pongs.write(out);
         let control_bytes = out.len();
         let mut outbox = self.outbox.lock();
-        let status = outbox.transmit(self.attach_id, now, *write_bytes_max, out, sent, context.waker());
+        let status = outbox.transmit(
+            self.attach_id,
+            now,
+            *write_bytes_max,
+            out,
+            sent,
+            context.waker(),
+        );
         self.timeout = outbox.withheld_until();
         drop(outbox);
         match status {
             TransmitStatus::Frames | TransmitStatus::LastFrames => {}
             TransmitStatus::Idle => return self.flush_before_idle(io, context),
-            TransmitStatus::Close(close) => return WriteStep::Ended(CloseMode::Close(frames::close(&close))),
+            TransmitStatus::Close(close) => {
+                return WriteStep::Ended(CloseMode::Close(frames::close(&close)));
+            }
             TransmitStatus::Abort => return WriteStep::Ended(self.detached_close_mode()),
         }
         let (written, step) = match io.poll_write(context, out) {
@@ -338,7 +374,11 @@ impl SocketWriter {
     }
 
     /// Flushes the connection before the task goes idle.
-    fn flush_before_idle(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> WriteStep {
+    fn flush_before_idle(
+        &mut self,
+        io: &mut impl Connection,
+        context: &mut Context<'_>,
+    ) -> WriteStep {
         let flushed = io.poll_flush(context);
         self.is_unflushed = flushed.is_pending();
         match flushed {
@@ -352,7 +392,8 @@ impl SocketWriter {
     /// `None` if the remainder consists of pings and pongs. A message body is shared rather than copied,
     /// because thousands of slow clients may be waiting on the same one.
     fn save_partial(&mut self, remainder: &[u8], item: Option<&SentItem>) {
-        let shared = item.and_then(|item| self.outbox.lock().rest_of_message(item, remainder.len()));
+        let shared =
+            item.and_then(|item| self.outbox.lock().rest_of_message(item, remainder.len()));
         self.partial = shared.unwrap_or_else(|| Bytes::copy_from_slice(remainder).into());
     }
 
@@ -387,7 +428,11 @@ impl SocketWriter {
             self.link.set_gateway_close_cause(cause);
         }
         match close_mode {
-            CloseMode::Close(close) => Some(CloseHandshake { writer: self, close, is_shut_down: false }),
+            CloseMode::Close(close) => Some(CloseHandshake {
+                writer: self,
+                close,
+                is_shut_down: false,
+            }),
             CloseMode::Abort => None,
         }
     }
@@ -409,7 +454,11 @@ impl CloseHandshake {
     /// Completes when the reader has ended, normally because the client closed its side, or when a write
     /// fails. The caller enforces the time limit.
     pub fn poll(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<()> {
-        let Self { writer, close, is_shut_down } = self;
+        let Self {
+            writer,
+            close,
+            is_shut_down,
+        } = self;
         if !*is_shut_down {
             if ready!(Self::poll_send_close(writer, close, io, context)).is_err() {
                 return Poll::Ready(());
@@ -447,7 +496,11 @@ impl CloseHandshake {
 /// * Within an item: it is the rest of that item.
 /// * Within the pings and pongs: it is the rest of them, because the outbox cannot produce them again.
 /// * Anywhere else: it is empty.
-fn split_unwritten(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
+fn split_unwritten(
+    written: usize,
+    control_bytes: usize,
+    sent: &[SentItem],
+) -> (Range<usize>, &[SentItem]) {
     if written < control_bytes {
         return (written..control_bytes, sent);
     }

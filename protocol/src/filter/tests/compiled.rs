@@ -37,12 +37,33 @@ impl Subject for TestSubject {
     }
 }
 
-const WORDS: &[&str] = &["", "a", "b", "ab", "Ab", " a ", "aba", "ß", "\u{1F600}a", "a'b"];
+const WORDS: &[&str] = &[
+    "",
+    "a",
+    "b",
+    "ab",
+    "Ab",
+    " a ",
+    "aba",
+    "ß",
+    "\u{1F600}a",
+    "a'b",
+];
 
 fn subject() -> impl Strategy<Value = TestSubject> {
     let word = || select(WORDS).prop_map(str::to_owned);
-    (word(), option::of(word()), option::of(word()), btree_set(word(), 0..4))
-        .prop_map(|(id, user, protocol, groups)| TestSubject { id, user, protocol, groups })
+    (
+        word(),
+        option::of(word()),
+        option::of(word()),
+        btree_set(word(), 0..4),
+    )
+        .prop_map(|(id, user, protocol, groups)| TestSubject {
+            id,
+            user,
+            protocol,
+            groups,
+        })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -62,9 +83,11 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
             1 => Just("null".to_owned()),
         ]
         .boxed(),
-        Kind::Number => {
-            prop_oneof![(-2..5).prop_map(|n: i32| n.to_string()), Just("length(groups)".to_owned())].boxed()
-        }
+        Kind::Number => prop_oneof![
+            (-2..5).prop_map(|n: i32| n.to_string()),
+            Just("length(groups)".to_owned())
+        ]
+        .boxed(),
         Kind::Bool => prop_oneof![
             1 => select(&["true", "false"][..]).prop_map(str::to_owned),
             6 => literal.prop_map(|literal| format!("{literal} in groups")),
@@ -75,8 +98,11 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
         return leaf;
     }
     let subexpression = |kind| expression(kind, depth - 1);
-    let (text, number, boolean) =
-        (|| subexpression(Kind::Text), || subexpression(Kind::Number), || subexpression(Kind::Bool));
+    let (text, number, boolean) = (
+        || subexpression(Kind::Text),
+        || subexpression(Kind::Number),
+        || subexpression(Kind::Bool),
+    );
     match kind {
         Kind::Text => prop_oneof![
             2 => leaf,
@@ -159,12 +185,26 @@ proptest! {
 
 #[test]
 fn filters_on_literal_names_use_index_lookups() {
-    let lookups = |text| Filter::parse(text).unwrap().index_lookups().map(|lookups| format!("{lookups:?}"));
+    let lookups = |text| {
+        Filter::parse(text)
+            .unwrap()
+            .index_lookups()
+            .map(|lookups| format!("{lookups:?}"))
+    };
     for (text, expected) in [
         ("connectionId eq 'c'", Some(r#"[Connection("c")]"#)),
-        ("'g' in groups and not ('h' in groups)", Some(r#"[Group("g")]"#)),
-        ("length(userId) gt 2 and userId in ('a','b')", Some(r#"[User("a"), User("b")]"#)),
-        ("'g' in groups or userId eq 'a'", Some(r#"[Group("g"), User("a")]"#)),
+        (
+            "'g' in groups and not ('h' in groups)",
+            Some(r#"[Group("g")]"#),
+        ),
+        (
+            "length(userId) gt 2 and userId in ('a','b')",
+            Some(r#"[User("a"), User("b")]"#),
+        ),
+        (
+            "'g' in groups or userId eq 'a'",
+            Some(r#"[Group("g"), User("a")]"#),
+        ),
         ("userId eq null", None),
         ("'g' in groups or userId ne 'a'", None),
         ("tolower(userId) eq 'a'", None),
@@ -194,15 +234,22 @@ fn longest_filters() -> Vec<String> {
         join_clauses(max, " and ", |n| format!("userId ne 'u{n}'")),
         join_clauses(max, " or ", |n| format!("not(userId ne 'u{n}')")),
         join_clauses(max, " or ", |n| format!("'g{n}' in groups")),
-        join_clauses(max, " and ", |n| format!("not('g{n}' in groups and userId eq 'u{n}')")),
+        join_clauses(max, " and ", |n| {
+            format!("not('g{n}' in groups and userId eq 'u{n}')")
+        }),
         join_clauses(max, " or ", |n| {
             format!("(userId eq 'u{n}' and connectionId eq 'c{n}' and protocol eq 'p{n}')")
         }),
-        join_clauses(max, " or ", |n| format!("(userId eq 'u{n}') eq (userId eq 'v{n}')")),
+        join_clauses(max, " or ", |n| {
+            format!("(userId eq 'u{n}') eq (userId eq 'v{n}')")
+        }),
         join_clauses(max, " or ", |_| "userId in groups".to_owned()),
         join_clauses(max, " or ", |n| format!("contains('{n}','x')")),
         join_clauses(max, " or ", |n| format!("tolower(userId) eq 'u{n}'")),
-        format!("userId in ({})", join_clauses(max - 20, ",", |n| format!("'u{n}'"))),
+        format!(
+            "userId in ({})",
+            join_clauses(max - 20, ",", |n| format!("'u{n}'"))
+        ),
     ]
 }
 
@@ -247,7 +294,14 @@ fn the_cost_per_connection_is_limited() {
         let text = |count: usize| (0..count).map(clause).collect::<Vec<_>>().join(" or ");
         assert!(Filter::parse(&text(40)).is_ok(), "clause {index}");
         let error = Filter::parse(&text(FILTER_COST_MAX + 60)).unwrap_err();
-        assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooCostly }, "clause {index}");
+        assert_eq!(
+            error,
+            FilterError {
+                position: 0,
+                kind: FilterErrorKind::TooCostly
+            },
+            "clause {index}"
+        );
         assert!(
             Filter::parse_stored(&text(FILTER_COST_MAX + 60)).is_ok(),
             "a stored filter may exceed the cost limit"
@@ -261,30 +315,55 @@ fn the_cost_per_connection_is_limited() {
 #[test]
 fn a_search_in_a_short_literal_is_not_free() {
     for function in ["contains", "startswith", "endswith"] {
-        let parse = |count| Filter::parse(&or_clauses(&format!("{function}('"), "',userId)", count));
-        assert_eq!(parse(FILTER_COST_MAX).unwrap().cost(), FILTER_COST_MAX, "{function}");
-        assert_eq!(parse(FILTER_COST_MAX + 1).unwrap_err().kind, FilterErrorKind::TooCostly, "{function}");
+        let parse =
+            |count| Filter::parse(&or_clauses(&format!("{function}('"), "',userId)", count));
+        assert_eq!(
+            parse(FILTER_COST_MAX).unwrap().cost(),
+            FILTER_COST_MAX,
+            "{function}"
+        );
+        assert_eq!(
+            parse(FILTER_COST_MAX + 1).unwrap_err().kind,
+            FilterErrorKind::TooCostly,
+            "{function}"
+        );
     }
     let cost = |text| Filter::parse(text).unwrap().cost();
-    assert_eq!(cost("indexof('a',userId) gt 0"), cost("indexof(userId,'a') gt 0"));
+    assert_eq!(
+        cost("indexof('a',userId) gt 0"),
+        cost("indexof(userId,'a') gt 0")
+    );
 }
 
 fn or_clauses(prefix: &str, suffix: &str, count: usize) -> String {
-    (0..count).map(|n| format!("{prefix}{n}{suffix}")).collect::<Vec<_>>().join(" or ")
+    (0..count)
+        .map(|n| format!("{prefix}{n}{suffix}"))
+        .collect::<Vec<_>>()
+        .join(" or ")
 }
 
 #[test]
 fn a_concatenation_costs_in_proportion_to_its_length() {
-    let doubled =
-        |times: u32| (0..times).fold("userId".to_owned(), |text, _| format!("concat({text},{text})"));
+    let doubled = |times: u32| {
+        (0..times).fold("userId".to_owned(), |text, _| {
+            format!("concat({text},{text})")
+        })
+    };
     assert!(Filter::parse(&format!("{} eq 'x'", doubled(5))).is_ok());
     assert_eq!(
-        Filter::parse(&format!("{} eq 'x'", doubled(6))).unwrap_err().kind,
+        Filter::parse(&format!("{} eq 'x'", doubled(6)))
+            .unwrap_err()
+            .kind,
         FilterErrorKind::TooCostly
     );
     // Literals of under 256 bytes add up.
-    let padded = (0..20).fold("userId".to_owned(), |text, _| format!("concat({text},'{}')", "x".repeat(250)));
-    assert_eq!(Filter::parse(&format!("{padded} eq 'x'")).unwrap_err().kind, FilterErrorKind::TooCostly);
+    let padded = (0..20).fold("userId".to_owned(), |text, _| {
+        format!("concat({text},'{}')", "x".repeat(250))
+    });
+    assert_eq!(
+        Filter::parse(&format!("{padded} eq 'x'")).unwrap_err().kind,
+        FilterErrorKind::TooCostly
+    );
 }
 
 #[test]
@@ -298,7 +377,10 @@ fn operations_cost_as_documented() {
         ("concat('a',userId) in groups", 4),
         ("substring(userId,1) eq 'a'", 4),
         ("trim(userId) eq 'a'", 17),
-        ("contains(tolower(userId),'a') or contains(tolower(userId),'b')", 18),
+        (
+            "contains(tolower(userId),'a') or contains(tolower(userId),'b')",
+            18,
+        ),
         ("tolower(substring(userId,0,4)) eq 'a'", 5),
         ("toupper(concat(userId,protocol)) eq 'a'", 35),
         ("contains(userId,connectionId)", 17),
@@ -327,7 +409,12 @@ fn a_value_that_is_used_many_times_is_computed_once() {
         let filter = Filter::parse(&or_clauses("length(tolower(userId)) eq ", "", count)).unwrap();
         filter.select(&subjects, &[]).1
     };
-    assert!(steps(50) < 2 * steps(1), "{} and {} steps", steps(50), steps(1));
+    assert!(
+        steps(50) < 2 * steps(1),
+        "{} and {} steps",
+        steps(50),
+        steps(1)
+    );
 }
 
 #[test]
@@ -336,6 +423,10 @@ fn connections_with_long_user_ids_are_evaluated_in_parts() {
     let share = evaluate::USER_ID_BYTES_AT_ONCE / SUBJECTS_MAX;
     for bytes in [share, share + 5, 3 * share, evaluate::USER_ID_BYTES_AT_ONCE] {
         let subjects = users(|n| "x".repeat(bytes - 1) + ["A", "B"][n % 2]);
-        assert_eq!(filter.select(&subjects, &[u64::MAX << 4]).0, 0x5555_5555_5555_5550, "{bytes}");
+        assert_eq!(
+            filter.select(&subjects, &[u64::MAX << 4]).0,
+            0x5555_5555_5555_5550,
+            "{bytes}"
+        );
     }
 }

@@ -6,10 +6,22 @@ use crate::filter::text::{index_of, substring, to_lowercase, to_uppercase, utf16
 
 #[test]
 fn every_character_is_converted_as_by_the_standard_library() {
-    let single = |c: char, mapped: String| if mapped.chars().count() == 1 { mapped } else { c.into() };
+    let single = |c: char, mapped: String| {
+        if mapped.chars().count() == 1 {
+            mapped
+        } else {
+            c.into()
+        }
+    };
     let all: String = ('\0'..=char::MAX).collect();
-    let lower: String = all.chars().map(|c| single(c, c.to_lowercase().collect())).collect();
-    let upper: String = all.chars().map(|c| single(c, c.to_uppercase().collect())).collect();
+    let lower: String = all
+        .chars()
+        .map(|c| single(c, c.to_lowercase().collect()))
+        .collect();
+    let upper: String = all
+        .chars()
+        .map(|c| single(c, c.to_uppercase().collect()))
+        .collect();
     assert!(to_lowercase(&all) == lower && to_uppercase(&all) == upper);
 }
 

@@ -50,9 +50,14 @@ pub struct BulkProgress {
 impl BulkChange<'_> {
     /// Returns the initial progress, in which no session has been changed yet.
     pub fn start(self) -> BulkProgress {
-        let mut progress = BulkProgress { is_join: matches!(self, Self::Join(_)), ..BulkProgress::default() };
+        let mut progress = BulkProgress {
+            is_join: matches!(self, Self::Join(_)),
+            ..BulkProgress::default()
+        };
         match self {
-            Self::Join(groups) | Self::Leave(groups) => progress.groups.extend(groups.iter().cloned()),
+            Self::Join(groups) | Self::Leave(groups) => {
+                progress.groups.extend(groups.iter().cloned())
+            }
             Self::Close { reason, notify } => {
                 let label = if reason.is_empty() { "" } else { " Reason: " };
                 let message = format!("Application server closed the connection.{label}{reason}");
@@ -69,12 +74,17 @@ impl BulkProgress {
     pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
         loop {
             let Some((key, groups)) = &mut self.current else {
-                let Some(&key) = ctx.recipients.get(self.next_recipient) else { return true };
+                let Some(&key) = ctx.recipients.get(self.next_recipient) else {
+                    return true;
+                };
                 self.next_recipient += 1;
-                let Some(session) = ctx.sessions.get(key) else { continue };
+                let Some(session) = ctx.sessions.get(key) else {
+                    continue;
+                };
                 let groups = self.groups_to_change(&session.groups);
                 history::rewind::apply(ctx, key);
-                *steps = steps.saturating_sub(1 + LOOKUP_STEPS * groups.len() + ctx.sessions.take_steps());
+                *steps = steps
+                    .saturating_sub(1 + LOOKUP_STEPS * groups.len() + ctx.sessions.take_steps());
                 self.current = Some((key, groups.into_iter()));
                 continue;
             };
@@ -106,11 +116,19 @@ impl BulkProgress {
     /// Returns the groups that a session with these memberships joins or leaves.
     fn groups_to_change(&self, memberships: &Memberships) -> Vec<GroupName> {
         if self.is_join {
-            self.groups.iter().filter(|group| !memberships.contains(*group)).cloned().collect()
+            self.groups
+                .iter()
+                .filter(|group| !memberships.contains(*group))
+                .cloned()
+                .collect()
         } else if self.groups.is_empty() {
             memberships.iter().cloned().collect()
         } else {
-            memberships.intersection(&self.groups).into_iter().cloned().collect()
+            memberships
+                .intersection(&self.groups)
+                .into_iter()
+                .cloned()
+                .collect()
         }
     }
 }

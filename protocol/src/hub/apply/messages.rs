@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Assigned, Audience, Body, HandlerReply, MessageRef, PresenceMessage, Published, QueuedMessage, Selection,
-    Sent, Streamed, Time, Transaction,
+    Assigned, Audience, Body, HandlerReply, MessageRef, PresenceMessage, Published, QueuedMessage,
+    Selection, Sent, Streamed, Time, Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -56,7 +56,12 @@ impl<'a> MessageSource<'a> {
         budget: &Arc<MemoryBudget>,
     ) -> Option<Arc<SharedMessage>> {
         if let Self::Assigned(assigned) = self {
-            return Some(SharedMessage::new(message_ref, assigned.delivery(message_ref)?, None, budget));
+            return Some(SharedMessage::new(
+                message_ref,
+                assigned.delivery(message_ref)?,
+                None,
+                budget,
+            ));
         }
         let (mut message, expires_at) = self.message(message_ref.part, time)?;
         if matches!(&message.sender, Sender::Group { group, .. } if has_history(group)) {
@@ -72,23 +77,55 @@ impl<'a> MessageSource<'a> {
     #[inline]
     pub fn message(self, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
         let (sender, payload, metadata, ttl_seconds) = match self {
-            Self::Published(Published { groups, user_id, payload, metadata, ttl_seconds, .. }) => {
+            Self::Published(Published {
+                groups,
+                user_id,
+                payload,
+                metadata,
+                ttl_seconds,
+                ..
+            }) => {
                 let group = groups.get(part as usize)?.clone();
-                (Sender::Group { group, user_id: user_id.clone() }, payload, metadata, *ttl_seconds)
+                (
+                    Sender::Group {
+                        group,
+                        user_id: user_id.clone(),
+                    },
+                    payload,
+                    metadata,
+                    *ttl_seconds,
+                )
             }
-            Self::Presence(messages) => return Some((messages.get(part as usize)?.to_message(), None)),
+            Self::Presence(messages) => {
+                return Some((messages.get(part as usize)?.to_message(), None));
+            }
             Self::Sent(_) | Self::Reply(_) if part != 0 => return None,
-            Self::Sent(sent) => (sender_of(sent, None), &sent.payload, &sent.metadata, sent.ttl_seconds),
+            Self::Sent(sent) => (
+                sender_of(sent, None),
+                &sent.payload,
+                &sent.metadata,
+                sent.ttl_seconds,
+            ),
             Self::Transaction(Transaction { items, user_id, .. }) => {
                 let sent = &items.get(part as usize)?.message;
-                (sender_of(sent, user_id.clone()), &sent.payload, &sent.metadata, sent.ttl_seconds)
+                (
+                    sender_of(sent, user_id.clone()),
+                    &sent.payload,
+                    &sent.metadata,
+                    sent.ttl_seconds,
+                )
             }
-            Self::Reply(HandlerReply { payload, metadata }) => (Sender::Server, payload, metadata, 0),
+            Self::Reply(HandlerReply { payload, metadata }) => {
+                (Sender::Server, payload, metadata, 0)
+            }
             Self::Streamed(streamed) => return stream_message(streamed, part, time),
             Self::Assigned(_) => return None,
         };
         let expires_at = (ttl_seconds > 0).then(|| time.plus_seconds(u64::from(ttl_seconds)));
-        Some((Message::new(sender, payload.clone(), metadata.clone()), expires_at))
+        Some((
+            Message::new(sender, payload.clone(), metadata.clone()),
+            expires_at,
+        ))
     }
 
     /// Returns the index within the record, and the group, of each message that is addressed to a whole
@@ -105,7 +142,9 @@ impl<'a> MessageSource<'a> {
         (0..count).filter_map(move |part| {
             let group = match self {
                 Self::Published(published) => published.groups.get(part),
-                Self::Transaction(transaction) => whole_group(&transaction.items.get(part)?.message),
+                Self::Transaction(transaction) => {
+                    whole_group(&transaction.items.get(part)?.message)
+                }
                 Self::Sent(sent) => whole_group(sent),
                 Self::Streamed(streamed) => Some(&streamed.stream.options.group),
                 Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => None,
@@ -117,16 +156,35 @@ impl<'a> MessageSource<'a> {
     /// Like `group_parts`, for the messages that subscriptions take. The parts of a stream are left out,
     /// because competing workers would each get only some of them.
     pub fn queued_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
-        self.group_parts().take_while(move |_| !matches!(self, Self::Streamed(_)))
+        self.group_parts()
+            .take_while(move |_| !matches!(self, Self::Streamed(_)))
     }
 
     /// Returns a group message of the record with timestamp `time`, as a subscription first delivers it.
     /// `origin` holds the record's offset and the message's index in it. Returns `None` if there is no such
     /// message, or it is not sent to a group.
     pub fn queued_message(self, origin: MessageRef, time: Time) -> Option<QueuedMessage> {
-        let (Message { sender, payload, metadata, .. }, _) = self.message(origin.part, time)?;
-        let Sender::Group { group, user_id } = sender else { return None };
-        Some(QueuedMessage { origin, published_at: time, attempt: 1, group, user_id, payload, metadata })
+        let (
+            Message {
+                sender,
+                payload,
+                metadata,
+                ..
+            },
+            _,
+        ) = self.message(origin.part, time)?;
+        let Sender::Group { group, user_id } = sender else {
+            return None;
+        };
+        Some(QueuedMessage {
+            origin,
+            published_at: time,
+            attempt: 1,
+            group,
+            user_id,
+            payload,
+            metadata,
+        })
     }
 }
 
@@ -135,19 +193,43 @@ impl<'a> MessageSource<'a> {
 fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
     let Streamed { stream, number, .. } = streamed;
     let is_end = streamed.is_end() && part == 0;
-    let payload = if is_end { Payload::empty_text() } else { streamed.parts().get(part as usize)?.clone() };
-    let sender = Sender::Group { group: stream.options.group.clone(), user_id: stream.user_id.clone() };
-    let (number, error) = (number.saturating_add(part.into()), streamed.error().cloned());
-    let detail = MessageDetail::Stream(StreamPart { stream_id: stream.id.clone(), number, is_end, error });
-    let message = Message::new(sender, payload, stream.options.metadata.clone()).with_detail(detail);
+    let payload = if is_end {
+        Payload::empty_text()
+    } else {
+        streamed.parts().get(part as usize)?.clone()
+    };
+    let sender = Sender::Group {
+        group: stream.options.group.clone(),
+        user_id: stream.user_id.clone(),
+    };
+    let (number, error) = (
+        number.saturating_add(part.into()),
+        streamed.error().cloned(),
+    );
+    let detail = MessageDetail::Stream(StreamPart {
+        stream_id: stream.id.clone(),
+        number,
+        is_end,
+        error,
+    });
+    let message =
+        Message::new(sender, payload, stream.options.metadata.clone()).with_detail(detail);
     let ttl_seconds = stream.options.ttl_seconds;
-    Some((message, (ttl_seconds > 0 && !is_end).then(|| time.plus_seconds(ttl_seconds.into()))))
+    Some((
+        message,
+        (ttl_seconds > 0 && !is_end).then(|| time.plus_seconds(ttl_seconds.into())),
+    ))
 }
 
 /// Returns the group that a message is sent to. Returns `None` if its audience is not a group, or if it has a
 /// filter or exclusions.
 fn whole_group(sent: &Sent) -> Option<&GroupName> {
-    let Selection { audience: Audience::Group(group), filter: None, excluded } = &sent.selection else {
+    let Selection {
+        audience: Audience::Group(group),
+        filter: None,
+        excluded,
+    } = &sent.selection
+    else {
         return None;
     };
     excluded.is_empty().then_some(group)
@@ -157,7 +239,10 @@ fn whole_group(sent: &Sent) -> Option<&GroupName> {
 /// for any other audience.
 fn sender_of(sent: &Sent, user_id: Option<UserId>) -> Sender {
     match &sent.selection.audience {
-        Audience::Group(group) => Sender::Group { group: group.clone(), user_id },
+        Audience::Group(group) => Sender::Group {
+            group: group.clone(),
+            user_id,
+        },
         Audience::All | Audience::User(_) | Audience::Connection(_) => Sender::Server,
     }
 }

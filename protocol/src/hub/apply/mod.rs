@@ -44,7 +44,14 @@ pub fn validate(
         verdict = validate_for_session(&record, session.as_deref());
     }
     let session = session.map(|session| session.key());
-    ValidatedRecord { offset, record, verdict, session, recipients, gone_boot }
+    ValidatedRecord {
+        offset,
+        record,
+        verdict,
+        session,
+        recipients,
+        gone_boot,
+    }
 }
 
 /// Checks a record against the session that it names. Returns `Verdict::Ignored` if the session has already
@@ -59,7 +66,10 @@ pub fn validate(
 /// executed. The record would look like a duplicate, and recipients whose checkpoint does not include it yet
 /// would never get it. Skipping the check is safe, because a real duplicate is caught before the append (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
-    if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
+    if session
+        .zip(record.key.ack)
+        .is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id))
+    {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);
     }
     if let RecordClass::Conditional(condition) = classify(&record.body)
@@ -103,8 +113,14 @@ pub fn finish_record(ctx: &mut ApplyContext) {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
             session.last_active_at = record.time;
             if has_receipt {
-                let Session { receipts, ack_window, .. } = &mut **session;
-                receipts.get_or_insert_default().insert_for_ack(ack_window, Receipt { offset, rewind });
+                let Session {
+                    receipts,
+                    ack_window,
+                    ..
+                } = &mut **session;
+                receipts
+                    .get_or_insert_default()
+                    .insert_for_ack(ack_window, Receipt { offset, rewind });
             }
         }
         session.charge_state();

@@ -37,7 +37,9 @@ impl Progress {
             RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
             RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
             RecordClass::Delivery(MessageSource::Presence(_)) => Some(Self::Presence(0)),
-            RecordClass::Delivery(MessageSource::Streamed(streamed)) if streamed.parts().len() > 1 => {
+            RecordClass::Delivery(MessageSource::Streamed(streamed))
+                if streamed.parts().len() > 1 =>
+            {
                 Some(Self::StreamParts(0))
             }
             _ => None,

@@ -63,18 +63,33 @@ impl RecipientSearch {
         let mut candidates = candidates(sessions, selection);
         *steps = steps.saturating_sub(candidates.len());
         if !selection.excluded.is_empty() {
-            let excluded: BTreeSet<_> =
-                selection.excluded.iter().filter_map(|id| sessions.key_of(id)).collect();
+            let excluded: BTreeSet<_> = selection
+                .excluded
+                .iter()
+                .filter_map(|id| sessions.key_of(id))
+                .collect();
             candidates.retain(|key| !excluded.contains(key));
         }
-        Self { filter, candidates, evaluated: 0, window: Window::default(), recipients: Vec::new() }
+        Self {
+            filter,
+            candidates,
+            evaluated: 0,
+            window: Window::default(),
+            recipients: Vec::new(),
+        }
     }
 
     /// Evaluates candidates until `steps` runs out. When the search is complete, returns the matching
     /// sessions, without duplicates and in a deterministic order. Returns `None` if it must be continued by
     /// another call.
-    pub fn advance(&mut self, sessions: &SessionTable, steps: &mut usize) -> Option<Vec<SessionKey>> {
-        let Some(filter) = &self.filter else { return Some(std::mem::take(&mut self.candidates)) };
+    pub fn advance(
+        &mut self,
+        sessions: &SessionTable,
+        steps: &mut usize,
+    ) -> Option<Vec<SessionKey>> {
+        let Some(filter) = &self.filter else {
+            return Some(std::mem::take(&mut self.candidates));
+        };
         let group_count = filter.groups().len();
         let mut subjects: Vec<&Session> = Vec::with_capacity(SUBJECTS_MAX);
         while self.evaluated < self.candidates.len() {
@@ -82,7 +97,8 @@ impl RecipientSearch {
                 return None;
             }
             if self.evaluated == self.window.end {
-                self.window.reset(&self.candidates, self.evaluated, group_count);
+                self.window
+                    .reset(&self.candidates, self.evaluated, group_count);
             }
             if let Some(group) = filter.group(self.window.groups_done) {
                 let steps_used = self.window.load_next_group(sessions, group, group_count);
@@ -93,9 +109,12 @@ impl RecipientSearch {
             let keys = &self.candidates[self.evaluated..end];
             subjects.clear();
             subjects.extend(keys.iter().map(|key| &sessions[*key]));
-            let (selected_mask, steps_used) =
-                filter.select(&subjects, self.window.block_masks(self.evaluated, group_count));
-            self.recipients.extend(set_bit_indexes(selected_mask).map(|bit| keys[bit]));
+            let (selected_mask, steps_used) = filter.select(
+                &subjects,
+                self.window.block_masks(self.evaluated, group_count),
+            );
+            self.recipients
+                .extend(set_bit_indexes(selected_mask).map(|bit| keys[bit]));
             self.evaluated = end;
             *steps = steps.saturating_sub(steps_used);
         }
@@ -113,28 +132,45 @@ impl Window {
         self.membership_masks.clear();
         if group_count > 0 {
             let window_keys = &candidates[start..self.end];
-            self.indexes.extend(window_keys.iter().enumerate().map(|(position, key)| (*key, position)));
-            self.membership_masks.resize(window_keys.len().div_ceil(SUBJECTS_MAX) * group_count, 0);
+            self.indexes.extend(
+                window_keys
+                    .iter()
+                    .enumerate()
+                    .map(|(position, key)| (*key, position)),
+            );
+            self.membership_masks
+                .resize(window_keys.len().div_ceil(SUBJECTS_MAX) * group_count, 0);
         }
     }
 
     /// Fills in the bitmasks of `group`, which must be the next of the filter's `group_count` groups.
     /// Iterates over the group's members or the window's candidates, whichever is faster. Returns the steps
     /// taken.
-    fn load_next_group(&mut self, sessions: &SessionTable, group: &str, group_count: usize) -> usize {
+    fn load_next_group(
+        &mut self,
+        sessions: &SessionTable,
+        group: &str,
+        group_count: usize,
+    ) -> usize {
         let group_index = self.groups_done;
         self.groups_done += 1;
-        let Some(members) = sessions.groups().get(group) else { return 1 };
+        let Some(members) = sessions.groups().get(group) else {
+            return 1;
+        };
         let masks = &mut self.membership_masks;
         let mut set_member_bit = |position: usize| {
-            masks[position / SUBJECTS_MAX * group_count + group_index] |= 1 << (position % SUBJECTS_MAX);
+            masks[position / SUBJECTS_MAX * group_count + group_index] |=
+                1 << (position % SUBJECTS_MAX);
         };
         // A lookup in the window takes a quarter of the time of one in the group.
         if members.len() < 4 * self.indexes.len() {
             let positions = members.keys().filter_map(|key| self.indexes.get(key));
             positions.for_each(|position| set_member_bit(*position));
         } else {
-            let window_members = self.indexes.iter().filter(|(key, _)| members.contains_key(*key));
+            let window_members = self
+                .indexes
+                .iter()
+                .filter(|(key, _)| members.contains_key(*key));
             window_members.for_each(|(_, position)| set_member_bit(*position));
         }
         1 + members.len().min(self.indexes.len())
@@ -145,7 +181,9 @@ impl Window {
     fn block_masks(&self, evaluated: usize, group_count: usize) -> &[u64] {
         let window_start = self.end.saturating_sub(self.indexes.len());
         let start = evaluated.saturating_sub(window_start) / SUBJECTS_MAX * group_count;
-        self.membership_masks.get(start..start + group_count).unwrap_or_default()
+        self.membership_masks
+            .get(start..start + group_count)
+            .unwrap_or_default()
     }
 }
 
@@ -186,7 +224,10 @@ pub fn selected_where(
 /// `Audience::All` with a filter that requires certain ids, users or groups, it may return only the sessions
 /// that have them. The caller must still apply the filter and the exclusions.
 pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
-    let filter = selection.filter.as_ref().filter(|_| selection.audience == Audience::All);
+    let filter = selection
+        .filter
+        .as_ref()
+        .filter(|_| selection.audience == Audience::All);
     let lookups = filter.and_then(Filter::index_lookups);
     let narrowed = lookups.and_then(|lookups| candidates_from_indexes(sessions, &lookups));
     narrowed.unwrap_or_else(|| sessions.keys_in(&selection.audience))
@@ -194,7 +235,10 @@ pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<Session
 
 /// Returns the union of the index lookups, or `None` if together they yield more keys than the shard has
 /// sessions. Scanning all sessions is then cheaper.
-fn candidates_from_indexes(sessions: &SessionTable, lookups: &[IndexLookup<'_>]) -> Option<Vec<SessionKey>> {
+fn candidates_from_indexes(
+    sessions: &SessionTable,
+    lookups: &[IndexLookup<'_>],
+) -> Option<Vec<SessionKey>> {
     let mut keys: Vec<SessionKey> = Vec::new();
     for lookup in lookups {
         match *lookup {
@@ -217,7 +261,10 @@ impl Subject for Session {
     }
 
     fn user_id(&self) -> Option<&str> {
-        self.identity.user_id.as_ref().map(|user_id| user_id.as_str())
+        self.identity
+            .user_id
+            .as_ref()
+            .map(|user_id| user_id.as_str())
     }
 
     fn protocol(&self) -> Option<&str> {

@@ -34,7 +34,12 @@ pub struct Scheduler {
 
 impl Default for Scheduler {
     fn default() -> Self {
-        Self { pending: VecDeque::new(), search: None, bulk: None, steps_max: FOLD_STEPS_MAX }
+        Self {
+            pending: VecDeque::new(),
+            search: None,
+            bulk: None,
+            steps_max: FOLD_STEPS_MAX,
+        }
     }
 }
 
@@ -61,11 +66,18 @@ impl Scheduler {
     ) -> Option<(Offset, Arc<Record>, Vec<SessionKey>)> {
         let (offset, record) = self.pending.front()?;
         let mut recipients = Vec::new();
-        if let Some(selection) = classify(&record.body).selection().filter(|_| !state.is_validated(*offset)) {
-            let search = self.search.get_or_insert_with(|| RecipientSearch::new(sessions, selection, steps));
+        if let Some(selection) = classify(&record.body)
+            .selection()
+            .filter(|_| !state.is_validated(*offset))
+        {
+            let search = self
+                .search
+                .get_or_insert_with(|| RecipientSearch::new(sessions, selection, steps));
             recipients = search.advance(sessions, steps)?;
             self.search = None;
         }
-        self.pending.pop_front().map(|(offset, record)| (offset, record, recipients))
+        self.pending
+            .pop_front()
+            .map(|(offset, record)| (offset, record, recipients))
     }
 }

@@ -9,7 +9,9 @@ use crate::log::{Opened, Ownership, Published, Release};
 /// session's initial groups, delivers it. Does nothing if the session already exists or belongs to another
 /// shard, or if its chunk was restored from a checkpoint that already includes the record.
 pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
-    let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else { return };
+    let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else {
+        return;
+    };
     session.last_active_at = ctx.record.time;
     session.producer = ctx.record.producer;
     let key = session.key();
@@ -34,7 +36,9 @@ pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
 pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
     let new_ownership = Ownership::new(ctx.record.key.append.boot, ctx.offset);
     for key in ctx.sessions.keys() {
-        let Some(mut session) = ctx.sessions.get(key) else { continue };
+        let Some(mut session) = ctx.sessions.get(key) else {
+            continue;
+        };
         if session.identity.subprotocol.is_reliable() && !ends_all {
             session.update_ownership(|ownership| *ownership = new_ownership);
             session.events.on_new_boot();
@@ -55,7 +59,9 @@ pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
 pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     if let Some(gone_boot) = ctx.gone_boot {
         for key in ctx.sessions.keys() {
-            let Some(mut session) = ctx.sessions.get(key) else { continue };
+            let Some(mut session) = ctx.sessions.get(key) else {
+                continue;
+            };
             let was_held = session.ownership.is_held_by(gone_boot);
             if !session.update_ownership(|ownership| ownership.remove_boot(gone_boot, ctx.offset)) {
                 continue;
@@ -67,18 +73,27 @@ pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
             }
         }
     }
-    ctx.report(Change::BootsChanged { gone_boot: ctx.gone_boot });
+    ctx.report(Change::BootsChanged {
+        gone_boot: ctx.gone_boot,
+    });
 }
 
 /// Makes the boot that appended the record the holder of the record's session. That boot also becomes the
 /// owner, unless another owner has yet to release the session.
 pub fn apply_attached(ctx: &mut ApplyContext) {
-    let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else { return };
+    let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else {
+        return;
+    };
     let (key, previous_holder) = (session.key(), session.ownership.holder);
-    if session.update_ownership(|ownership| ownership.attach(ctx.record.key.append.boot, ctx.offset)) {
+    if session
+        .update_ownership(|ownership| ownership.attach(ctx.record.key.append.boot, ctx.offset))
+    {
         session.events.on_new_boot();
     }
-    ctx.report(Change::Attached { key, previous_holder });
+    ctx.report(Change::Attached {
+        key,
+        previous_holder,
+    });
 }
 
 /// Applies a `Released` record, with which the boot that appended it passes the ownership of sessions to
@@ -90,8 +105,14 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
 /// * The session never left the boot, which only reports that the session has lost its socket.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
-    for Release { connection_id, attach_offset } in releases {
-        let Some(mut session) = ctx.sessions.find(connection_id) else { continue };
+    for Release {
+        connection_id,
+        attach_offset,
+    } in releases
+    {
+        let Some(mut session) = ctx.sessions.find(connection_id) else {
+            continue;
+        };
         let key = session.key();
         if session.update_ownership(|ownership| ownership.release(boot, *attach_offset, offset)) {
             ctx.report(Change::OwnerChanged(key));

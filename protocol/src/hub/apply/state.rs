@@ -56,7 +56,10 @@ pub struct HubState {
 impl HubState {
     /// Returns the state before the first record. `boot`, this gateway's boot, only seeds a hash function.
     pub fn new(boot: BootId) -> Self {
-        Self { message_ids: MessageIds::restore(RequestPages::default(), 0, boot), ..Self::default() }
+        Self {
+            message_ids: MessageIds::restore(RequestPages::default(), 0, boot),
+            ..Self::default()
+        }
     }
 
     /// Restores the state from `stored`, the hub part of a checkpoint taken at offset `applied`.
@@ -71,8 +74,19 @@ impl HubState {
         history_pages: &StoredHistoryPages,
         boot: BootId,
     ) -> Option<Self> {
-        let rules = stored.rules.clone().map(HubRules::restore).unwrap_or_default();
-        let id_page = |number| pages.get(&RequestPage { kind: RequestKind::MessageId, number }).cloned();
+        let rules = stored
+            .rules
+            .clone()
+            .map(HubRules::restore)
+            .unwrap_or_default();
+        let id_page = |number| {
+            pages
+                .get(&RequestPage {
+                    kind: RequestKind::MessageId,
+                    number,
+                })
+                .cloned()
+        };
         Some(Self {
             applied: Some(applied),
             applied_bytes: 0,
@@ -87,7 +101,10 @@ impl HubState {
                 boot,
             ),
             suspended_groups: stored.suspended_groups.iter().collect(),
-            retained_log: stored.retained_log.clone().map(|log| Box::new(RetainedLog::restore(log))),
+            retained_log: stored
+                .retained_log
+                .clone()
+                .map(|log| Box::new(RetainedLog::restore(log))),
             producers: Producers::restore(&stored.producers),
             streams: OpenStreams::restore(&stored.open_streams),
             counts: stored.counts,
@@ -112,7 +129,10 @@ impl HubState {
             open_streams: self.streams.to_checkpoint(),
             counts: self.counts,
             history: self.history.to_checkpoint(),
-            subscriptions: self.subscriptions().map(Subscriptions::to_checkpoint).unwrap_or_default(),
+            subscriptions: self
+                .subscriptions()
+                .map(Subscriptions::to_checkpoint)
+                .unwrap_or_default(),
             ..HubCheckpoint::default()
         }
     }
@@ -158,7 +178,10 @@ impl HubState {
     /// `None` if the log is kept only for subscriptions.
     #[inline]
     pub fn retained_log(&self) -> Option<(&RetainedLog, LogRetention)> {
-        Some((self.retained_log.as_deref()?, self.rules.current().log_retention?))
+        Some((
+            self.retained_log.as_deref()?,
+            self.rules.current().log_retention?,
+        ))
     }
 
     /// Returns the part of the log that stays readable, for log retention or for subscriptions.
@@ -181,10 +204,16 @@ impl HubState {
     ///   and the charge makes the backlog limit bound their number too. `SKIPPED_RANGES_MAX` ranges are
     ///   charged half of `backlog_bytes_max`.
     pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
-        let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else { return 0 };
-        let range_bytes = subscription.settings().backlog_bytes_max.div_ceil(2 * SKIPPED_RANGES_MAX as u64);
+        let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else {
+            return 0;
+        };
+        let range_bytes = subscription
+            .settings()
+            .backlog_bytes_max
+            .div_ceil(2 * SKIPPED_RANGES_MAX as u64);
         let skip_list_bytes = range_bytes.saturating_mul(log.skipped_ranges_from(offset) as u64);
-        log.bytes_from(offset, is_log_in_memory).max(skip_list_bytes)
+        log.bytes_from(offset, is_log_in_memory)
+            .max(skip_list_bytes)
     }
 
     pub fn message_ids(&self) -> &MessageIds {
@@ -223,14 +252,21 @@ impl HubState {
 
     /// Returns the work done on the history and the subscriptions since the last call, in steps.
     pub fn take_steps(&mut self) -> usize {
-        self.history.take_steps() + self.subscriptions.as_deref_mut().map_or(0, Subscriptions::take_steps)
+        self.history.take_steps()
+            + self
+                .subscriptions
+                .as_deref_mut()
+                .map_or(0, Subscriptions::take_steps)
     }
 
     /// Returns the offset of the record that first published the message in `body`, if the message has an id
     /// that is remembered.
     pub fn offset_of_message_id(&self, body: &Body) -> Option<Offset> {
         let digest = RequestDigest::of_message(body, &self.rules.message_ids()?.metadata_key)?;
-        self.message_ids.find(digest.id).filter(|entry| entry.digest == digest).map(|entry| entry.offset)
+        self.message_ids
+            .find(digest.id)
+            .filter(|entry| entry.digest == digest)
+            .map(|entry| entry.offset)
     }
 
     pub fn streams(&self) -> &OpenStreams {
@@ -256,21 +292,32 @@ impl HubState {
     /// * The memory for hub-wide state is full, and the record would add to that state. It does so if it has
     ///   a new message id, starts a stream, creates or enlarges a subscription, is a join in a hub with
     ///   presence rules, or deletes a group's history, which a retained log must remember.
-    pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
+    pub fn check_proposal(
+        &self,
+        body: &Body,
+        now: Time,
+        budget: &MemoryBudget,
+    ) -> Result<(), Rejection> {
         if self.rules.level() < RECORD_VERSION && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
         }
-        if !self.rules.current().presence.is_empty() && self.rules.is_client_publish_to_companion(body) {
+        if !self.rules.current().presence.is_empty()
+            && self.rules.is_client_publish_to_companion(body)
+        {
             return Err(Rejection::CompanionGroup);
         }
         let needs_memory = match body {
             // A join adds presence messages, which stay in memory until the leader has sent them. They are
             // never dropped, so joins must be refused when that memory is full.
             Body::Joined { .. } | Body::Added { .. } => !self.rules.current().presence.is_empty(),
-            Body::Streamed(Streamed { change: StreamChange::Start, .. }) => true,
+            Body::Streamed(Streamed {
+                change: StreamChange::Start,
+                ..
+            }) => true,
             Body::Subscription(change) => {
                 let old = self.subscriptions().and_then(|all| all.get(&change.name));
-                change.settings.as_ref().map(reserved_bytes) > old.map(|old| reserved_bytes(old.settings()))
+                change.settings.as_ref().map(reserved_bytes)
+                    > old.map(|old| reserved_bytes(old.settings()))
             }
             _ => false,
         };
@@ -283,8 +330,12 @@ impl HubState {
         {
             return Err(Rejection::NoMemory);
         }
-        let Some(rules) = self.rules.message_ids() else { return Ok(()) };
-        let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else { return Ok(()) };
+        let Some(rules) = self.rules.message_ids() else {
+            return Ok(());
+        };
+        let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else {
+            return Ok(());
+        };
         // Most ids are new, and then the message need not be hashed.
         if self.message_ids.find(id).is_some()
             && let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key)
@@ -293,7 +344,11 @@ impl HubState {
         }
         let replaces_oldest = self.message_ids.len() >= rules.messages_max as usize;
         let has_memory = budget.hub_state_bytes() < budget.message_id_bytes_max();
-        if replaces_oldest || has_memory { Ok(()) } else { Err(Rejection::NoMemory) }
+        if replaces_oldest || has_memory {
+            Ok(())
+        } else {
+            Err(Rejection::NoMemory)
+        }
     }
 
     /// Returns true if several gateways may write the log.
@@ -308,7 +363,9 @@ impl HubState {
         if let Body::NodeStarted(started) = &record.body {
             return self.nodes.live_boot_of(&started.node);
         }
-        let Body::NodeGone(gone) = &record.body else { return None };
+        let Body::NodeGone(gone) = &record.body else {
+            return None;
+        };
         self.nodes.is_live(gone.boot).then_some(gone.boot)
     }
 
@@ -325,7 +382,10 @@ impl HubState {
         }
         let verdict = self.decide(offset, record);
         let rule = self.rules.current().log_retention;
-        match (&mut self.retained_log, rule.is_some() || self.subscriptions.is_some()) {
+        match (
+            &mut self.retained_log,
+            rule.is_some() || self.subscriptions.is_some(),
+        ) {
             (None, false) => {}
             (Some(log), true) => {
                 // `period_ms` estimates how long records stay in the log, from which the retained log derives
@@ -334,11 +394,19 @@ impl HubState {
                 let oldest = log.oldest_time().filter(|_| self.subscriptions.is_some());
                 let age_ms = oldest.map_or(0, |oldest| self.time.0.saturating_sub(oldest.0));
                 let period_ms = age_ms.max(u64::from(rule.unwrap_or_default().seconds) * 1_000);
-                log.add(offset, record, verdict == Verdict::TakesEffect, self.time, period_ms);
+                log.add(
+                    offset,
+                    record,
+                    verdict == Verdict::TakesEffect,
+                    self.time,
+                    period_ms,
+                );
             }
             // The record has turned on log retention or created a subscription, so the retained log starts.
             // Or the hub now has neither, so the retained log is dropped.
-            (log, is_readable) => *log = is_readable.then(|| Box::new(RetainedLog::starting_after(offset))),
+            (log, is_readable) => {
+                *log = is_readable.then(|| Box::new(RetainedLog::starting_after(offset)))
+            }
         }
         verdict
     }
@@ -364,18 +432,23 @@ impl HubState {
         if let Err(reason) = self.apply(offset, record) {
             let is_duplicate = matches!(
                 reason,
-                IgnoreReason::DuplicateRequest(None) | IgnoreReason::Rejected(Rejection::DuplicateMessage)
+                IgnoreReason::DuplicateRequest(None)
+                    | IgnoreReason::Rejected(Rejection::DuplicateMessage)
             );
             self.count(0, is_duplicate.into());
             return Verdict::Ignored(reason);
         }
         if let Some(ended_boot) = ended_boot {
             self.dedup.remove_boot(ended_boot);
-            self.subscriptions.iter_mut().for_each(|all| all.remove_workers(|other| other == ended_boot));
+            self.subscriptions
+                .iter_mut()
+                .for_each(|all| all.remove_workers(|other| other == ended_boot));
         }
         if let Body::Booted { .. } = record.body {
             self.dedup.retain_boot(boot);
-            self.subscriptions.iter_mut().for_each(|all| all.remove_workers(|other| other != boot));
+            self.subscriptions
+                .iter_mut()
+                .for_each(|all| all.remove_workers(|other| other != boot));
         }
         Verdict::TakesEffect
     }
@@ -390,7 +463,8 @@ impl HubState {
         self.dedup.validate(record, self.time, self.is_shared())?;
         if let Some((messages, _)) = record.body.published() {
             self.check_settlements(&record.body)?;
-            self.apply_publish(offset, record).map_err(IgnoreReason::Rejected)?;
+            self.apply_publish(offset, record)
+                .map_err(IgnoreReason::Rejected)?;
             if let Some(subscriptions) = &mut self.subscriptions {
                 subscriptions.apply_publish(offset, &record.body, self.time);
             }
@@ -398,7 +472,15 @@ impl HubState {
             if self.rules.has_history_features()
                 && let Some(source) = MessageSource::published_by(&record.body)
             {
-                self.history.insert(source, Mark { offset, time: self.time }, record.time, &self.rules);
+                self.history.insert(
+                    source,
+                    Mark {
+                        offset,
+                        time: self.time,
+                    },
+                    record.time,
+                    &self.rules,
+                );
             }
         } else if let Some((plan, _)) = record.body.rewind()
             && matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
@@ -409,10 +491,13 @@ impl HubState {
             Body::NodeGone(gone) if !self.nodes.end(offset, gone.boot) => {
                 return Err(IgnoreReason::ConditionFailed);
             }
-            Body::Level(level) => self.rules.raise_level(*level, self.nodes.lowest_record_version())?,
+            Body::Level(level) => self
+                .rules
+                .raise_level(*level, self.nodes.lowest_record_version())?,
             Body::Configured { rules, previous } => {
                 let old_rules = self.rules.configure(offset, rules, *previous)?;
-                let is_watched = |group: &&GroupName| self.rules.presence_rule(group.as_str()).is_some();
+                let is_watched =
+                    |group: &&GroupName| self.rules.presence_rule(group.as_str()).is_some();
                 self.suspended_groups = self.suspended_groups.iter().filter(is_watched).collect();
                 if old_rules.message_id_key() != rules.message_id_key() {
                     self.message_ids.clear();
@@ -433,16 +518,23 @@ impl HubState {
             &Body::LogStart(start) => {
                 let first_needed = self.subscriptions().and_then(Subscriptions::first_needed);
                 let start = start.min(first_needed.unwrap_or(offset));
-                self.retained_log.iter_mut().for_each(|log| log.raise_start(start));
+                self.retained_log
+                    .iter_mut()
+                    .for_each(|log| log.raise_start(start));
             }
             Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {
                 let log_start = self.readable_log().map_or(offset, RetainedLog::start);
                 let subscriptions = self.subscriptions.get_or_insert_default();
                 let result = subscriptions.apply(offset, record, log_start, &self.rules, self.time);
-                self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
+                self.subscriptions
+                    .take_if(|subscriptions| subscriptions.len() == 0);
                 result?;
             }
-            &Body::Booted { downtime_ms, ended_epoch_prefix, .. } => {
+            &Body::Booted {
+                downtime_ms,
+                ended_epoch_prefix,
+                ..
+            } => {
                 self.apply_booted(offset, downtime_ms, ended_epoch_prefix);
             }
             Body::RetrySuppressed { .. } => self.count(0, 1),
@@ -456,8 +548,13 @@ impl HubState {
         }
         // All gateways must compute the same state. Below feature level 3, some may run an older release that
         // doesn't remember a request's offset, so store 0 as the offset.
-        let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
-        self.dedup.remember_request(record, stored_offset, self.time);
+        let stored_offset = if self.rules.has_exactly_once_features() {
+            offset
+        } else {
+            Offset(0)
+        };
+        self.dedup
+            .remember_request(record, stored_offset, self.time);
         Ok(())
     }
 
@@ -478,7 +575,9 @@ impl HubState {
         if downtime_ms > 0 && self.rules.level() >= LEVEL_SUBSCRIPTIONS {
             self.dedup.add_downtime(downtime_ms);
             self.message_ids.add_downtime(downtime_ms);
-            self.subscriptions.iter_mut().for_each(|all| all.extend_leases(downtime_ms));
+            self.subscriptions
+                .iter_mut()
+                .for_each(|all| all.extend_leases(downtime_ms));
             if let Some(log) = &mut self.retained_log {
                 log.restarts.add_downtime(offset, self.time, downtime_ms);
             }
@@ -490,8 +589,12 @@ impl HubState {
     /// previous record for that subscription (R14). Other records always pass.
     #[inline]
     fn check_settlements(&self, body: &Body) -> Result<(), IgnoreReason> {
-        let Body::Transaction(transaction) = body else { return Ok(()) };
-        self.subscriptions().unwrap_or(&Subscriptions::default()).check_transaction(transaction)
+        let Body::Transaction(transaction) = body else {
+            return Ok(());
+        };
+        self.subscriptions()
+            .unwrap_or(&Subscriptions::default())
+            .check_transaction(transaction)
     }
 
     /// Adds published messages and suppressed duplicates to the delivery audit's counts. Does nothing below
@@ -507,12 +610,19 @@ impl HubState {
     /// record is a step of a stream, also applies that step.
     fn apply_publish(&mut self, offset: Offset, record: &Record) -> Result<(), Rejection> {
         let rules = self.rules.message_ids();
-        let id = rules
-            .and_then(|rules| Some((RequestDigest::of_message(&record.body, &rules.metadata_key)?, rules)));
+        let id = rules.and_then(|rules| {
+            Some((
+                RequestDigest::of_message(&record.body, &rules.metadata_key)?,
+                rules,
+            ))
+        });
         if let Some((digest, rules)) = id {
             self.message_ids.check(digest, rules, self.time)?;
         }
-        if record.producer.is_some_and(|epoch| !self.producers.is_current(epoch)) {
+        if record
+            .producer
+            .is_some_and(|epoch| !self.producers.is_current(epoch))
+        {
             return Err(Rejection::Fenced);
         }
         if let Some((digest, rules)) = id {
@@ -531,7 +641,12 @@ mod tests {
     use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
-        let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 0 };
+        let boot = AppendKey {
+            boot: BootId(1),
+            shard: 0,
+            counter,
+            resolved_below: 0,
+        };
         let request = request.map(|id| IdempotencyKey {
             digest: RequestDigest { id, fingerprint: 0 },
             window_seconds: 1,
@@ -539,9 +654,15 @@ mod tests {
             is_strict: false,
             first_sent_at: None,
         });
-        let body = Body::Notified { connection_ids: Vec::new() };
+        let body = Body::Notified {
+            connection_ids: Vec::new(),
+        };
         Record {
-            key: Key { append: boot, ack: None, request },
+            key: Key {
+                append: boot,
+                ack: None,
+                request,
+            },
             time: Time(time),
             sequence_ack: None,
             body,
@@ -552,23 +673,44 @@ mod tests {
     #[test]
     fn time_never_decreases_whatever_the_record_timestamps() {
         let mut state = HubState::default();
-        assert_eq!(state.validate(Offset(0), &record(500, 1, Some(1))), Verdict::TakesEffect);
-        assert_eq!(state.validate(Offset(1), &record(20, 2, Some(2))), Verdict::TakesEffect);
+        assert_eq!(
+            state.validate(Offset(0), &record(500, 1, Some(1))),
+            Verdict::TakesEffect
+        );
+        assert_eq!(
+            state.validate(Offset(1), &record(20, 2, Some(2))),
+            Verdict::TakesEffect
+        );
         assert_eq!(state.time(), Time(500));
         // Remembered as of 500, not of 20.
         state.validate(Offset(2), &record(1_400, 3, None));
         let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
-        assert_eq!(state.validate(Offset(3), &record(1_400, 4, Some(2))), duplicate_request);
+        assert_eq!(
+            state.validate(Offset(3), &record(1_400, 4, Some(2))),
+            duplicate_request
+        );
     }
 
     #[test]
     fn a_duplicate_append_is_distinguished_from_a_duplicate_request() {
         let mut state = HubState::default();
-        assert_eq!(state.validate(Offset(0), &record(1, 1, Some(1))), Verdict::TakesEffect);
+        assert_eq!(
+            state.validate(Offset(0), &record(1, 1, Some(1))),
+            Verdict::TakesEffect
+        );
         let duplicate_append = Verdict::Ignored(IgnoreReason::DuplicateAppend);
-        assert_eq!(state.validate(Offset(1), &record(1, 1, Some(1))), duplicate_append);
+        assert_eq!(
+            state.validate(Offset(1), &record(1, 1, Some(1))),
+            duplicate_append
+        );
         let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
-        assert_eq!(state.validate(Offset(2), &record(1, 2, Some(1))), duplicate_request);
-        assert_eq!((state.applied(), state.is_validated(Offset(3))), (Some(Offset(2)), false));
+        assert_eq!(
+            state.validate(Offset(2), &record(1, 2, Some(1))),
+            duplicate_request
+        );
+        assert_eq!(
+            (state.applied(), state.is_validated(Offset(3))),
+            (Some(Offset(2)), false)
+        );
     }
 }

@@ -89,7 +89,9 @@ use parking_lot::Mutex;
 use super::inventory::{Inventory, StoredChunk};
 use super::rounds::{FinalStep, Rounds};
 use crate::hub::{CheckpointConfig, Shard, StoragePressure};
-use crate::log::{CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests};
+use crate::log::{
+    CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests,
+};
 use crate::session::SharedMessage;
 
 /// The result of a *step*: the checkpoint work that a shard does between two turns.
@@ -146,9 +148,15 @@ struct Progress {
 #[derive(Debug)]
 enum PendingWrite {
     /// Chunks, each with its index in `ShardState::chunks`, and message copies.
-    Chunks { chunks: Vec<(usize, StoredChunk)>, messages: Vec<MessageRef> },
+    Chunks {
+        chunks: Vec<(usize, StoredChunk)>,
+        messages: Vec<MessageRef>,
+    },
     /// The message copies and request pages that are deleted.
-    Deletes { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
+    Deletes {
+        messages: Vec<MessageRef>,
+        pages: Vec<RequestPage>,
+    },
     /// Request pages, each with its number of requests.
     Pages(Vec<(RequestPage, usize)>),
     /// The ids of the history pages that are written.
@@ -182,18 +190,33 @@ impl Checkpointer {
     ) -> Self {
         let shard_count = usize::from(shards.max(1));
         let new_shard_state = |index: usize| {
-            let chunks = stored.chunks.iter().skip(index).step_by(shard_count).copied().collect();
-            Mutex::new(ShardState { chunks, ..ShardState::default() })
+            let chunks = stored
+                .chunks
+                .iter()
+                .skip(index)
+                .step_by(shard_count)
+                .copied()
+                .collect();
+            Mutex::new(ShardState {
+                chunks,
+                ..ShardState::default()
+            })
         };
         let shard_states = (0..shard_count).map(new_shard_state).collect();
-        Self { config, rounds: Mutex::new(Rounds::new(shard_count, config, applied, stored)), shard_states }
+        Self {
+            config,
+            rounds: Mutex::new(Rounds::new(shard_count, config, applied, stored)),
+            shard_states,
+        }
     }
 
     /// Performs one checkpoint step for a shard, between two of its turns. The work stays within the
     /// configured limits, except that a single chunk, message or page is never split.
     pub fn step(&self, now: Time, shard: &Shard) -> CheckpointStep {
         let index = usize::from(shard.id().index);
-        let Some(shard_state) = self.shard_states.get(index) else { return CheckpointStep::Idle };
+        let Some(shard_state) = self.shard_states.get(index) else {
+            return CheckpointStep::Idle;
+        };
         let shard_state = &mut *shard_state.lock();
         let mut rounds = self.rounds.lock();
         rounds.record_step(now);
@@ -215,14 +238,20 @@ impl Checkpointer {
         }
         if rounds.number() != shard_state.progress.round {
             rounds.snapshot_hub_state(&shard.state);
-            shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
+            shard_state.progress = Progress {
+                round: rounds.number(),
+                ..Progress::default()
+            };
             // If no round has completed since this shard joined the last one, that round failed and this one
             // is its retry. A failed round trims nothing, so the retry replaces it as the first entry of
             // `round_start_bytes`, and the second entry stays.
             let is_retry = shard_state.completed_rounds == rounds.completed();
             shard_state.completed_rounds = rounds.completed();
             let [last, previous] = shard_state.round_start_bytes;
-            shard_state.round_start_bytes = [shard.applied_bytes(), if is_retry { previous } else { last }];
+            shard_state.round_start_bytes = [
+                shard.applied_bytes(),
+                if is_retry { previous } else { last },
+            ];
         }
         if shard_state.progress.is_done {
             let next_step = rounds.next_final_step(index, self.config.write_bytes);
@@ -233,7 +262,12 @@ impl Checkpointer {
         drop(rounds);
         let step = self.visit_chunks(shard, shard_state, copy_up_to);
         let Progress { round, is_done, .. } = shard_state.progress;
-        self.rounds.lock().record_progress(round, index, is_done, shard_state.write_in_flight.is_some());
+        self.rounds.lock().record_progress(
+            round,
+            index,
+            is_done,
+            shard_state.write_in_flight.is_some(),
+        );
         step
     }
 
@@ -255,11 +289,16 @@ impl Checkpointer {
                     let stored_chunk = &mut shard_state.chunks[index_in_shard];
                     rounds.update_chunk_bytes(stored_chunk.bytes, new_chunk.bytes);
                     // After a failed write the stored content is unknown, so forget its hash.
-                    *stored_chunk = StoredChunk { hash: new_chunk.hash.filter(|_| is_success), ..new_chunk };
+                    *stored_chunk = StoredChunk {
+                        hash: new_chunk.hash.filter(|_| is_success),
+                        ..new_chunk
+                    };
                 }
                 rounds.on_copies_written(messages, is_success);
             }
-            PendingWrite::Deletes { messages, pages } => rounds.on_deleted(messages, pages, is_success),
+            PendingWrite::Deletes { messages, pages } => {
+                rounds.on_deleted(messages, pages, is_success)
+            }
             PendingWrite::Pages(pages) => rounds.on_pages_written(pages, is_success),
             PendingWrite::History(ids) => rounds.on_history_written(ids, is_success),
             PendingWrite::HistoryDeletes(ids) => rounds.on_history_deleted(ids, is_success),
@@ -301,18 +340,40 @@ impl Checkpointer {
         shard_state: &mut ShardState,
         copy_up_to: Option<Offset>,
     ) -> CheckpointStep {
-        let Some(applied) = shard.applied_offset() else { return CheckpointStep::Idle };
-        let Self { config, rounds, shard_states } = self;
+        let Some(applied) = shard.applied_offset() else {
+            return CheckpointStep::Idle;
+        };
+        let Self {
+            config,
+            rounds,
+            shard_states,
+        } = self;
         let (index, shard_count) = (usize::from(shard.id().index), shard_states.len());
-        let ShardState { chunks: stored, progress, .. } = shard_state;
-        let Progress { round, visited_chunks, to_copy, buffer, is_done } = progress;
+        let ShardState {
+            chunks: stored,
+            progress,
+            ..
+        } = shard_state;
+        let Progress {
+            round,
+            visited_chunks,
+            to_copy,
+            buffer,
+            is_done,
+        } = progress;
         let mut step_bytes = 0;
         while step_bytes < config.step_bytes && buffer.bytes < config.write_bytes {
-            let Some(message) = to_copy.pop_front() else { break };
+            let Some(message) = to_copy.pop_front() else {
+                break;
+            };
             let (message_ref, encoded) = (message.message_ref(), message.to_checkpoint().encode());
             step_bytes += encoded.len();
             buffer.messages.push(message_ref);
-            buffer.save(CheckpointKey::Message(message_ref), message_ref.offset, encoded);
+            buffer.save(
+                CheckpointKey::Message(message_ref),
+                message_ref.offset,
+                encoded,
+            );
         }
         for index_in_shard in (*visited_chunks..stored.len()).take(config.step_chunks) {
             let is_at_limit = step_bytes >= config.step_bytes || buffer.bytes >= config.write_bytes;
@@ -327,7 +388,11 @@ impl Checkpointer {
             step_bytes += encoded.len();
             let new_chunk = StoredChunk::from_bytes(&encoded);
             let visit = (applied, new_chunk.short_hash());
-            to_copy.extend(rounds.lock().record_visit(*round, chunk, visit, needed_messages));
+            to_copy.extend(
+                rounds
+                    .lock()
+                    .record_visit(*round, chunk, visit, needed_messages),
+            );
             if stored[index_in_shard].hash != new_chunk.hash {
                 buffer.chunks.push((index_in_shard, new_chunk));
                 buffer.save(CheckpointKey::Chunk(chunk_number), applied, encoded);
@@ -337,7 +402,12 @@ impl Checkpointer {
         if buffer.changes.is_empty() || (buffer.bytes < config.write_bytes && !*is_done) {
             return CheckpointStep::Continue;
         }
-        let WriteBuffer { changes, chunks, messages, .. } = std::mem::take(buffer);
+        let WriteBuffer {
+            changes,
+            chunks,
+            messages,
+            ..
+        } = std::mem::take(buffer);
         shard_state.write_in_flight = Some(PendingWrite::Chunks { chunks, messages });
         CheckpointStep::Write(changes)
     }
@@ -348,7 +418,11 @@ impl WriteBuffer {
     /// includes.
     fn save(&mut self, key: CheckpointKey, covered_offset: Offset, bytes: Bytes) {
         self.bytes += bytes.len();
-        self.changes.push(CheckpointChange::Save { key, covered_offset, bytes });
+        self.changes.push(CheckpointChange::Save {
+            key,
+            covered_offset,
+            bytes,
+        });
     }
 }
 
@@ -359,7 +433,9 @@ fn start_final_step(next_step: FinalStep, shard_state: &mut ShardState) -> Check
         FinalStep::Wait => return CheckpointStep::Idle,
         FinalStep::Continue => return CheckpointStep::Continue,
         FinalStep::Delete { messages, pages } => {
-            let message_keys = messages.iter().map(|message_ref| CheckpointKey::Message(*message_ref));
+            let message_keys = messages
+                .iter()
+                .map(|message_ref| CheckpointKey::Message(*message_ref));
             let keys = message_keys.chain(pages.iter().map(|page| CheckpointKey::Requests(*page)));
             let changes = keys.map(|key| CheckpointChange::Delete { key }).collect();
             (PendingWrite::Deletes { messages, pages }, changes)
@@ -368,13 +444,21 @@ fn start_final_step(next_step: FinalStep, shard_state: &mut ShardState) -> Check
             let lengths = pages.iter().map(|(page, requests)| (*page, requests.len()));
             let changes = pages.iter().map(|(page, requests)| {
                 let key = CheckpointKey::Requests(*page);
-                CheckpointChange::Save { key, covered_offset, bytes: encode_requests(requests) }
+                CheckpointChange::Save {
+                    key,
+                    covered_offset,
+                    bytes: encode_requests(requests),
+                }
             });
             (PendingWrite::Pages(lengths.collect()), changes.collect())
         }
         FinalStep::DeleteHistory(ids) => {
-            let changes =
-                ids.iter().map(|id| CheckpointChange::Delete { key: CheckpointKey::History(*id) }).collect();
+            let changes = ids
+                .iter()
+                .map(|id| CheckpointChange::Delete {
+                    key: CheckpointKey::History(*id),
+                })
+                .collect();
             (PendingWrite::HistoryDeletes(ids), changes)
         }
         FinalStep::History(covered_offset, pages) => {
@@ -383,11 +467,21 @@ fn start_final_step(next_step: FinalStep, shard_state: &mut ShardState) -> Check
                 covered_offset,
                 bytes: page.encode(),
             });
-            (PendingWrite::History(pages.iter().map(|page| page.id).collect()), changes.collect())
+            (
+                PendingWrite::History(pages.iter().map(|page| page.id).collect()),
+                changes.collect(),
+            )
         }
         FinalStep::Hub(covered_offset, hub) => {
             let (key, bytes) = (CheckpointKey::Hub, hub.encode(covered_offset));
-            (PendingWrite::Hub(covered_offset), vec![CheckpointChange::Save { key, covered_offset, bytes }])
+            (
+                PendingWrite::Hub(covered_offset),
+                vec![CheckpointChange::Save {
+                    key,
+                    covered_offset,
+                    bytes,
+                }],
+            )
         }
     };
     shard_state.write_in_flight = Some(pending_write);

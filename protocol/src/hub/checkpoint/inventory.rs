@@ -61,6 +61,9 @@ impl StoredChunk {
 
     /// Computes the hash and size of an encoded chunk.
     pub fn from_bytes(bytes: &[u8]) -> Self {
-        Self { hash: Some(xxh3_128(bytes)), bytes: bytes.len() as u64 }
+        Self {
+            hash: Some(xxh3_128(bytes)),
+            bytes: bytes.len() as u64,
+        }
     }
 }

@@ -22,18 +22,30 @@ impl Shard {
     ///
     /// Unacknowledged messages, unconfirmed requests and the sessions' counts for the delivery audit are left
     /// out, because the holder learns of acks and pongs before the other gateways do.
-    pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
-        let chunks: BTreeSet<u16> =
-            self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();
-        let chunks = chunks.into_iter().filter(|chunk| shard_id.owns_chunk(*chunk)).map(|chunk| {
-            let mut chunk = self.chunk_to_checkpoint(chunk);
-            chunk.ended_counts = None;
-            for session in &mut chunk.sessions {
-                (session.unacknowledged, session.unconfirmed, session.counts) = Default::default();
-                session.has_revision.clear();
-            }
-            chunk
-        });
+    pub fn comparable_state(
+        &self,
+        shard_id: ShardId,
+    ) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
+        let chunks: BTreeSet<u16> = self
+            .sessions
+            .by_chunk()
+            .keys()
+            .copied()
+            .chain(self.features.chunks())
+            .collect();
+        let chunks = chunks
+            .into_iter()
+            .filter(|chunk| shard_id.owns_chunk(*chunk))
+            .map(|chunk| {
+                let mut chunk = self.chunk_to_checkpoint(chunk);
+                chunk.ended_counts = None;
+                for session in &mut chunk.sessions {
+                    (session.unacknowledged, session.unconfirmed, session.counts) =
+                        Default::default();
+                    session.has_revision.clear();
+                }
+                chunk
+            });
         self.is_at_single_offset().then(|| {
             let mut hub = self.state.to_checkpoint();
             // Gateways may divide the same history into different pages, so compare a hash of the history
@@ -47,16 +59,22 @@ impl Shard {
     /// bytes.
     fn chunk_to_checkpoint(&self, chunk: u16) -> ChunkCheckpoint {
         let has_counts = self.state.rules().has_exactly_once_features();
-        let to_checkpoint =
-            |session: &Session| session.to_checkpoint(has_counts.then(|| self.sessions.owed_to(session)));
+        let to_checkpoint = |session: &Session| {
+            session.to_checkpoint(has_counts.then(|| self.sessions.owed_to(session)))
+        };
         let mut sessions: Vec<_> = self.sessions_of(chunk).map(to_checkpoint).collect();
         if self.state.is_shared() {
             // Other gateways restore this checkpoint too, and must not see a session as ending before the log
             // has its `Ended` record.
-            sessions.iter_mut().for_each(|session| session.end_reason = None);
+            sessions
+                .iter_mut()
+                .for_each(|session| session.end_reason = None);
         }
         sessions.sort_unstable_by(|a, b| a.identity.connection_id.cmp(&b.identity.connection_id));
-        let mut checkpoint = ChunkCheckpoint { sessions, ..ChunkCheckpoint::default() };
+        let mut checkpoint = ChunkCheckpoint {
+            sessions,
+            ..ChunkCheckpoint::default()
+        };
         self.features.checkpoint(chunk, &mut checkpoint);
         checkpoint.ended_counts.take_if(|_| !has_counts);
         checkpoint
@@ -67,19 +85,36 @@ impl Shard {
     /// sessions need appears once for each. The result is empty if `up_to` is `None`.
     fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
         let mut needed = Vec::new();
-        for session in self.sessions_of(chunk).filter(|session| session.identity.subprotocol.is_reliable()) {
+        for session in self
+            .sessions_of(chunk)
+            .filter(|session| session.identity.subprotocol.is_reliable())
+        {
             let outbox = session.outbox.lock();
             let messages = outbox.unacknowledged().map(|(_, message)| message);
-            let responses = session.invocations.iter().flat_map(|invocations| invocations.bodies());
-            let is_old = |message: &&Arc<SharedMessage>| Some(message.message_ref().offset) <= up_to;
+            let responses = session
+                .invocations
+                .iter()
+                .flat_map(|invocations| invocations.bodies());
+            let is_old =
+                |message: &&Arc<SharedMessage>| Some(message.message_ref().offset) <= up_to;
             // A rewind puts old messages behind newer ones, so the whole outbox must be searched.
-            needed.extend(messages.filter(is_old).chain(responses.take_while(is_old)).cloned());
+            needed.extend(
+                messages
+                    .filter(is_old)
+                    .chain(responses.take_while(is_old))
+                    .cloned(),
+            );
         }
         needed
     }
 
     fn sessions_of(&self, chunk: u16) -> impl Iterator<Item = &Session> {
-        self.sessions.by_chunk().get(&chunk).into_iter().flatten().filter_map(|key| self.sessions.get(*key))
+        self.sessions
+            .by_chunk()
+            .get(&chunk)
+            .into_iter()
+            .flatten()
+            .filter_map(|key| self.sessions.get(*key))
     }
 
     /// Returns true if this boot is responsible for checkpoints and the shard can be checkpointed now.
@@ -99,6 +134,8 @@ impl Shard {
     /// * A bulk record is partly applied.
     /// * History buffers still hold messages that must be pruned before the next record.
     fn is_at_single_offset(&self) -> bool {
-        !self.sessions.is_catching_up() && self.scheduler.bulk.is_none() && !self.state.needs_pruning()
+        !self.sessions.is_catching_up()
+            && self.scheduler.bulk.is_none()
+            && !self.state.needs_pruning()
     }
 }

@@ -22,11 +22,13 @@ use crate::hub::features::history::buffers::StoredHistoryPages;
 use crate::hub::features::presence::directory::Directory;
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
-    Change, CheckpointConfig, Checkpointer, HubState, RecordClass, Shard, ShardConfig, ShardId, classify,
+    Change, CheckpointConfig, Checkpointer, HubState, RecordClass, Shard, ShardConfig, ShardId,
+    classify,
 };
 use crate::log::{
-    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HistoryItem, HubCheckpoint, MessageCheckpoint,
-    MessageRef, Offset, Record, SessionCheckpoint, Time, decode_history_page, decode_requests,
+    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HistoryItem, HubCheckpoint,
+    MessageCheckpoint, MessageRef, Offset, Record, SessionCheckpoint, Time, decode_history_page,
+    decode_requests,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 
@@ -70,27 +72,40 @@ impl CheckpointLoader {
     ///
     /// # Errors
     /// Fails if the key or the part cannot be decoded. The hub must not be used then.
-    pub fn load(&mut self, key: &str, covered_offset: Offset, bytes: Bytes) -> Result<(), CheckpointError> {
+    pub fn load(
+        &mut self,
+        key: &str,
+        covered_offset: Offset,
+        bytes: Bytes,
+    ) -> Result<(), CheckpointError> {
         match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
             CheckpointKey::Hub => {
                 let hub = HubCheckpoint::decode(bytes, covered_offset)?;
-                let ranges = [hub.requests.plain, hub.requests.repeatable, hub.requests.message_ids];
+                let ranges = [
+                    hub.requests.plain,
+                    hub.requests.repeatable,
+                    hub.requests.message_ids,
+                ];
                 self.stored.first_needed_pages = ranges.map(|numbers| numbers.pages().start);
-                self.stored.listed_history_pages = hub.history.pages.iter().map(|(id, _)| *id).collect();
+                self.stored.listed_history_pages =
+                    hub.history.pages.iter().map(|(id, _)| *id).collect();
                 self.hub = Some((covered_offset, hub));
             }
             CheckpointKey::Chunk(chunk) => {
                 if let Some(stored) = self.stored.chunks.get_mut(usize::from(chunk)) {
                     *stored = StoredChunk::from_bytes(&bytes);
                 }
-                self.chunks.insert(chunk, (covered_offset, ChunkCheckpoint::decode(bytes)?));
+                self.chunks
+                    .insert(chunk, (covered_offset, ChunkCheckpoint::decode(bytes)?));
             }
             CheckpointKey::Requests(page) => {
                 let requests = decode_requests(page.kind, bytes)?;
                 self.stored.pages.insert(page, Some(requests.len()));
                 self.requests.insert(page, Arc::new(requests));
             }
-            CheckpointKey::History(id) => _ = self.history_pages.insert(id, decode_history_page(bytes)?),
+            CheckpointKey::History(id) => {
+                _ = self.history_pages.insert(id, decode_history_page(bytes)?)
+            }
             CheckpointKey::Message(message_ref) => {
                 self.stored.messages.insert(message_ref, true);
                 self.messages.insert(message_ref, bytes);
@@ -117,10 +132,22 @@ impl CheckpointLoader {
         self.check_chunks()?;
         // An unfinished checkpoint round may have left history pages that the hub part does not list. Don't
         // restore from those, or count them as up to date: this boot may reuse their ids for other content.
-        let Inventory { history_pages, listed_history_pages: listed, .. } = &mut self.stored;
-        *history_pages = self.history_pages.keys().map(|id| (*id, listed.contains(id))).collect();
+        let Inventory {
+            history_pages,
+            listed_history_pages: listed,
+            ..
+        } = &mut self.stored;
+        *history_pages = self
+            .history_pages
+            .keys()
+            .map(|id| (*id, listed.contains(id)))
+            .collect();
         self.history_pages.retain(|id, _| listed.contains(id));
-        if self.hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
+        if self
+            .hub
+            .as_ref()
+            .is_some_and(|(_, hub)| !hub.nodes.is_empty())
+        {
             // In a shared log, each leader writes its own complete set of parts, so none of the loaded ones
             // counts as already stored.
             self.stored = Inventory::default();
@@ -130,13 +157,24 @@ impl CheckpointLoader {
             return Err(CheckpointError::AheadOfLog);
         }
         let new_shard = |index| {
-            let id = ShardId { index, count: shards };
+            let id = ShardId {
+                index,
+                count: shards,
+            };
             let shard = Shard::new(config.clone(), id, boot, Arc::clone(budget));
-            let own_chunks = self.chunks.iter().filter(|(chunk, _)| id.owns_chunk(**chunk));
+            let own_chunks = self
+                .chunks
+                .iter()
+                .filter(|(chunk, _)| id.owns_chunk(**chunk));
             let sessions = own_chunks.flat_map(|(_, (_, chunk))| &chunk.sessions);
-            let message_refs: Vec<MessageRef> =
-                sessions.clone().flat_map(SessionCheckpoint::message_refs).collect();
-            if message_refs.iter().any(|message_ref| message_ref.offset >= log_end) {
+            let message_refs: Vec<MessageRef> = sessions
+                .clone()
+                .flat_map(SessionCheckpoint::message_refs)
+                .collect();
+            if message_refs
+                .iter()
+                .any(|message_ref| message_ref.offset >= log_end)
+            {
                 return Err(CheckpointError::AheadOfLog);
             }
             let mut needed = NeededMessages::new(message_refs, &copies, &shard.budget)?;
@@ -144,8 +182,13 @@ impl CheckpointLoader {
             needed.read_history(&self.history_pages, &shard.budget);
             Ok((shard, needed))
         };
-        let shards = (0..shards.max(1)).map(new_shard).collect::<Result<_, CheckpointError>>()?;
-        Ok(MessageResolver { shards, parts: self })
+        let shards = (0..shards.max(1))
+            .map(new_shard)
+            .collect::<Result<_, CheckpointError>>()?;
+        Ok(MessageResolver {
+            shards,
+            parts: self,
+        })
     }
 
     /// Returns the offset of the last record that each chunk includes. That is the later of two offsets: the
@@ -154,8 +197,18 @@ impl CheckpointLoader {
     /// it.
     fn coverage(&self) -> Coverage {
         // A *visit* is a chunk's number, with the offset that the hub part lists for that chunk.
-        let visits = (0..).zip(self.hub.iter().flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()));
-        Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
+        let visits = (0..).zip(
+            self.hub
+                .iter()
+                .flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()),
+        );
+        Coverage::new(
+            visits.chain(
+                self.chunks
+                    .iter()
+                    .map(|(chunk, (offset, _))| (*chunk, *offset)),
+            ),
+        )
     }
 
     /// Checks that each chunk is the version that the hub part refers to, or a later one. The hub part
@@ -165,10 +218,15 @@ impl CheckpointLoader {
     /// A shared log's checkpoint is read while the leader keeps writing it, and from replicas that may lag.
     /// Without this check, a missing chunk would look empty.
     fn check_chunks(&self) -> Result<(), CheckpointError> {
-        let Some((_, hub)) = &self.hub else { return Ok(()) };
+        let Some((_, hub)) = &self.hub else {
+            return Ok(());
+        };
         let visits = hub.chunk_offsets.iter().zip(&hub.chunk_hashes);
         for ((chunk, stored), (visited_at, hash)) in (0..).zip(&self.stored.chunks).zip(visits) {
-            let is_later = self.chunks.get(&chunk).is_some_and(|(offset, _)| offset >= visited_at);
+            let is_later = self
+                .chunks
+                .get(&chunk)
+                .is_some_and(|(offset, _)| offset >= visited_at);
             if !is_later && stored.short_hash() != *hash {
                 return Err(CheckpointError::StaleChunk);
             }
@@ -180,7 +238,10 @@ impl CheckpointLoader {
 impl MessageResolver {
     /// Returns the offset of the first missing message, or `None` if all have been found.
     pub fn first_missing_offset(&self) -> Option<Offset> {
-        self.shards.iter().filter_map(|(_, needed)| needed.first_missing_offset()).min()
+        self.shards
+            .iter()
+            .filter_map(|(_, needed)| needed.first_missing_offset())
+            .min()
     }
 
     /// Rebuilds the missing messages that `record` contains. Pass records in log order, starting at
@@ -209,7 +270,9 @@ impl MessageResolver {
                     &parts.history_pages,
                     shard.proposer.boot(),
                 );
-                shard.state = state.ok_or(CheckpointError::Invalid("list of requests or history pages"))?;
+                shard.state = state.ok_or(CheckpointError::Invalid(
+                    "list of requests or history pages",
+                ))?;
             }
             shard.proposer.advance_time(shard.state.time());
             shard.sessions.set_coverage(parts.coverage());
@@ -225,15 +288,26 @@ impl MessageResolver {
         let applied = parts.hub.map(|(applied, _)| applied);
         let checkpointer = Checkpointer::new(shard_count as u16, config, applied, parts.stored);
         let shards = shards.into_iter().map(|(shard, _)| shard).collect();
-        Ok(RestoredHub { shards, checkpointer, applied })
+        Ok(RestoredHub {
+            shards,
+            checkpointer,
+            applied,
+        })
     }
 }
 
 /// Adds a chunk's sessions and feature state to its shard.
-fn restore_chunk(shard: &mut Shard, chunk: u16, mut checkpoint: ChunkCheckpoint, needed: &NeededMessages) {
+fn restore_chunk(
+    shard: &mut Shard,
+    chunk: u16,
+    mut checkpoint: ChunkCheckpoint,
+    needed: &NeededMessages,
+) {
     shard.features.restore(chunk, &mut checkpoint);
     for session in checkpoint.sessions {
-        let key = shard.sessions.restore(session, |message_ref| needed.get(message_ref));
+        let key = shard
+            .sessions
+            .restore(session, |message_ref| needed.get(message_ref));
         shard.effects.changes.push(Change::Added(key));
     }
     // `Time(0)` is a placeholder: the shard makes no decisions before this boot's start record is applied.
@@ -266,26 +340,49 @@ impl NeededMessages {
         message_refs.sort_unstable();
         message_refs.dedup();
         let decode_copy = |message_ref: &MessageRef| {
-            let Some(stored) = copies.get(message_ref) else { return Ok(None) };
-            let MessageCheckpoint { message, expires_at } = MessageCheckpoint::decode(stored.clone())?;
-            Ok(Some(SharedMessage::new(*message_ref, message, expires_at, budget)))
+            let Some(stored) = copies.get(message_ref) else {
+                return Ok(None);
+            };
+            let MessageCheckpoint {
+                message,
+                expires_at,
+            } = MessageCheckpoint::decode(stored.clone())?;
+            Ok(Some(SharedMessage::new(
+                *message_ref,
+                message,
+                expires_at,
+                budget,
+            )))
         };
-        let messages = message_refs.iter().map(decode_copy).collect::<Result<_, CheckpointError>>()?;
+        let messages = message_refs
+            .iter()
+            .map(decode_copy)
+            .collect::<Result<_, CheckpointError>>()?;
         let index = BucketIndex::new(&message_refs);
         let has_revision = vec![false; message_refs.len()];
-        let mut needed = Self { message_refs, index, messages, has_revision, first_missing_index: 0 };
+        let mut needed = Self {
+            message_refs,
+            index,
+            messages,
+            has_revision,
+            first_missing_index: 0,
+        };
         needed.skip_found();
         Ok(needed)
     }
 
     fn first_missing_offset(&self) -> Option<Offset> {
-        self.message_refs.get(self.first_missing_index).map(|message_ref| message_ref.offset)
+        self.message_refs
+            .get(self.first_missing_index)
+            .map(|message_ref| message_ref.offset)
     }
 
     /// Marks these messages as delivered with a revision, so that they are rebuilt with one.
     fn set_revisions(&mut self, message_refs: impl Iterator<Item = MessageRef>) {
         for message_ref in message_refs {
-            self.position(message_ref).into_iter().for_each(|position| self.has_revision[position] = true);
+            self.position(message_ref)
+                .into_iter()
+                .for_each(|position| self.has_revision[position] = true);
         }
     }
 
@@ -296,7 +393,8 @@ impl NeededMessages {
             if let HistoryItem::Message(kept) = item
                 && let Some(position) = self.position(kept.message_ref)
             {
-                self.messages[position].get_or_insert_with(|| SharedMessage::from_history(kept, budget));
+                self.messages[position]
+                    .get_or_insert_with(|| SharedMessage::from_history(kept, budget));
             }
         }
         self.skip_found();
@@ -304,16 +402,29 @@ impl NeededMessages {
 
     /// Rebuilds the missing messages that the record at `offset` contains.
     fn read(&mut self, offset: Offset, record: &Record, budget: &Arc<MemoryBudget>) {
-        let RecordClass::Delivery(source) = classify(&record.body) else { return };
-        if self.first_missing_offset().is_none_or(|first_missing| first_missing > offset) {
+        let RecordClass::Delivery(source) = classify(&record.body) else {
+            return;
+        };
+        if self
+            .first_missing_offset()
+            .is_none_or(|first_missing| first_missing > offset)
+        {
             return;
         }
-        let start = self.message_refs.partition_point(|message_ref| message_ref.offset < offset);
+        let start = self
+            .message_refs
+            .partition_point(|message_ref| message_ref.offset < offset);
         let in_record = self.message_refs.iter().enumerate().skip(start);
-        for (position, message_ref) in in_record.take_while(|(_, message_ref)| message_ref.offset == offset) {
+        for (position, message_ref) in
+            in_record.take_while(|(_, message_ref)| message_ref.offset == offset)
+        {
             if self.messages[position].is_none() {
-                self.messages[position] =
-                    source.build(*message_ref, record.time, |_| self.has_revision[position], budget);
+                self.messages[position] = source.build(
+                    *message_ref,
+                    record.time,
+                    |_| self.has_revision[position],
+                    budget,
+                );
             }
         }
         self.skip_found();
@@ -321,7 +432,11 @@ impl NeededMessages {
 
     /// Advances `first_missing_index` past the messages that have been found.
     fn skip_found(&mut self) {
-        while self.messages.get(self.first_missing_index).is_some_and(Option::is_some) {
+        while self
+            .messages
+            .get(self.first_missing_index)
+            .is_some_and(Option::is_some)
+        {
             self.first_missing_index += 1;
         }
     }
@@ -333,7 +448,14 @@ impl NeededMessages {
     /// Returns the index of a reference in `message_refs`.
     fn position(&self, message_ref: MessageRef) -> Option<usize> {
         let range = self.index.bucket_range(message_ref)?;
-        Some(range.start + self.message_refs.get(range)?.binary_search(&message_ref).ok()?)
+        Some(
+            range.start
+                + self
+                    .message_refs
+                    .get(range)?
+                    .binary_search(&message_ref)
+                    .ok()?,
+        )
     }
 }
 
@@ -355,11 +477,18 @@ struct BucketIndex {
 
 impl BucketIndex {
     fn new(message_refs: &[MessageRef]) -> Self {
-        let first = message_refs.first().map_or(Offset(0), |message_ref| message_ref.offset);
-        let span = message_refs.last().map_or(0, |message_ref| message_ref.offset.0 - first.0);
+        let first = message_refs
+            .first()
+            .map_or(Offset(0), |message_ref| message_ref.offset);
+        let span = message_refs
+            .last()
+            .map_or(0, |message_ref| message_ref.offset.0 - first.0);
         let bucket_bits = u64::BITS - (span / message_refs.len().max(1) as u64).leading_zeros();
-        let mut index =
-            Self { first, bucket_bits, bucket_starts: Vec::with_capacity(message_refs.len() + 2) };
+        let mut index = Self {
+            first,
+            bucket_bits,
+            bucket_starts: Vec::with_capacity(message_refs.len() + 2),
+        };
         for (position, message_ref) in message_refs.iter().enumerate() {
             let bucket = index.bucket(message_ref.offset).unwrap_or_default();
             while index.bucket_starts.len() <= bucket {
@@ -387,13 +516,21 @@ mod tests {
     use super::*;
 
     fn refs_from(pairs: &[(u64, u32)]) -> Vec<MessageRef> {
-        pairs.iter().map(|(offset, part)| MessageRef { offset: Offset(*offset), part: *part }).collect()
+        pairs
+            .iter()
+            .map(|(offset, part)| MessageRef {
+                offset: Offset(*offset),
+                part: *part,
+            })
+            .collect()
     }
 
     #[test]
     fn the_bucket_index_finds_every_reference_and_nothing_else() {
         let max_offset = u64::MAX;
-        let scattered: Vec<_> = (0..1000).map(|n: u64| (7 + n * n * n, (n % 3) as u32)).collect();
+        let scattered: Vec<_> = (0..1000)
+            .map(|n: u64| (7 + n * n * n, (n % 3) as u32))
+            .collect();
         for pairs in [
             &[][..],
             &[(5, 0)],
@@ -405,17 +542,33 @@ mod tests {
         ] {
             let message_refs = refs_from(pairs);
             let index = BucketIndex::new(&message_refs);
-            assert!(index.bucket_starts.len() <= message_refs.len() + 2, "{pairs:?}");
+            assert!(
+                index.bucket_starts.len() <= message_refs.len() + 2,
+                "{pairs:?}"
+            );
             let find = |message_ref| {
                 let range: Range<usize> = index.bucket_range(message_ref)?;
                 Some(range.start + message_refs[range].binary_search(&message_ref).ok()?)
             };
             for (position, message_ref) in message_refs.iter().enumerate() {
-                assert_eq!(find(*message_ref), Some(position), "{pairs:?} {message_ref:?}");
-                assert_eq!(find(MessageRef { part: message_ref.part + 7, ..*message_ref }), None);
+                assert_eq!(
+                    find(*message_ref),
+                    Some(position),
+                    "{pairs:?} {message_ref:?}"
+                );
+                assert_eq!(
+                    find(MessageRef {
+                        part: message_ref.part + 7,
+                        ..*message_ref
+                    }),
+                    None
+                );
             }
             for offset in [0, 4, 6, 100, max_offset / 2, max_offset] {
-                let message_ref = MessageRef { offset: Offset(offset), part: 99 };
+                let message_ref = MessageRef {
+                    offset: Offset(offset),
+                    part: 99,
+                };
                 assert_eq!(find(message_ref), None, "{pairs:?} {offset}");
             }
         }

@@ -107,7 +107,10 @@ pub(super) enum FinalStep {
     /// Call `next_final_step` again.
     Continue,
     /// Delete these message copies and request pages.
-    Delete { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
+    Delete {
+        messages: Vec<MessageRef>,
+        pages: Vec<RequestPage>,
+    },
     /// Write these request pages, as of this offset.
     Pages(Offset, Vec<(RequestPage, Arc<Vec<RememberedRequest>>)>),
     /// Delete the history pages with these ids.
@@ -124,10 +127,16 @@ impl Round {
     /// make space.
     fn next_history_step(&mut self, stored: &Inventory, write_bytes: usize) -> Option<FinalStep> {
         let hub = self.hub.as_mut()?;
-        let is_unused =
-            |id: &u64| !self.history_pages.contains(id) && !stored.listed_history_pages.contains(id);
-        let unused: Vec<u64> =
-            stored.history_pages.keys().copied().filter(is_unused).take(DELETE_PAGES_MAX).collect();
+        let is_unused = |id: &u64| {
+            !self.history_pages.contains(id) && !stored.listed_history_pages.contains(id)
+        };
+        let unused: Vec<u64> = stored
+            .history_pages
+            .keys()
+            .copied()
+            .filter(is_unused)
+            .take(DELETE_PAGES_MAX)
+            .collect();
         if !unused.is_empty() {
             return Some(FinalStep::DeleteHistory(unused));
         }
@@ -145,7 +154,12 @@ impl Round {
 }
 
 impl Rounds {
-    pub fn new(shards: usize, config: CheckpointConfig, applied: Option<Offset>, stored: Inventory) -> Self {
+    pub fn new(
+        shards: usize,
+        config: CheckpointConfig,
+        applied: Option<Offset>,
+        stored: Inventory,
+    ) -> Self {
         Self {
             config,
             chunk_bytes: stored.chunks.iter().map(|chunk| chunk.bytes).sum(),
@@ -207,29 +221,56 @@ impl Rounds {
     /// Returns the earliest time at which the next round may start, given the retry delay after a failure and
     /// the pause between rounds in a shared log. Returns `None` if neither applies.
     fn earliest_start(&self) -> Option<Time> {
-        let divisor = if self.pressure == StoragePressure::Full { FULL_PAUSE_DIVISOR } else { 1 };
-        let retry_at = self.failed_at.map(|time| time.plus_ms(self.delay_ms(self.config.retry_ms)));
-        retry_at.max(self.paused_at.map(|time| time.plus_ms(self.config.shared_pause_ms / divisor)))
+        let divisor = if self.pressure == StoragePressure::Full {
+            FULL_PAUSE_DIVISOR
+        } else {
+            1
+        };
+        let retry_at = self
+            .failed_at
+            .map(|time| time.plus_ms(self.delay_ms(self.config.retry_ms)));
+        retry_at.max(
+            self.paused_at
+                .map(|time| time.plus_ms(self.config.shared_pause_ms / divisor)),
+        )
     }
 
     /// Shortens a delay under storage pressure.
     fn delay_ms(&self, normal_ms: u64) -> u64 {
-        if self.pressure == StoragePressure::Normal { normal_ms } else { normal_ms.min(PRESSURE_DELAY_MS) }
+        if self.pressure == StoragePressure::Normal {
+            normal_ms
+        } else {
+            normal_ms.min(PRESSURE_DELAY_MS)
+        }
     }
 
     pub fn start(&mut self) {
         self.number += 1;
-        self.round = Some(Round { visits: vec![None; usize::from(CHUNKS)], ..Round::default() });
+        self.round = Some(Round {
+            visits: vec![None; usize::from(CHUNKS)],
+            ..Round::default()
+        });
     }
 
     /// Snapshots the hub-wide state of a shard that joins the round, if its applied offset is the lowest so
     /// far.
     pub fn snapshot_hub_state(&mut self, state: &HubState) {
-        let (Some(round), Some(applied)) = (&mut self.round, state.applied()) else { return };
-        if round.hub.as_ref().is_none_or(|lowest| applied < lowest.applied) {
+        let (Some(round), Some(applied)) = (&mut self.round, state.applied()) else {
+            return;
+        };
+        if round
+            .hub
+            .as_ref()
+            .is_none_or(|lowest| applied < lowest.applied)
+        {
             let (pages, history_pages) = (state.pages(), state.history().pages());
             round.history_pages = history_pages.iter().map(|page| page.id).collect();
-            round.hub = Some(HubSnapshot { applied, state: state.to_checkpoint(), pages, history_pages });
+            round.hub = Some(HubSnapshot {
+                applied,
+                state: state.to_checkpoint(),
+                pages,
+                history_pages,
+            });
         }
     }
 
@@ -245,10 +286,16 @@ impl Rounds {
         mut needed_messages: Vec<Arc<SharedMessage>>,
     ) -> Vec<Arc<SharedMessage>> {
         // Ignore a visit that belongs to a round that has failed since.
-        let Some(round) = self.round.as_mut().filter(|_| number == self.number) else { return Vec::new() };
+        let Some(round) = self.round.as_mut().filter(|_| number == self.number) else {
+            return Vec::new();
+        };
         round.visits[chunk] = Some(visit);
         needed_messages.retain(|message| {
-            let has_copy = *self.stored.messages.entry(message.message_ref()).or_insert(false);
+            let has_copy = *self
+                .stored
+                .messages
+                .entry(message.message_ref())
+                .or_insert(false);
             round.needed_messages.insert(message.message_ref()) && !has_copy
         });
         needed_messages
@@ -260,7 +307,11 @@ impl Rounds {
         if is_writing {
             self.writing_shards.insert(shard);
         }
-        if let Some(round) = self.round.as_mut().filter(|_| is_done && number == self.number) {
+        if let Some(round) = self
+            .round
+            .as_mut()
+            .filter(|_| is_done && number == self.number)
+        {
             round.done_shards.insert(shard);
         }
     }
@@ -269,13 +320,23 @@ impl Rounds {
     /// done so, and while any write is in flight. A write of pages holds about `write_bytes`. If the step is
     /// a write, the shard is marked as writing.
     pub fn next_final_step(&mut self, shard: usize, write_bytes: usize) -> FinalStep {
-        let Some(round) = &mut self.round else { return FinalStep::Wait };
+        let Some(round) = &mut self.round else {
+            return FinalStep::Wait;
+        };
         if !self.writing_shards.is_empty() || round.done_shards.len() < self.shard_count {
             return FinalStep::Wait;
         }
-        let Some(hub) = &round.hub else { return FinalStep::Wait };
-        let next_copy = round.examined_up_to.map_or(Bound::Unbounded, Bound::Excluded);
-        let copies = self.stored.messages.range((next_copy, Bound::Unbounded)).take(STEP_COPIES_MAX);
+        let Some(hub) = &round.hub else {
+            return FinalStep::Wait;
+        };
+        let next_copy = round
+            .examined_up_to
+            .map_or(Bound::Unbounded, Bound::Excluded);
+        let copies = self
+            .stored
+            .messages
+            .range((next_copy, Bound::Unbounded))
+            .take(STEP_COPIES_MAX);
         let mut messages: Vec<MessageRef> = copies.map(|(message_ref, _)| *message_ref).collect();
         if let Some(last) = messages.last() {
             round.examined_up_to = Some(*last);
@@ -284,21 +345,33 @@ impl Rounds {
                 return FinalStep::Continue;
             }
             self.writing_shards.insert(shard);
-            return FinalStep::Delete { messages, pages: Vec::new() };
+            return FinalStep::Delete {
+                messages,
+                pages: Vec::new(),
+            };
         }
         let first_needed = self.stored.first_needed_pages;
-        let obsolete = self.stored.pages.keys().filter(|page| page.number < first_needed[page.kind as usize]);
+        let obsolete = self
+            .stored
+            .pages
+            .keys()
+            .filter(|page| page.number < first_needed[page.kind as usize]);
         let pages: Vec<RequestPage> = obsolete.take(DELETE_PAGES_MAX).copied().collect();
         if !pages.is_empty() {
             self.writing_shards.insert(shard);
-            return FinalStep::Delete { messages: Vec::new(), pages };
+            return FinalStep::Delete {
+                messages: Vec::new(),
+                pages,
+            };
         }
         let mut bytes = 0;
         let mut pages_to_write = Vec::new();
         for (kind, pages) in RequestKind::ALL.into_iter().zip(&hub.pages) {
             for number in pages.numbers().pages() {
                 let page = RequestPage { kind, number };
-                let Some(requests) = pages.page(number) else { continue };
+                let Some(requests) = pages.page(number) else {
+                    continue;
+                };
                 let is_stored = self.stored.pages.get(&page) == Some(&Some(requests.len()));
                 if !is_stored && bytes < write_bytes {
                     bytes += requests.len() * REQUEST_BYTES;
@@ -316,14 +389,25 @@ impl Rounds {
         }
         // Even a write that fails may replace the stored hub part. So from now on, the history pages that the
         // new hub part lists must not be deleted.
-        self.stored.listed_history_pages.extend(&round.history_pages);
-        let Some(HubSnapshot { applied, mut state, pages, .. }) = round.hub.take() else {
+        self.stored
+            .listed_history_pages
+            .extend(&round.history_pages);
+        let Some(HubSnapshot {
+            applied,
+            mut state,
+            pages,
+            ..
+        }) = round.hub.take()
+        else {
             return FinalStep::Wait;
         };
         self.writing_shards.insert(shard);
         round.first_needed_pages = pages.map(|pages| pages.numbers().pages().start);
-        (state.chunk_offsets, state.chunk_hashes) =
-            round.visits.iter().map(|visit| visit.unwrap_or((applied, 0))).unzip();
+        (state.chunk_offsets, state.chunk_hashes) = round
+            .visits
+            .iter()
+            .map(|visit| visit.unwrap_or((applied, 0)))
+            .unzip();
         if !self.is_leader {
             state.chunk_hashes.clear();
         }
@@ -348,15 +432,27 @@ impl Rounds {
 
     /// Records the result of writing message copies. If `is_stored` is false, they may or may not be stored.
     pub fn on_copies_written(&mut self, messages: Vec<MessageRef>, is_stored: bool) {
-        self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
+        self.stored.messages.extend(
+            messages
+                .into_iter()
+                .map(|message_ref| (message_ref, is_stored)),
+        );
     }
 
     /// Records the result of deleting message copies and pages. After a failure, they may or may not still be
     /// stored.
-    pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_deleted: bool) {
+    pub fn on_deleted(
+        &mut self,
+        messages: Vec<MessageRef>,
+        pages: Vec<RequestPage>,
+        is_deleted: bool,
+    ) {
         if !is_deleted {
             self.on_copies_written(messages, false);
-            return self.stored.pages.extend(pages.into_iter().map(|page| (page, None)));
+            return self
+                .stored
+                .pages
+                .extend(pages.into_iter().map(|page| (page, None)));
         }
         for message_ref in messages {
             self.stored.messages.remove(&message_ref);
@@ -369,12 +465,18 @@ impl Rounds {
     /// Records the result of writing request pages. Each page is paired with the number of requests in it.
     /// `is_stored` is true if the write succeeded.
     pub fn on_pages_written(&mut self, pages: Vec<(RequestPage, usize)>, is_stored: bool) {
-        self.stored.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
+        self.stored.pages.extend(
+            pages
+                .into_iter()
+                .map(|(page, len)| (page, is_stored.then_some(len))),
+        );
     }
 
     /// Records the result of writing history pages. If `is_stored` is false, they may or may not be stored.
     pub fn on_history_written(&mut self, ids: Vec<u64>, is_stored: bool) {
-        self.stored.history_pages.extend(ids.into_iter().map(|id| (id, is_stored)));
+        self.stored
+            .history_pages
+            .extend(ids.into_iter().map(|id| (id, is_stored)));
     }
 
     /// Records the result of deleting history pages. After a failure, they may or may not still be stored.
@@ -382,7 +484,8 @@ impl Rounds {
         if !is_deleted {
             return self.on_history_written(ids, false);
         }
-        ids.iter().for_each(|id| _ = self.stored.history_pages.remove(id));
+        ids.iter()
+            .for_each(|id| _ = self.stored.history_pages.remove(id));
     }
 
     /// Completes the round after its hub part, as of offset `applied`, is stored. Returns the offset before
@@ -418,10 +521,18 @@ impl Rounds {
         }
         let [last_start_bytes, _] = round_start_bytes;
         let idle_delay_ms = self.idle_delay_ms(applied_bytes, last_start_bytes);
-        let is_delay_over = self.idle_since.is_some_and(|since| now >= since.plus_ms(idle_delay_ms));
-        let proportional_threshold = self.chunk_bytes.saturating_mul(self.config.log_bytes_per_state_byte);
+        let is_delay_over = self
+            .idle_since
+            .is_some_and(|since| now >= since.plus_ms(idle_delay_ms));
+        let proportional_threshold = self
+            .chunk_bytes
+            .saturating_mul(self.config.log_bytes_per_state_byte);
         let has_grown = applied_bytes - last_start_bytes
-            >= self.config.log_bytes_min.max(proportional_threshold).min(self.config.log_bytes_max / 4);
+            >= self
+                .config
+                .log_bytes_min
+                .max(proportional_threshold)
+                .min(self.config.log_bytes_max / 4);
         self.failed_at.is_some()
             || has_grown
             || (is_delay_over && self.is_worth_a_round(applied_bytes, round_start_bytes))
@@ -433,9 +544,14 @@ impl Rounds {
         if self.failed_at.is_some() {
             return self.earliest_start();
         }
-        let since = self.idle_since.filter(|_| self.is_worth_a_round(applied_bytes, round_start_bytes))?;
+        let since = self
+            .idle_since
+            .filter(|_| self.is_worth_a_round(applied_bytes, round_start_bytes))?;
         let due_at = since.plus_ms(self.idle_delay_ms(applied_bytes, round_start_bytes[0]));
-        Some(self.earliest_start().map_or(due_at, |earliest| earliest.max(due_at)))
+        Some(
+            self.earliest_start()
+                .map_or(due_at, |earliest| earliest.max(due_at)),
+        )
     }
 
     /// Returns the delay before a round that is due only because `is_worth_a_round` holds. `last_start_bytes`
@@ -444,7 +560,11 @@ impl Rounds {
     /// the log to be trimmed, as trimming lags one round behind.
     fn idle_delay_ms(&self, applied_bytes: u64, last_start_bytes: u64) -> u64 {
         let is_idle = last_start_bytes > 0 && applied_bytes == last_start_bytes;
-        if is_idle { 0 } else { self.delay_ms(self.config.idle_delay_ms) }
+        if is_idle {
+            0
+        } else {
+            self.delay_ms(self.config.idle_delay_ms)
+        }
     }
 
     /// Returns true if a round is worth running for the records that it allows to be trimmed, even though the
@@ -460,6 +580,10 @@ impl Rounds {
         self.has_old_log
             || (self.pressure == StoragePressure::Full && untrimmed_bytes > 0)
             || untrimmed_bytes
-                > self.config.idle_log_bytes_min.max(self.chunk_bytes).min(self.config.log_bytes_max / 4)
+                > self
+                    .config
+                    .idle_log_bytes_min
+                    .max(self.chunk_bytes)
+                    .min(self.config.log_bytes_max / 4)
     }
 }

@@ -114,12 +114,18 @@ impl AckFloors {
     /// Handles a record of this shard that has been read back. If it is an `Acked` record that takes effect,
     /// counts its floors in the statistics. Continues the round if it is the `Acked` record in flight.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        let Body::Acked { ack_floors } = &validated.record.body else { return };
+        let Body::Acked { ack_floors } = &validated.record.body else {
+            return;
+        };
         if validated.takes_effect() {
             ctx.stats.ack_floors += ack_floors.len() as u64;
         }
         let counter = validated.record.key.append.counter;
-        if self.in_flight.take_if(|in_flight| in_flight.counter == counter).is_some() {
+        if self
+            .in_flight
+            .take_if(|in_flight| in_flight.counter == counter)
+            .is_some()
+        {
             self.continue_round(ctx);
         }
     }
@@ -129,14 +135,22 @@ impl AckFloors {
     /// is no later round: all unwritten floors are dropped, and the next boot redelivers the messages that
     /// they cover.
     pub fn on_failed(&mut self, ctx: &mut LiveContext, counter: u64) {
-        let Some(failed) = self.in_flight.take_if(|in_flight| in_flight.counter == counter) else { return };
+        let Some(failed) = self
+            .in_flight
+            .take_if(|in_flight| in_flight.counter == counter)
+        else {
+            return;
+        };
         ctx.proposer.resolve(counter);
         self.remaining = 0;
         if self.is_stopping {
             self.queue.take(usize::MAX);
             return;
         }
-        for session in failed.sessions.iter().filter_map(|offset| ctx.sessions.find_by_opened_offset(*offset))
+        for session in failed
+            .sessions
+            .iter()
+            .filter_map(|offset| ctx.sessions.find_by_opened_offset(*offset))
         {
             session.outbox.lock().on_ack_floor_lost();
         }
@@ -148,7 +162,10 @@ impl AckFloors {
     /// Sets the timer for the next round, unless it is already set.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         if self.deadline.is_none() {
-            ctx.timers.set(*self.deadline.insert(ctx.now.plus_ms(ACK_FLOOR_DELAY_MS)), TIMER);
+            ctx.timers.set(
+                *self.deadline.insert(ctx.now.plus_ms(ACK_FLOOR_DELAY_MS)),
+                TIMER,
+            );
         }
     }
 
@@ -161,20 +178,42 @@ impl AckFloors {
     /// round started wait for the next one.
     fn continue_round(&mut self, ctx: &mut LiveContext) {
         while self.remaining > 0 {
-            let offsets = self.queue.take(self.remaining.min(ACK_FLOORS_PER_RECORD_MAX));
-            self.remaining = if offsets.is_empty() { 0 } else { self.remaining - offsets.len() };
-            let sessions = offsets.iter().filter_map(|offset| ctx.sessions.find_by_opened_offset(*offset));
+            let offsets = self
+                .queue
+                .take(self.remaining.min(ACK_FLOORS_PER_RECORD_MAX));
+            self.remaining = if offsets.is_empty() {
+                0
+            } else {
+                self.remaining - offsets.len()
+            };
+            let sessions = offsets
+                .iter()
+                .filter_map(|offset| ctx.sessions.find_by_opened_offset(*offset));
             let mut ack_floors: Vec<_> = sessions.filter_map(take_ack_floor).collect();
             if ack_floors.is_empty() {
                 continue;
             }
             ack_floors.sort_unstable();
-            let sessions = ack_floors.iter().map(|ack_floor| ack_floor.session).collect();
+            let sessions = ack_floors
+                .iter()
+                .map(|ack_floor| ack_floor.session)
+                .collect();
             let (key, time) = ctx.proposer.next_key(ctx.now, None);
-            let record =
-                Record { key, time, sequence_ack: None, producer: None, body: Body::Acked { ack_floors } };
-            self.in_flight = Some(InFlight { counter: key.append.counter, sessions });
-            return ctx.append(AppendId::AckFloors(key.append.counter), vec![Arc::new(record)]);
+            let record = Record {
+                key,
+                time,
+                sequence_ack: None,
+                producer: None,
+                body: Body::Acked { ack_floors },
+            };
+            self.in_flight = Some(InFlight {
+                counter: key.append.counter,
+                sessions,
+            });
+            return ctx.append(
+                AppendId::AckFloors(key.append.counter),
+                vec![Arc::new(record)],
+            );
         }
         self.schedule(ctx);
     }
@@ -186,5 +225,9 @@ fn take_ack_floor(session: &Session) -> Option<AckFloor> {
     let mut outbox = session.outbox.lock();
     let (sequence_id, expired) = (outbox.take_queued_ack_floor()?, outbox.counts().expired);
     let is_ending = matches!(session.phase, Phase::Ending(_));
-    (!is_ending).then_some(AckFloor { session: session.opened_offset, sequence_id, expired })
+    (!is_ending).then_some(AckFloor {
+        session: session.opened_offset,
+        sequence_id,
+        expired,
+    })
 }

@@ -38,9 +38,13 @@ impl EndedCounts {
     /// A chunk that was restored from a checkpoint that already includes this record keeps its counts,
     /// because they were reset before that checkpoint.
     pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
-        self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
+        self.0
+            .retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
         for key in ctx.sessions.keys() {
-            ctx.sessions.get(key).iter_mut().for_each(|session| session.restart_counts());
+            ctx.sessions
+                .get(key)
+                .iter_mut()
+                .for_each(|session| session.restart_counts());
         }
     }
 
@@ -66,7 +70,11 @@ impl EndedCounts {
     /// Sums the counts of the live and ended sessions in the chunks from `first_chunk` on, up to a work
     /// limit. Also returns the chunk to continue with, if any. A session that ends between two batches stays
     /// in its chunk, so it is counted once.
-    pub fn audit(&self, sessions: &SessionTable, first_chunk: u16) -> (DeliveryCounts, Option<u16>) {
+    pub fn audit(
+        &self,
+        sessions: &SessionTable,
+        first_chunk: u16,
+    ) -> (DeliveryCounts, Option<u16>) {
         let (mut sum, mut steps, mut next_chunk) = (DeliveryCounts::default(), 0, None);
         for (chunk, keys) in sessions.by_chunk().range(first_chunk..) {
             if steps >= AUDIT_STEPS_MAX {
@@ -78,7 +86,9 @@ impl EndedCounts {
                 steps += 1 + session.groups.len();
             }
         }
-        self.0.range(first_chunk..next_chunk.unwrap_or(u16::MAX)).for_each(|(_, counts)| sum += *counts);
+        self.0
+            .range(first_chunk..next_chunk.unwrap_or(u16::MAX))
+            .for_each(|(_, counts)| sum += *counts);
         (sum, next_chunk)
     }
 }
@@ -88,9 +98,16 @@ impl EndedCounts {
 /// The imbalance is computed per session, so that one session's lost message can't hide another's duplicate.
 pub fn balance(session: &Session, owed: u64) -> DeliveryCounts {
     let counts = session.outbox.lock().counts();
-    let accounted = counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;
-    let imbalance = owed.abs_diff(counts.delivered).saturating_add(counts.delivered.abs_diff(accounted));
-    DeliveryCounts { owed, imbalance, ..counts }
+    let accounted =
+        counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;
+    let imbalance = owed
+        .abs_diff(counts.delivered)
+        .saturating_add(counts.delivered.abs_diff(accounted));
+    DeliveryCounts {
+        owed,
+        imbalance,
+        ..counts
+    }
 }
 
 impl AddAssign for DeliveryCounts {
@@ -104,6 +121,8 @@ impl AddAssign for DeliveryCounts {
             (&mut self.ended_unacknowledged, other.ended_unacknowledged),
             (&mut self.imbalance, other.imbalance),
         ];
-        pairs.into_iter().for_each(|(sum, count)| *sum = sum.saturating_add(count));
+        pairs
+            .into_iter()
+            .for_each(|(sum, count)| *sum = sum.saturating_add(count));
     }
 }

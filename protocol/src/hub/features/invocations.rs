@@ -28,12 +28,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::reports;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{
-    ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose, SessionKey,
-    UserEvent,
+    ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose,
+    SessionKey, UserEvent,
 };
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked};
 use crate::session::{InvocationStatus, Rejection, Request, RunningInvocation};
-use crate::wire::{AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream};
+use crate::wire::{
+    AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream,
+};
 
 /// The maximum number of a session's invocations in flight. Further ones wait in order.
 pub const RUNNING_INVOCATIONS_MAX: usize = 16;
@@ -44,7 +46,10 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
     let body = reply.and_then(|reply| ctx.build_message(MessageSource::Reply(reply), 0));
     ctx.update_session(|session| {
         let response = (!invoked.is_reply_dropped).then_some(body);
-        session.invocations.get_or_insert_default().insert(invoked.invocation, response);
+        session
+            .invocations
+            .get_or_insert_default()
+            .insert(invoked.invocation, response);
         if let Some(state) = &invoked.state {
             session.events.state = Some(state.clone());
         }
@@ -56,7 +61,10 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
 /// delay it. Does nothing unless this gateway holds and owns the session, and the `Attached` record of the
 /// session's socket has been applied (R6).
 pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
-    if !ctx.sessions.get(key).is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
+    if !ctx
+        .sessions
+        .get(key)
+        .is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
         || ctx.is_unconfirmed(key)
     {
         return;
@@ -73,7 +81,11 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     let requests = &mut ctx.sessions[key].requests;
     let unchecked = std::mem::take(&mut requests.unchecked_invocations) as usize;
     let first_unchecked = requests.invocations.len().saturating_sub(unchecked);
-    for request in requests.invocations.drain(first_unchecked..).collect::<Vec<_>>() {
+    for request in requests
+        .invocations
+        .drain(first_unchecked..)
+        .collect::<Vec<_>>()
+    {
         let waiting = start(ctx, key, request);
         ctx.sessions[key].requests.invocations.extend(waiting);
     }
@@ -90,16 +102,35 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
 ///   cases return `None`.
 /// * Otherwise calls the handler.
 fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Request> {
-    let Upstream::Invoke { invocation_id, event, payload, metadata } = &request.message else { return None };
+    let Upstream::Invoke {
+        invocation_id,
+        event,
+        payload,
+        metadata,
+    } = &request.message
+    else {
+        return None;
+    };
     if !ctx.state.rules().has_exactly_once_features() {
-        respond(ctx, key, request.bytes, failure(invocation_id, Rejection::BelowLevel.to_ack_error()));
+        respond(
+            ctx,
+            key,
+            request.bytes,
+            failure(invocation_id, Rejection::BelowLevel.to_ack_error()),
+        );
         return None;
     }
-    let id =
-        AckKey { ack_id: xxh3_64(invocation_id.as_bytes()), fingerprint: Fingerprint::of(&request.message) };
+    let id = AckKey {
+        ack_id: xxh3_64(invocation_id.as_bytes()),
+        fingerprint: Fingerprint::of(&request.message),
+    };
     let session = &mut ctx.sessions[key];
     let invocations = session.invocations.get_or_insert_default();
-    let status = match invocations.running.iter_mut().find(|running| running.key.ack_id == id.ack_id) {
+    let status = match invocations
+        .running
+        .iter_mut()
+        .find(|running| running.key.ack_id == id.ack_id)
+    {
         Some(original) if original.key == id => {
             original.request_bytes.push(request.bytes);
             return None;
@@ -115,7 +146,11 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         return Some(request);
     }
     invocations.call_count += 1;
-    let call = CallId { session: key, kind: CallKind::Invocation, number: invocations.call_count };
+    let call = CallId {
+        session: key,
+        kind: CallKind::Invocation,
+        number: invocations.call_count,
+    };
     let (invocation_id, request_bytes) = (invocation_id.clone(), vec![request.bytes]);
     invocations.running.push(RunningInvocation {
         invocation_id,
@@ -128,7 +163,10 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         id: EventId::FromInvocation(id.ack_id),
         time: ctx.now,
         event: event.clone(),
-        payload: payload.clone().unwrap_or(Payload { kind: PayloadKind::Binary, bytes: Default::default() }),
+        payload: payload.clone().unwrap_or(Payload {
+            kind: PayloadKind::Binary,
+            bytes: Default::default(),
+        }),
         metadata: metadata.clone(),
     });
     ctx.outputs.push_back(Output::Call { call, event });
@@ -143,10 +181,21 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
 /// * If the call has failed, reports the error to the client, and stores nothing.
 /// * If the call has been aborted, because the client cancelled it or the session moved or ended, does
 ///   nothing.
-pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
-    let Some(session) = ctx.sessions.get_mut(call.session) else { return };
-    let mut running = session.invocations.iter_mut().flat_map(|invocations| &mut invocations.running);
-    let Some(running) = running.find(|running| running.call == Some(call.number)) else { return };
+pub fn on_call_done(
+    ctx: &mut LiveContext,
+    call: CallId,
+    response: Result<HandlerResponse, EventError>,
+) {
+    let Some(session) = ctx.sessions.get_mut(call.session) else {
+        return;
+    };
+    let mut running = session
+        .invocations
+        .iter_mut()
+        .flat_map(|invocations| &mut invocations.running);
+    let Some(running) = running.find(|running| running.call == Some(call.number)) else {
+        return;
+    };
     running.call = None;
     let invocation = running.key;
     let is_unusable = response == Err(EventError::UnusableResponse);
@@ -163,15 +212,29 @@ pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<Handle
     };
     let is_reply_dropped = is_unusable || reply.take_if(is_too_large).is_some();
     let connection_id = session.identity.connection_id.clone();
-    let invoked = Invoked { connection_id, invocation, reply, is_reply_dropped, state };
-    ctx.propose(Body::Invoked(invoked), Purpose::Invoke(call.session, invocation));
+    let invoked = Invoked {
+        connection_id,
+        invocation,
+        reply,
+        is_reply_dropped,
+        state,
+    };
+    ctx.propose(
+        Body::Invoked(invoked),
+        Purpose::Invoke(call.session, invocation),
+    );
 }
 
 /// Answers an invocation whose `Invoked` record is resolved. `is_stored` is true if the record took effect,
 /// and false if the fold ignored it or its append definitely failed.
 pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, is_stored: bool) {
-    let not_stored = "The response could not be stored. The invocation may be repeated with the same id.";
-    let outcome = if is_stored { Ok(()) } else { Err(error(ErrorName::InternalServerError, not_stored)) };
+    let not_stored =
+        "The response could not be stored. The invocation may be repeated with the same id.";
+    let outcome = if is_stored {
+        Ok(())
+    } else {
+        Err(error(ErrorName::InternalServerError, not_stored))
+    };
     finish(ctx, key, invocation, outcome);
 }
 
@@ -179,10 +242,18 @@ pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, i
 /// `outcome` is `Ok`, the answer is what the session has stored for `id`. Otherwise it is the error in
 /// `outcome`. Sends nothing while the session's socket is unconfirmed.
 fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<(), AckError>) {
-    let Some(invocations) = ctx.sessions.get_mut(key).and_then(|session| session.invocations.as_mut()) else {
+    let Some(invocations) = ctx
+        .sessions
+        .get_mut(key)
+        .and_then(|session| session.invocations.as_mut())
+    else {
         return;
     };
-    let Some(running) = invocations.running.extract_if(.., |running| running.key == id).next() else {
+    let Some(running) = invocations
+        .running
+        .extract_if(.., |running| running.key == id)
+        .next()
+    else {
         return;
     };
     let status = invocations.look_up(id);
@@ -195,7 +266,12 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
         match &outcome {
             _ if is_unconfirmed => ctx.sessions[key].outbox.lock().resolve_requests(1, bytes),
             Ok(()) => answer(ctx, key, bytes, &running.invocation_id, &status, index > 0),
-            Err(error) => respond(ctx, key, bytes, failure(&running.invocation_id, error.clone())),
+            Err(error) => respond(
+                ctx,
+                key,
+                bytes,
+                failure(&running.invocation_id, error.clone()),
+            ),
         }
     }
 }
@@ -210,7 +286,10 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
 /// Cancels bypass the rate limits, so their cost must be low: all cancels in `requests` share one pass over
 /// the pending requests (R15).
 pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
-    if !requests.iter().any(|request| matches!(request.message, Upstream::CancelInvocation { .. })) {
+    if !requests
+        .iter()
+        .any(|request| matches!(request.message, Upstream::CancelInvocation { .. }))
+    {
         return;
     }
     // Maps each cancelled id to the number of requests, not counting cancels, that precede its last cancel in
@@ -223,7 +302,10 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
             return true;
         };
         cancels.insert(invocation_id.clone(), position);
-        ctx.sessions[key].outbox.lock().resolve_requests(1, request.bytes);
+        ctx.sessions[key]
+            .outbox
+            .lock()
+            .resolve_requests(1, request.bytes);
         false
     });
     if let Some(invocations) = &ctx.sessions[key].invocations {
@@ -231,15 +313,23 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     }
     let mut cancelled = abort_calls(ctx, key, |id| cancels.contains_key(id));
     let mut keep = |request: &Request, position: Option<usize>| match &request.message {
-        Upstream::Invoke { invocation_id, .. } if position < cancels.get(invocation_id).copied() => {
+        Upstream::Invoke { invocation_id, .. }
+            if position < cancels.get(invocation_id).copied() =>
+        {
             cancelled.push((invocation_id.clone(), request.bytes));
             false
         }
         _ => true,
     };
     let session = &mut ctx.sessions[key];
-    session.requests.invocations.retain(|request| keep(request, None));
-    session.throttle.iter_mut().for_each(|throttle| throttle.retain(|request| keep(request, None)));
+    session
+        .requests
+        .invocations
+        .retain(|request| keep(request, None));
+    session
+        .throttle
+        .iter_mut()
+        .for_each(|throttle| throttle.retain(|request| keep(request, None)));
     let mut positions = 0..;
     requests.retain(|request| keep(request, positions.next()));
     for (id, bytes) in cancelled {
@@ -250,7 +340,10 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
                 ctx,
                 key,
                 bytes,
-                failure(&id, error(ErrorName::Cancelled, "The invocation was cancelled.")),
+                failure(
+                    &id,
+                    error(ErrorName::Cancelled, "The invocation was cancelled."),
+                ),
             );
         }
     }
@@ -271,15 +364,25 @@ fn abort_calls(
     key: SessionKey,
     is_selected: impl Fn(&str) -> bool,
 ) -> Vec<(String, usize)> {
-    let Some(invocations) = &mut ctx.sessions[key].invocations else { return Vec::new() };
+    let Some(invocations) = &mut ctx.sessions[key].invocations else {
+        return Vec::new();
+    };
     let mut requests = Vec::new();
-    for running in invocations
-        .running
-        .extract_if(.., |running| running.call.is_some() && is_selected(&running.invocation_id))
-    {
-        let call = running.call.map(|number| CallId { session: key, kind: CallKind::Invocation, number });
+    for running in invocations.running.extract_if(.., |running| {
+        running.call.is_some() && is_selected(&running.invocation_id)
+    }) {
+        let call = running.call.map(|number| CallId {
+            session: key,
+            kind: CallKind::Invocation,
+            number,
+        });
         ctx.outputs.extend(call.map(Output::AbortCall));
-        requests.extend(running.request_bytes.iter().map(|bytes| (running.invocation_id.clone(), *bytes)));
+        requests.extend(
+            running
+                .request_bytes
+                .iter()
+                .map(|bytes| (running.invocation_id.clone(), *bytes)),
+        );
     }
     requests
 }
@@ -302,17 +405,27 @@ fn answer(
             Downstream::InvokeResponse(Box::new(InvokeResponse {
                 invocation_id: id.to_owned(),
                 payload: message.map(|message| message.payload.clone()),
-                metadata: message.map(|message| message.metadata.clone()).unwrap_or_default(),
+                metadata: message
+                    .map(|message| message.metadata.clone())
+                    .unwrap_or_default(),
                 is_duplicate,
             }))
         }
         InvocationStatus::NotKept | InvocationStatus::New => failure(
             id,
-            error(ErrorName::NotKept, "The invocation was executed, but its response was not kept."),
+            error(
+                ErrorName::NotKept,
+                "The invocation was executed, but its response was not kept.",
+            ),
         ),
         InvocationStatus::Mismatch => {
             let message = "Another invocation has already used this id; this one was not executed.";
-            return respond(ctx, key, bytes, failure(id, error(ErrorName::PayloadMismatch, message)));
+            return respond(
+                ctx,
+                key,
+                bytes,
+                failure(id, error(ErrorName::PayloadMismatch, message)),
+            );
         }
     };
     if is_duplicate {
@@ -333,7 +446,10 @@ fn respond(ctx: &mut LiveContext, key: SessionKey, bytes: usize, response: Downs
 /// Returns the error for a failed call. It reveals nothing of the handler's response.
 fn handler_error(cause: EventError) -> AckError {
     let (name, message) = match cause {
-        EventError::NoHandler => (ErrorName::BadRequest, "No event handler is configured for this event."),
+        EventError::NoHandler => (
+            ErrorName::BadRequest,
+            "No event handler is configured for this event.",
+        ),
         EventError::Busy => (
             ErrorName::InternalServerError,
             "The event handler is busy. The invocation may be repeated with the same id.",
@@ -347,9 +463,15 @@ fn handler_error(cause: EventError) -> AckError {
 }
 
 fn error(name: ErrorName, message: &str) -> AckError {
-    AckError { name, message: message.to_owned() }
+    AckError {
+        name,
+        message: message.to_owned(),
+    }
 }
 
 fn failure(invocation_id: &str, error: AckError) -> Downstream {
-    Downstream::InvokeFailed { invocation_id: invocation_id.to_owned(), error }
+    Downstream::InvokeFailed {
+        invocation_id: invocation_id.to_owned(),
+        error,
+    }
 }

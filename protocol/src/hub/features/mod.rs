@@ -94,20 +94,45 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Sent(sent) => Delivery(MessageSource::Sent(sent)),
         Body::Transaction(transaction) => Delivery(MessageSource::Transaction(transaction)),
         Body::Streamed(streamed) => Delivery(MessageSource::Streamed(streamed)),
-        Body::Handled { reply: Some(reply), .. } | Body::Invoked(Invoked { reply: Some(reply), .. }) => {
-            Delivery(MessageSource::Reply(reply))
+        Body::Handled {
+            reply: Some(reply), ..
         }
+        | Body::Invoked(Invoked {
+            reply: Some(reply), ..
+        }) => Delivery(MessageSource::Reply(reply)),
         Body::NotificationsSent(sent) => Delivery(MessageSource::Presence(&sent.messages)),
         Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
-        Body::Ended { attach_offset: Some(offset), .. } => Conditional(Condition::AttachedAt(*offset)),
-        Body::Added { selection, groups, .. } => Bulk(selection, BulkChange::Join(groups)),
+        Body::Ended {
+            attach_offset: Some(offset),
+            ..
+        } => Conditional(Condition::AttachedAt(*offset)),
+        Body::Added {
+            selection, groups, ..
+        } => Bulk(selection, BulkChange::Join(groups)),
         Body::Removed { selection, groups } => Bulk(selection, BulkChange::Leave(groups)),
-        Body::Closed { selection, reason, notify_disconnected } => {
-            Bulk(selection, BulkChange::Close { reason, notify: *notify_disconnected })
+        Body::Closed {
+            selection,
+            reason,
+            notify_disconnected,
+        } => Bulk(
+            selection,
+            BulkChange::Close {
+                reason,
+                notify: *notify_disconnected,
+            },
+        ),
+        Body::Opened(_)
+        | Body::Ended {
+            attach_offset: None,
+            ..
         }
-        Body::Opened(_) | Body::Ended { attach_offset: None, .. } | Body::Refused(_) => Plain,
-        Body::Joined { .. } | Body::Left { .. } | Body::Granted { .. } | Body::Revoked { .. } => Plain,
-        Body::Booted { .. } | Body::NodeStarted(_) | Body::NodeGone(_) | Body::Heartbeat(_) => Plain,
+        | Body::Refused(_) => Plain,
+        Body::Joined { .. } | Body::Left { .. } | Body::Granted { .. } | Body::Revoked { .. } => {
+            Plain
+        }
+        Body::Booted { .. } | Body::NodeStarted(_) | Body::NodeGone(_) | Body::Heartbeat(_) => {
+            Plain
+        }
         Body::Released { .. } | Body::Acked { .. } => Plain,
         Body::Handled { reply: None, .. }
         | Body::Invoked(Invoked { reply: None, .. })
@@ -167,29 +192,55 @@ impl Features {
         match &ctx.record.body {
             Body::Opened(opened) => sessions::apply_opened(ctx, opened),
             Body::Joined { groups, .. } => {
-                ctx.session.into_iter().for_each(|key| history::rewind::apply(ctx, key));
+                ctx.session
+                    .into_iter()
+                    .for_each(|key| history::rewind::apply(ctx, key));
                 ctx.update_session(|session| groups.iter().for_each(|group| session.join(group)));
             }
             Body::Left { groups, .. } => {
                 ctx.update_session(|session| groups.iter().for_each(|group| session.leave(group)));
             }
-            Body::Granted { permission, group, .. } => {
+            Body::Granted {
+                permission, group, ..
+            } => {
                 ctx.update_session(|session| session.permissions.grant(*permission, group));
             }
-            Body::Revoked { permission, group, .. } => {
+            Body::Revoked {
+                permission, group, ..
+            } => {
                 ctx.update_session(|session| session.permissions.revoke(*permission, group));
             }
-            &Body::Ended { reason, disconnected_number: event_number, .. } => {
+            &Body::Ended {
+                reason,
+                disconnected_number: event_number,
+                ..
+            } => {
                 let Some(key) = ctx.session else { return };
-                ctx.end_session(key, EndCause::Decided { reason, event_number });
+                ctx.end_session(
+                    key,
+                    EndCause::Decided {
+                        reason,
+                        event_number,
+                    },
+                );
             }
             Body::Published(published) => sessions::apply_published(ctx, published),
             Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
-            Body::Booted { notify_disconnected, ends_all_sessions, .. } => {
+            Body::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                ..
+            } => {
                 sessions::apply_booted(ctx, *notify_disconnected, *ends_all_sessions);
             }
-            Body::NodeStarted(NodeStarted { notify_disconnected, .. })
-            | Body::NodeGone(NodeGone { notify_disconnected, .. }) => {
+            Body::NodeStarted(NodeStarted {
+                notify_disconnected,
+                ..
+            })
+            | Body::NodeGone(NodeGone {
+                notify_disconnected,
+                ..
+            }) => {
                 sessions::apply_boots_changed(ctx, *notify_disconnected);
             }
             Body::Attached { .. } => sessions::apply_attached(ctx),
@@ -209,7 +260,10 @@ impl Features {
             // `apply::finish_record`.
             Body::RetrySuppressed { .. } => {}
             // These are applied in batches: see `BulkApply`.
-            Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}
+            Body::Added { .. }
+            | Body::Removed { .. }
+            | Body::Closed { .. }
+            | Body::Transaction(_) => {}
             Body::NotificationsSent(_) => {}
             // These change no session. `HubState::validate` has already applied their effect on the hub-wide
             // state.
@@ -245,16 +299,21 @@ impl Features {
                 webhooks::notify_disconnected(ctx, ended);
                 self.streams.on_session_ended(ctx, ended);
                 if ended.session.has_workers {
-                    subscriptions::sockets::remove_workers(ctx, &ended.session.identity.connection_id);
+                    subscriptions::sockets::remove_workers(
+                        ctx,
+                        &ended.session.identity.connection_id,
+                    );
                 }
             }
             Change::BootsChanged { .. } => {
                 self.notifications.take_over_from_gone_notifiers(ctx);
                 self.streams.on_boots_changed(ctx);
             }
-            &Change::Rewound { key, outcome, is_by_client } => {
-                history::on_rewound(ctx, key, outcome, is_by_client)
-            }
+            &Change::Rewound {
+                key,
+                outcome,
+                is_by_client,
+            } => history::on_rewound(ctx, key, outcome, is_by_client),
             Change::Attached { .. }
             | Change::OwnerChanged(_)
             | Change::Orphaned { .. }
@@ -308,6 +367,7 @@ impl Features {
     pub fn restore(&mut self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
         self.ended_counts.restore(chunk, checkpoint.ended_counts);
         self.presence.restore(checkpoint);
-        self.notifications.restore(std::mem::take(&mut checkpoint.pending_notifications));
+        self.notifications
+            .restore(std::mem::take(&mut checkpoint.pending_notifications));
     }
 }

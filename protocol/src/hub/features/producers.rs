@@ -28,11 +28,19 @@ pub struct Producers(BTreeMap<u64, u64>);
 
 impl Producers {
     pub fn restore(stored: &[ProducerEpoch]) -> Self {
-        Self(stored.iter().map(|epoch| (epoch.name_hash, epoch.offset)).collect())
+        Self(
+            stored
+                .iter()
+                .map(|epoch| (epoch.name_hash, epoch.offset))
+                .collect(),
+        )
     }
 
     pub fn to_checkpoint(&self) -> Vec<ProducerEpoch> {
-        self.0.iter().map(|(&name_hash, &offset)| ProducerEpoch { name_hash, offset }).collect()
+        self.0
+            .iter()
+            .map(|(&name_hash, &offset)| ProducerEpoch { name_hash, offset })
+            .collect()
     }
 
     pub fn len(&self) -> usize {

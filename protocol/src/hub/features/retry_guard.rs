@@ -40,19 +40,32 @@ pub fn apply_request(ctx: &mut ApplyContext) {
         _ => return,
     };
     ctx.update_session(|session| {
-        if let Some(ack) = record.key.ack.filter(|_| session.identity.subprotocol.is_reliable()) {
+        if let Some(ack) = record
+            .key
+            .ack
+            .filter(|_| session.identity.subprotocol.is_reliable())
+        {
             session.retry_guard.insert(offset, ack);
         }
-        original.into_iter().for_each(|original| session.retry_guard.remove(original..=original));
+        original
+            .into_iter()
+            .for_each(|original| session.retry_guard.remove(original..=original));
     });
 }
 
 /// Forgets the requests that a `Report` record confirms. The gateway that wrote the record forgot them
 /// earlier, when the pong arrived.
 pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation]) {
-    for &Confirmation { session, after, through } in confirmations {
+    for &Confirmation {
+        session,
+        after,
+        through,
+    } in confirmations
+    {
         if let Some(mut session) = ctx.sessions.find_by_opened_offset(Offset(session)) {
-            session.retry_guard.remove(Offset(after.saturating_add(1))..=Offset(through));
+            session
+                .retry_guard
+                .remove(Offset(after.saturating_add(1))..=Offset(through));
             session.charge_state();
         }
     }
@@ -67,7 +80,10 @@ pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
         && session.outbox.lock().is_attached()
     {
         session.retry_guard.has_timer = true;
-        ctx.timers.set(ctx.now.plus_ms(GUARD_PING_INTERVAL_MS), Timer::Feature(FeatureTimer::Ping(key)));
+        ctx.timers.set(
+            ctx.now.plus_ms(GUARD_PING_INTERVAL_MS),
+            Timer::Feature(FeatureTimer::Ping(key)),
+        );
     }
 }
 
@@ -79,13 +95,20 @@ pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
 ///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
 /// * Restarts the timer if the session has unconfirmed requests.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
-    let (is_unconfirmed, period_ms) = (ctx.is_unconfirmed(key), ctx.state.rules().guard_period_ms());
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let (is_unconfirmed, period_ms) =
+        (ctx.is_unconfirmed(key), ctx.state.rules().guard_period_ms());
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     session.retry_guard.has_timer = false;
     let has_no_pending_request = session.oldest_pending_arrival().is_none();
     let mut outbox = session.outbox.lock();
-    let Some(socket) = outbox.attached_socket() else { return };
-    session.retry_guard.set_reading_stopped(ctx.now, !outbox.is_within_request_limits(), period_ms);
+    let Some(socket) = outbox.attached_socket() else {
+        return;
+    };
+    session
+        .retry_guard
+        .set_reading_stopped(ctx.now, !outbox.is_within_request_limits(), period_ms);
     if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
         if has_no_pending_request {
             // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
@@ -94,7 +117,8 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
         }
         let ping = session.retry_guard.next_ping(ctx.now, period_ms);
         ctx.wakers.extend(
-            ping.filter(|_| session.retry_guard.is_serving(socket)).and_then(|ping| outbox.ping(ping)),
+            ping.filter(|_| session.retry_guard.is_serving(socket))
+                .and_then(|ping| outbox.ping(ping)),
         );
     }
     drop(outbox);
@@ -105,19 +129,29 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
 /// record.
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     let period_ms = ctx.state.rules().guard_period_ms();
-    let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
+    let Some(session) = ctx.sessions.get_mut(handle.key) else {
+        return;
+    };
     // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
     // unless the guard tracks this socket, and this gateway holds and owns the session.
-    if !session.retry_guard.is_serving(handle.attach_id) || !session.ownership.is_held_and_owned_by(ctx.boot)
+    if !session.retry_guard.is_serving(handle.attach_id)
+        || !session.ownership.is_held_and_owned_by(ctx.boot)
     {
         return;
     }
-    let Some(offsets) = session.retry_guard.confirmed_by(ping, session.oldest_pending_arrival(), period_ms)
+    let Some(offsets) =
+        session
+            .retry_guard
+            .confirmed_by(ping, session.oldest_pending_arrival(), period_ms)
     else {
         return;
     };
     let (after, through) = (offsets.start().0 - 1, offsets.end().0);
-    let confirmation = Confirmation { session: session.opened_offset.0, after, through };
+    let confirmation = Confirmation {
+        session: session.opened_offset.0,
+        after,
+        through,
+    };
     session.retry_guard.remove(offsets);
     session.charge_state();
     reports::add_confirmation(ctx, confirmation);

@@ -11,8 +11,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{Action, IgnoreReason};
 use crate::log::{
-    Audience, Body, HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, Published, RECORD_VERSION,
-    Rules, RulesCheckpoint, Sent, Transaction,
+    Audience, Body, HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, Published,
+    RECORD_VERSION, Rules, RulesCheckpoint, Sent, Transaction,
 };
 use crate::session::GroupPattern;
 use crate::wire::GroupName;
@@ -72,11 +72,21 @@ impl HubRules {
 
     /// Sets the rules, and returns the old ones.
     fn replace(&mut self, rules: Rules) -> Rules {
-        self.history_patterns = rules.history.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
-        self.presence_patterns =
-            rules.presence.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
-        self.presence_event_patterns =
-            rules.presence_events.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
+        self.history_patterns = rules
+            .history
+            .iter()
+            .map(|rule| GroupPattern::parse(&rule.groups))
+            .collect();
+        self.presence_patterns = rules
+            .presence
+            .iter()
+            .map(|rule| GroupPattern::parse(&rule.groups))
+            .collect();
+        self.presence_event_patterns = rules
+            .presence_events
+            .iter()
+            .map(|rule| GroupPattern::parse(&rule.groups))
+            .collect();
         std::mem::replace(&mut self.rules, rules)
     }
 
@@ -113,7 +123,8 @@ impl HubRules {
     /// Returns the first history rule that matches a group, if any. A companion group never has one.
     #[inline]
     pub fn history_rule(&self, group: &str) -> Option<&HistoryRule> {
-        first_match(&self.history_patterns, &self.rules.history, group).filter(|_| !self.is_companion(group))
+        first_match(&self.history_patterns, &self.rules.history, group)
+            .filter(|_| !self.is_companion(group))
     }
 
     /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in *steps*, the unit in which a
@@ -140,10 +151,17 @@ impl HubRules {
     /// Returns true if event handlers are notified when a session joins `group`, or, if `is_join` is false,
     /// when one leaves it.
     pub fn has_presence_event(&self, group: &str, is_join: bool) -> bool {
-        let mut rules = self.rules.presence_events.iter().zip(&self.presence_event_patterns);
+        let mut rules = self
+            .rules
+            .presence_events
+            .iter()
+            .zip(&self.presence_event_patterns);
         let is_wanted = rules.any(|(rule, pattern)| {
             let has_event = if is_join { rule.joined } else { rule.left };
-            has_event && pattern.as_ref().is_some_and(|pattern| pattern.matches_name(group))
+            has_event
+                && pattern
+                    .as_ref()
+                    .is_some_and(|pattern| pattern.matches_name(group))
         });
         is_wanted && !self.is_companion(group)
     }
@@ -160,10 +178,20 @@ impl HubRules {
     pub fn is_client_publish_to_companion(&self, body: &Body) -> bool {
         let is_companion = |group: &GroupName| self.watched_by(group.as_str()).is_some();
         match body {
-            Body::Published(Published { publisher: Some(_), groups, .. }) => groups.iter().any(is_companion),
-            Body::Transaction(Transaction { publisher: Some(_), items, .. }) => {
+            Body::Published(Published {
+                publisher: Some(_),
+                groups,
+                ..
+            }) => groups.iter().any(is_companion),
+            Body::Transaction(Transaction {
+                publisher: Some(_),
+                items,
+                ..
+            }) => {
                 let mut audiences = items.iter().map(|item| &item.message.selection.audience);
-                audiences.any(|audience| matches!(audience, Audience::Group(group) if is_companion(group)))
+                audiences.any(
+                    |audience| matches!(audience, Audience::Group(group) if is_companion(group)),
+                )
             }
             Body::Streamed(streamed) => is_companion(&streamed.stream.options.group),
             _ => false,
@@ -173,7 +201,10 @@ impl HubRules {
     /// Returns true if the group's name ends in the suffix of a presence rule. Such a group is never watched
     /// and keeps no history.
     pub fn is_companion(&self, group: &str) -> bool {
-        self.rules.presence.iter().any(|rule| group.ends_with(&rule.suffix))
+        self.rules
+            .presence
+            .iter()
+            .any(|rule| group.ends_with(&rule.suffix))
     }
 
     pub fn message_ids(&self) -> Option<&MessageIdRules> {
@@ -222,15 +253,31 @@ impl HubRules {
 
     /// Returns a snapshot of the level and rules. `readable_max` is as for `raise_level`.
     pub fn status(&self, readable_max: Option<u8>, is_leader: bool) -> RulesStatus {
-        let Self { level, ref rules, configured_offset, .. } = *self;
-        RulesStatus { level, rules: rules.clone(), configured_offset, readable_max, is_leader }
+        let Self {
+            level,
+            ref rules,
+            configured_offset,
+            ..
+        } = *self;
+        RulesStatus {
+            level,
+            rules: rules.clone(),
+            configured_offset,
+            readable_max,
+            is_leader,
+        }
     }
 }
 
 /// Returns the first rule whose pattern matches `group`. `patterns` has one element for each rule.
 #[inline]
-fn first_match<'a, R>(patterns: &[Option<GroupPattern>], rules: &'a [R], group: &str) -> Option<&'a R> {
-    let matches = |pattern: &Option<GroupPattern>| pattern.as_ref().is_some_and(|p| p.matches_name(group));
+fn first_match<'a, R>(
+    patterns: &[Option<GroupPattern>],
+    rules: &'a [R],
+    group: &str,
+) -> Option<&'a R> {
+    let matches =
+        |pattern: &Option<GroupPattern>| pattern.as_ref().is_some_and(|p| p.matches_name(group));
     rules.get(patterns.iter().position(matches)?)
 }
 
@@ -276,7 +323,9 @@ impl RulesStatus {
     ///   restart, and not whenever a differently configured gateway becomes the leader.
     /// * A change that deletes data also needs `wanted.may_delete`.
     pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
-        let level = wanted.level.min(self.readable_max.unwrap_or(RECORD_VERSION));
+        let level = wanted
+            .level
+            .min(self.readable_max.unwrap_or(RECORD_VERSION));
         if !self.is_leader {
             return None;
         }
@@ -288,7 +337,8 @@ impl RulesStatus {
         let is_first = self.configured_offset.is_none() && self.readable_max.is_some();
         // Leave out the rules that the hub's current feature level does not support.
         let rules = wanted.rules.at_level(self.level);
-        let may_change = wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&rules));
+        let may_change =
+            wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&rules));
         let is_due = is_first || (self.rules != rules && may_change);
         (is_due && self.level >= LEVEL_EXACTLY_ONCE).then(|| self.configure(rules))
     }
@@ -296,14 +346,19 @@ impl RulesStatus {
     /// Returns the command that sets the hub's rules to `rules`. The command fails if the hub's rules have
     /// changed since this status was taken.
     pub fn configure(&self, rules: Rules) -> Action {
-        Action::Configure { rules, previous: self.configured_offset }
+        Action::Configure {
+            rules,
+            previous: self.configured_offset,
+        }
     }
 }
 
 impl Rules {
     /// Returns true if changing to `new` is *destructive*: the hub may delete data that these rules keep.
     pub fn loses_data_to(&self, new: &Self) -> bool {
-        self.loses_message_ids_to(new) || self.loses_history_to(new) || self.loses_retained_log_to(new)
+        self.loses_message_ids_to(new)
+            || self.loses_history_to(new)
+            || self.loses_retained_log_to(new)
     }
 
     /// Returns true if changing to `new` may delete messages from history buffers. That is the case if `new`:
@@ -315,11 +370,19 @@ impl Rules {
     ///   companion group, which keeps no history.
     pub fn loses_history_to(&self, new: &Self) -> bool {
         let keeps_less = |(old, new): (&HistoryRule, &HistoryRule)| {
-            new.groups != old.groups || new.messages_max < old.messages_max || new.seconds < old.seconds
+            new.groups != old.groups
+                || new.messages_max < old.messages_max
+                || new.seconds < old.seconds
         };
         let adds_companions = |PresenceRule { suffix, .. }: &PresenceRule| {
-            let mut patterns = self.history.iter().filter_map(|rule| GroupPattern::parse(&rule.groups));
-            !self.presence.iter().any(|old| suffix.ends_with(&old.suffix))
+            let mut patterns = self
+                .history
+                .iter()
+                .filter_map(|rule| GroupPattern::parse(&rule.groups));
+            !self
+                .presence
+                .iter()
+                .any(|old| suffix.ends_with(&old.suffix))
                 && patterns.any(|pattern| pattern.may_match_suffix(suffix))
         };
         new.history.len() < self.history.len()
@@ -330,7 +393,10 @@ impl Rules {
 
     /// Returns true if `new` turns log retention off, or lowers one of its limits.
     pub fn loses_retained_log_to(&self, new: &Self) -> bool {
-        let (old, new) = (self.log_retention.unwrap_or_default(), new.log_retention.unwrap_or_default());
+        let (old, new) = (
+            self.log_retention.unwrap_or_default(),
+            new.log_retention.unwrap_or_default(),
+        );
         new.seconds < old.seconds || new.bytes_max < old.bytes_max
     }
 
@@ -357,7 +423,9 @@ impl Rules {
 
     /// Returns the metadata key under which messages carry their id, if they are deduplicated by id.
     pub fn message_id_key(&self) -> Option<&str> {
-        self.message_ids.as_ref().map(|rules| rules.metadata_key.as_str())
+        self.message_ids
+            .as_ref()
+            .map(|rules| rules.metadata_key.as_str())
     }
 
     /// Returns a hash of the rules. Different releases compute the same hash, provided that they know all the

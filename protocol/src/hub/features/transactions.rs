@@ -12,16 +12,21 @@ use crate::log::{Audience, Body};
 /// left in this batch. Returns false if `steps` runs out first, and must then be called again. Once all
 /// messages are delivered, acknowledges the transaction's input, if it names any, and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
-    let Body::Transaction(transaction) = &ctx.record.body else { return true };
+    let Body::Transaction(transaction) = &ctx.record.body else {
+        return true;
+    };
     let source = MessageSource::Transaction(transaction);
     while let Some(item) = transaction.items.get(*next_part as usize) {
         if *steps == 0 {
             return false;
         }
         match &item.message.selection.audience {
-            Audience::Group(group) => {
-                ctx.fan_out(source, *next_part, group, ctx.session.filter(|_| item.no_echo))
-            }
+            Audience::Group(group) => ctx.fan_out(
+                source,
+                *next_part,
+                group,
+                ctx.session.filter(|_| item.no_echo),
+            ),
             audience => ctx.deliver(source, *next_part, &ctx.sessions.keys_in(audience)),
         }
         *next_part += 1;

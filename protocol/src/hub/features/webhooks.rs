@@ -17,10 +17,12 @@ use std::sync::Arc;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::sessions::{end, requests};
 use crate::hub::{
-    AppendId, ApplyContext, CallId, EndCause, EndedSession, EventError, HandlerResponse, LiveContext, Output,
-    Purpose, SessionKey,
+    AppendId, ApplyContext, CallId, EndCause, EndedSession, EventError, HandlerResponse,
+    LiveContext, Output, Purpose, SessionKey,
 };
-use crate::log::{Body, BootId, Disconnected, EndReason, EventId, HandlerReply, HandlerState, chunk_of};
+use crate::log::{
+    Body, BootId, Disconnected, EndReason, EventId, HandlerReply, HandlerState, chunk_of,
+};
 use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
 use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
 
@@ -38,26 +40,51 @@ pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 ///   a new connection state, and the event has no ack id.
 /// * A failure is reported in the event's ack, if the event has an ack id, and may end the session (see
 ///   `on_event_failed`). A reply that is too large for the outbox counts as a failure.
-pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
-    let CallId { session: key, number: batch, .. } = call;
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+pub fn on_call_done(
+    ctx: &mut LiveContext,
+    call: CallId,
+    response: Result<HandlerResponse, EventError>,
+) {
+    let CallId {
+        session: key,
+        number: batch,
+        ..
+    } = call;
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     if matches!(session.phase, Phase::Ending(_)) {
         return;
     }
     let bytes_max = ctx.config.outbox.bytes_max;
-    let fits = |reply: &HandlerReply| reply.payload.bytes.len() + reply.metadata.bytes() <= bytes_max;
+    let fits =
+        |reply: &HandlerReply| reply.payload.bytes.len() + reply.metadata.bytes() <= bytes_max;
     let response = match response {
         // The reply would overflow the outbox and end the session, so refuse it before the append (R4).
-        Ok(HandlerResponse { reply: Some(reply), .. }) if !fits(&reply) => Err(EventError::Failed),
+        Ok(HandlerResponse {
+            reply: Some(reply), ..
+        }) if !fits(&reply) => Err(EventError::Failed),
         other => other.map(|HandlerResponse { reply, state }| (reply, state)),
     };
-    let close = response.as_ref().err().map_or(Close::INTERNAL_ERROR, |error| error.close_frame());
-    match session.complete_call(ctx.now, batch, response.map_err(EventError::to_ack_error), ctx.proposer) {
+    let close = response
+        .as_ref()
+        .err()
+        .map_or(Close::INTERNAL_ERROR, |error| error.close_frame());
+    match session.complete_call(
+        ctx.now,
+        batch,
+        response.map_err(EventError::to_ack_error),
+        ctx.proposer,
+    ) {
         CallOutcome::NotPending => {}
         CallOutcome::Resolved => requests::respond_to_resolved(ctx, key),
-        CallOutcome::Append(record) => {
-            ctx.append(AppendId::Batch { session: key, number: batch }, vec![record])
-        }
+        CallOutcome::Append(record) => ctx.append(
+            AppendId::Batch {
+                session: key,
+                number: batch,
+            },
+            vec![record],
+        ),
         CallOutcome::Failed => on_event_failed(ctx, key, close),
     }
 }
@@ -83,7 +110,11 @@ fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
 /// Applies a handler's response: stores the new connection state, if any, and delivers the reply. The reply
 /// is an ordinary message, so it precedes the event's ack, and a disconnected client receives it after
 /// resuming.
-pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state: Option<&HandlerState>) {
+pub fn apply_handled(
+    ctx: &mut ApplyContext,
+    reply: Option<&HandlerReply>,
+    state: Option<&HandlerState>,
+) {
     if let Some(state) = state {
         ctx.update_session(|session| session.events.state = Some(state.clone()));
     }
@@ -96,7 +127,8 @@ pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state
 /// notifier is the session's holder, or the leader if it had none.
 pub fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
     if ctx.role.is_live_as(ended.notifier) {
-        ctx.outputs.extend(disconnected_event(ended).map(|event| Output::Disconnected(Box::new(event))));
+        ctx.outputs
+            .extend(disconnected_event(ended).map(|event| Output::Disconnected(Box::new(event))));
     }
 }
 
@@ -137,13 +169,21 @@ struct PendingNotification {
 const NOTIFICATION_BYTES: usize = 3 * allocation_bytes(size_of::<Disconnected>());
 
 fn memory_bytes(notification: &PendingNotification) -> usize {
-    let Disconnected { subject, reason, .. } = &notification.disconnected;
+    let Disconnected {
+        subject, reason, ..
+    } = &notification.disconnected;
     NOTIFICATION_BYTES + subject.size_bytes() + 2 * reason.len()
 }
 
 impl Notifications {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { by_chunk: BTreeMap::new(), len: 0, bytes: 0, budget: Arc::clone(budget), is_enabled: false }
+        Self {
+            by_chunk: BTreeMap::new(),
+            len: 0,
+            bytes: 0,
+            budget: Arc::clone(budget),
+            is_enabled: false,
+        }
     }
 
     pub fn set_enabled(&mut self, is_enabled: bool) {
@@ -173,7 +213,10 @@ impl Notifications {
 
     /// Removes the completed notifications that a `Notified` record lists.
     pub fn apply(&mut self, ctx: &ApplyContext, connection_ids: &[ConnectionId]) {
-        for id in connection_ids.iter().filter(|id| ctx.sessions.contains_chunk(chunk_of(id))) {
+        for id in connection_ids
+            .iter()
+            .filter(|id| ctx.sessions.contains_chunk(chunk_of(id)))
+        {
             self.remove(id);
         }
     }
@@ -185,9 +228,14 @@ impl Notifications {
             return;
         }
         for notification in self.by_chunk.values_mut().flat_map(BTreeMap::values_mut) {
-            if !notification.notifier.is_some_and(|notifier| ctx.state.nodes().is_live(notifier)) {
+            if !notification
+                .notifier
+                .is_some_and(|notifier| ctx.state.nodes().is_live(notifier))
+            {
                 notification.notifier = Some(ctx.boot);
-                ctx.outputs.push_back(Output::Disconnected(Box::new(notification.disconnected.clone())));
+                ctx.outputs.push_back(Output::Disconnected(Box::new(
+                    notification.disconnected.clone(),
+                )));
             }
         }
     }
@@ -199,27 +247,42 @@ impl Notifications {
 
     /// Returns a chunk's notifications, ordered by connection id.
     pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &Disconnected> {
-        let notifications = self.by_chunk.get(&chunk).into_iter().flat_map(BTreeMap::values);
+        let notifications = self
+            .by_chunk
+            .get(&chunk)
+            .into_iter()
+            .flat_map(BTreeMap::values);
         notifications.map(|notification| &notification.disconnected)
     }
 
     /// Adds the notifications from a chunk's checkpoint.
     pub fn restore(&mut self, stored: Vec<Disconnected>) {
-        stored.into_iter().for_each(|disconnected| self.insert(disconnected, None));
+        stored
+            .into_iter()
+            .for_each(|disconnected| self.insert(disconnected, None));
     }
 
     fn insert(&mut self, disconnected: Disconnected, notifier: Option<BootId>) {
         let id = disconnected.subject.identity.connection_id.clone();
-        let notification = PendingNotification { disconnected, notifier };
+        let notification = PendingNotification {
+            disconnected,
+            notifier,
+        };
         let bytes = memory_bytes(&notification);
-        let replaced = self.by_chunk.entry(chunk_of(&id)).or_default().insert(id, notification);
+        let replaced = self
+            .by_chunk
+            .entry(chunk_of(&id))
+            .or_default()
+            .insert(id, notification);
         self.len += usize::from(replaced.is_none());
         self.set_bytes(self.bytes + bytes - replaced.as_ref().map_or(0, memory_bytes));
     }
 
     fn remove(&mut self, id: &ConnectionId) {
         let chunk = chunk_of(id);
-        let Some(chunk_entries) = self.by_chunk.get_mut(&chunk) else { return };
+        let Some(chunk_entries) = self.by_chunk.get_mut(&chunk) else {
+            return;
+        };
         let removed = chunk_entries.remove(id);
         if chunk_entries.is_empty() {
             self.by_chunk.remove(&chunk);
@@ -229,7 +292,8 @@ impl Notifications {
     }
 
     fn set_bytes(&mut self, bytes: usize) {
-        self.budget.adjust_notification_bytes(bytes as isize - self.bytes as isize);
+        self.budget
+            .adjust_notification_bytes(bytes as isize - self.bytes as isize);
         self.bytes = bytes;
     }
 }
@@ -245,12 +309,17 @@ impl EventError {
     fn to_ack_error(self) -> AckError {
         let message = match self {
             Self::NoHandler => "No event handler is configured for this event.",
-            Self::Busy => "The event handler is busy. The event may be sent again with the same ack id.",
+            Self::Busy => {
+                "The event handler is busy. The event may be sent again with the same ack id."
+            }
             Self::Failed | Self::UnusableResponse => {
                 "The event handler failed. The event may be sent again with the same ack id."
             }
         };
-        AckError { name: ErrorName::InternalServerError, message: message.to_owned() }
+        AckError {
+            name: ErrorName::InternalServerError,
+            message: message.to_owned(),
+        }
     }
 
     /// Returns the close frame for a client that is disconnected because of this error.
@@ -277,18 +346,29 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
         EndCause::Decided { event_number, .. } if ended.is_for_token_expiry() => {
             ((*event_number)?, Close::TOKEN_EXPIRED.reason)
         }
-        EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),
+        EndCause::Decided {
+            reason,
+            event_number,
+        } => ((*event_number)?, reason_text(*reason)),
         EndCause::Closed { message, notify } => (notify.then_some(last_number)?, message.as_str()),
-        EndCause::BootGone { notify } => (notify.then_some(last_number)?, "The gateway was restarted."),
+        EndCause::BootGone { notify } => {
+            (notify.then_some(last_number)?, "The gateway was restarted.")
+        }
     };
-    Some(ended.session.disconnected_event(number, ended.time, reason.to_owned()))
+    Some(
+        ended
+            .session
+            .disconnected_event(number, ended.time, reason.to_owned()),
+    )
 }
 
 /// Returns the reason text for a `disconnected` notification.
 fn reason_text(reason: EndReason) -> &'static str {
     match reason {
         EndReason::ClientClosed => "",
-        EndReason::ProtocolViolation => "The client broke the protocol or one of its requests failed.",
+        EndReason::ProtocolViolation => {
+            "The client broke the protocol or one of its requests failed."
+        }
         EndReason::OutboxFull => "Too many messages were waiting for the client.",
         EndReason::Expired => "The connection recovery timeout expired.",
         EndReason::Evicted => "The gateway was short of memory.",

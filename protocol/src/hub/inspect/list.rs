@@ -80,16 +80,29 @@ impl Shard {
         after: Option<&ConnectionId>,
         count_max: usize,
     ) -> Vec<Member> {
-        let sessions = self.sessions.keys_in_group(group.as_str()).map(|key| &self.sessions[key]);
-        let identities =
-            sessions.filter(|session| session.phase == Phase::Live).map(|session| &session.identity);
-        let mut rows: Vec<_> = identities.filter(|identity| Some(&identity.connection_id) > after).collect();
+        let sessions = self
+            .sessions
+            .keys_in_group(group.as_str())
+            .map(|key| &self.sessions[key]);
+        let identities = sessions
+            .filter(|session| session.phase == Phase::Live)
+            .map(|session| &session.identity);
+        let mut rows: Vec<_> = identities
+            .filter(|identity| Some(&identity.connection_id) > after)
+            .collect();
         if rows.len() > count_max {
             rows.select_nth_unstable_by_key(count_max, |identity| &identity.connection_id);
             rows.truncate(count_max);
         }
         rows.sort_unstable_by_key(|identity| &identity.connection_id);
-        let to_member = |SessionIdentity { connection_id, user_id, .. }| Member { connection_id, user_id };
+        let to_member = |SessionIdentity {
+                             connection_id,
+                             user_id,
+                             ..
+                         }| Member {
+            connection_id,
+            user_id,
+        };
         rows.into_iter().cloned().map(to_member).collect()
     }
 
@@ -101,22 +114,32 @@ impl Shard {
         group: Option<&GroupName>,
     ) -> Page<SessionSummary, ConnectionId> {
         if group.is_some_and(|group| !self.sessions.groups().contains_key(group)) {
-            return Page { rows: Vec::new(), next_cursor: None };
+            return Page {
+                rows: Vec::new(),
+                next_cursor: None,
+            };
         }
         let nodes = self.nodes();
         paginate(self.sessions.by_connection_id(), after, |_, key| {
             let session = &self.sessions[*key];
-            group.is_none_or(|group| session.groups.contains(group)).then(|| self.summary(session, &nodes))
+            group
+                .is_none_or(|group| session.groups.contains(group))
+                .then(|| self.summary(session, &nodes))
         })
     }
 
     /// Returns the page of groups after the name `after`, each with its number of members in this shard.
     pub fn list_groups(&self, after: Option<&GroupName>) -> Page<(GroupName, usize), GroupName> {
-        paginate(self.sessions.groups(), after, |group, members| Some((group.clone(), members.len())))
+        paginate(self.sessions.groups(), after, |group, members| {
+            Some((group.clone(), members.len()))
+        })
     }
 
     /// Returns a session's summary and up to `LIST_PAGE_MAX` of its groups, or `None` if it does not exist.
-    pub fn describe_session(&self, connection_id: &ConnectionId) -> Option<(SessionSummary, Vec<GroupName>)> {
+    pub fn describe_session(
+        &self,
+        connection_id: &ConnectionId,
+    ) -> Option<(SessionSummary, Vec<GroupName>)> {
         let session = &self.sessions[self.sessions.key_of(connection_id)?];
         let groups = session.groups.iter().take(LIST_PAGE_MAX).cloned().collect();
         Some((self.summary(session, &self.nodes()), groups))
@@ -124,7 +147,9 @@ impl Shard {
 
     fn summary(&self, session: &Session, nodes: &[NodeCheckpoint]) -> SessionSummary {
         let (outbox, limits) = (session.outbox.lock(), &self.config.outbox);
-        let holder = nodes.iter().find(|node| session.ownership.is_held_by(node.boot));
+        let holder = nodes
+            .iter()
+            .find(|node| session.ownership.is_held_by(node.boot));
         let client_state = if session.phase != Phase::Live {
             ClientState::Ending
         } else if holder.is_some_and(|holder| holder.boot != self.proposer.boot()) {
@@ -134,7 +159,8 @@ impl Shard {
         } else {
             ClientState::Detached
         };
-        let millionths = |used: usize, max: usize| (used as u64 * 1_000_000).div_ceil(max.max(1) as u64);
+        let millionths =
+            |used: usize, max: usize| (used as u64 * 1_000_000).div_ceil(max.max(1) as u64);
         SessionSummary {
             connection_id: session.identity.connection_id.clone(),
             user_id: session.identity.user_id.clone(),
@@ -157,11 +183,17 @@ fn paginate<Name: Ord + Clone, Value, Row>(
     after: Option<&Name>,
     to_row: impl Fn(&Name, &Value) -> Option<Row>,
 ) -> Page<Row, Name> {
-    let mut remaining = entries.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+    let mut remaining = entries.range((
+        after.map_or(Bound::Unbounded, Bound::Excluded),
+        Bound::Unbounded,
+    ));
     let (mut rows, mut last) = (Vec::new(), None);
     for (name, value) in remaining.by_ref().take(LIST_PAGE_MAX) {
         rows.extend(to_row(name, value));
         last = Some(name);
     }
-    Page { rows, next_cursor: remaining.next().and(last).cloned() }
+    Page {
+        rows,
+        next_cursor: remaining.next().and(last).cloned(),
+    }
 }

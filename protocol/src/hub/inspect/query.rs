@@ -5,12 +5,13 @@ use crate::hub::features::dedup::window::Lookup;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, PageError, PageReader, Purpose,
-    RulesStatus, SessionHandle, Shard, ShardId, SubscriptionDetails, SubscriptionStatus, commands,
+    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, PageError, PageReader,
+    Purpose, RulesStatus, SessionHandle, Shard, ShardId, SubscriptionDetails, SubscriptionStatus,
+    commands,
 };
 use crate::log::{
-    AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset, Permission,
-    PublishCounts, Refusal, Selection, Time,
+    AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
+    Permission, PublishCounts, Refusal, Selection, Time,
 };
 use crate::session::Phase;
 use crate::wire::{ConnectionId, GroupName, SubscriptionName, UserId};
@@ -40,13 +41,19 @@ impl Shard {
     /// Returns true if the hub has producers or subscriptions, or has message ids, history or retained
     /// messages that have not expired by `now`. Its log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
-        let last_expiry =
-            self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));
+        let last_expiry = self
+            .state
+            .rules()
+            .message_ids()
+            .and_then(|rules| self.state.message_ids().last_expiry(rules));
         self.producer_count() > 0
             || self.subscription_count() > 0
             || last_expiry > Some(now)
             || self.state.history().outlasts(now)
-            || self.state.retained_log().is_some_and(|(log, rule)| log.has_messages(rule, now))
+            || self
+                .state
+                .retained_log()
+                .is_some_and(|(log, rule)| log.has_messages(rule, now))
     }
 
     /// Returns a group's history without the messages that have expired by `now`, or `None` if the group has
@@ -62,7 +69,10 @@ impl Shard {
 
     /// Returns the hub's feature level and rules.
     pub fn rules_status(&self) -> RulesStatus {
-        self.state.rules().status(self.state.nodes().lowest_record_version(), self.role.leads(&self.state))
+        self.state.rules().status(
+            self.state.nodes().lowest_record_version(),
+            self.role.leads(&self.state),
+        )
     }
 
     /// Returns the log start, or `None` if the hub has neither log retention nor subscriptions. The log must
@@ -111,7 +121,9 @@ impl Shard {
 
     /// Returns the number of subscriptions.
     pub fn subscription_count(&self) -> usize {
-        self.state.subscriptions().map_or(0, |subscriptions| subscriptions.len())
+        self.state
+            .subscriptions()
+            .map_or(0, |subscriptions| subscriptions.len())
     }
 
     /// Returns a subscription's settings and counts, which are the same in all shards.
@@ -130,18 +142,33 @@ impl Shard {
         after: Option<&SubscriptionName>,
         count_max: usize,
     ) -> Vec<SubscriptionStatus> {
-        let subscriptions = self.state.subscriptions().into_iter().flat_map(|all| all.named_after(after));
-        subscriptions.take(count_max).map(|subscription| self.status_of(subscription)).collect()
+        let subscriptions = self
+            .state
+            .subscriptions()
+            .into_iter()
+            .flat_map(|all| all.named_after(after));
+        subscriptions
+            .take(count_max)
+            .map(|subscription| self.status_of(subscription))
+            .collect()
     }
 
     /// Returns the same as [`Shard::subscription`], together with the open messages and the workers.
     pub fn subscription_details(&self, name: &SubscriptionName) -> Option<SubscriptionDetails> {
         let subscription = self.state.subscriptions()?.get(name)?;
-        Some(SubscriptionDetails::new(subscription, self.status_of(subscription)))
+        Some(SubscriptionDetails::new(
+            subscription,
+            self.status_of(subscription),
+        ))
     }
 
     fn status_of(&self, subscription: &Subscription) -> SubscriptionStatus {
-        SubscriptionStatus::new(subscription, &self.state, self.epoch, self.config.is_log_in_memory)
+        SubscriptionStatus::new(
+            subscription,
+            &self.state,
+            self.epoch,
+            self.config.is_log_in_memory,
+        )
     }
 
     /// Returns the number of open streams in the whole hub.
@@ -154,9 +181,15 @@ impl Shard {
     /// which are equal in all shards. Every shard adds the duplicates that it has answered without a record,
     /// and has not yet logged in a `Report` record.
     pub fn audit_hub(&self) -> PublishCounts {
-        let logged = if self.id().index == 0 { self.state.counts() } else { PublishCounts::default() };
+        let logged = if self.id().index == 0 {
+            self.state.counts()
+        } else {
+            PublishCounts::default()
+        };
         PublishCounts {
-            suppressed: logged.suppressed.saturating_add(self.reports.unlogged_duplicates(&self.proposals)),
+            suppressed: logged
+                .suppressed
+                .saturating_add(self.reports.unlogged_duplicates(&self.proposals)),
             ..logged
         }
     }
@@ -185,7 +218,10 @@ impl Shard {
     /// Returns the offset of the last fully applied record.
     pub fn applied_offset(&self) -> Option<Offset> {
         // A partly applied record does not count.
-        self.scheduler.bulk.as_ref().map_or(self.state.applied(), |bulk| bulk.previous_offset)
+        self.scheduler
+            .bulk
+            .as_ref()
+            .map_or(self.state.applied(), |bulk| bulk.previous_offset)
     }
 
     /// Returns the latest timestamp of the records applied so far.
@@ -213,7 +249,10 @@ impl Shard {
     pub fn has_session_in(&self, audience: &Audience) -> bool {
         let is_live = |key| self.sessions[key].phase == Phase::Live;
         match audience {
-            Audience::All => self.sessions.values().any(|session| session.phase == Phase::Live),
+            Audience::All => self
+                .sessions
+                .values()
+                .any(|session| session.phase == Phase::Live),
             Audience::Group(group) => self.sessions.keys_in_group(group.as_str()).any(is_live),
             Audience::User(user_id) => self.sessions.keys_of_user(user_id.as_str()).any(is_live),
             Audience::Connection(id) => self.sessions.find_live(id).is_some(),
@@ -222,16 +261,27 @@ impl Shard {
 
     /// Returns true if the session exists, is neither finishing its last requests nor ending, and has
     /// `permission` for `group`.
-    pub fn has_permission(&self, id: &ConnectionId, permission: Permission, group: &GroupName) -> bool {
-        self.sessions.find_live(id).is_some_and(|session| session.permissions.allows(permission, group))
+    pub fn has_permission(
+        &self,
+        id: &ConnectionId,
+        permission: Permission,
+        group: &GroupName,
+    ) -> bool {
+        self.sessions
+            .find_live(id)
+            .is_some_and(|session| session.permissions.allows(permission, group))
     }
 
     /// Finds the user's oldest session in this shard that [`Input::Evict`](crate::hub::Input::Evict) would
     /// end. Returns the offset of its `Opened` record, and its id.
     pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
-        let sessions = self.sessions.keys_of_user(user_id.as_str()).map(|key| &self.sessions[key]);
+        let sessions = self
+            .sessions
+            .keys_of_user(user_id.as_str())
+            .map(|key| &self.sessions[key]);
         let own_boot = self.proposer.boot();
-        let evictable = sessions.filter(|session| expiry::is_evictable(session, own_boot, &self.handoffs));
+        let evictable =
+            sessions.filter(|session| expiry::is_evictable(session, own_boot, &self.handoffs));
         let oldest = evictable.min_by_key(|session| session.opened_offset)?;
         Some((oldest.opened_offset, oldest.identity.connection_id.clone()))
     }
@@ -239,7 +289,10 @@ impl Shard {
     /// Returns true if the hub remembers the request with this key at `now`, so that it would not be executed
     /// again.
     pub fn is_duplicate_request(&self, key: &IdempotencyKey, now: Time) -> bool {
-        matches!(self.state.requests().look_up(key, now), Lookup::Duplicate(_))
+        matches!(
+            self.state.requests().look_up(key, now),
+            Lookup::Duplicate(_)
+        )
     }
 
     /// Checks that the selected sessions in this shard can join `groups`. The group limits for the
@@ -249,7 +302,11 @@ impl Shard {
     /// # Errors
     /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
     /// length of their names.
-    pub fn check_group_limits(&self, selection: &Selection, groups: &[GroupName]) -> Result<(), Refusal> {
+    pub fn check_group_limits(
+        &self,
+        selection: &Selection,
+        groups: &[GroupName],
+    ) -> Result<(), Refusal> {
         commands::check_group_limits(&self.sessions, &self.config, selection, groups)
     }
 
@@ -322,7 +379,9 @@ impl Shard {
     /// Returns true if this boot is the session's holder. A resume can then usually be accepted without
     /// waiting for an append.
     pub fn is_holder_of(&self, connection_id: &ConnectionId) -> bool {
-        self.sessions.key_if_held_by(connection_id, self.proposer.boot()).is_some()
+        self.sessions
+            .key_if_held_by(connection_id, self.proposer.boot())
+            .is_some()
     }
 
     /// Among the sessions that have moved here, finds the one that has waited longest for its previous owner

@@ -165,11 +165,18 @@ impl Stats {
             Downstream::InvokeFailed { .. } => return self.invocations_failed += 1,
             _ => return,
         };
-        self.rewinds_compacted +=
-            u64::from(error.as_ref().is_some_and(|error| error.name == ErrorName::Compacted));
+        self.rewinds_compacted += u64::from(
+            error
+                .as_ref()
+                .is_some_and(|error| error.name == ErrorName::Compacted),
+        );
         match error {
             None => self.acks_succeeded += 1,
-            Some(error) => match self.acks_failed.iter_mut().find(|(name, _)| *name == error.name) {
+            Some(error) => match self
+                .acks_failed
+                .iter_mut()
+                .find(|(name, _)| *name == error.name)
+            {
                 Some((_, count)) => *count += 1,
                 None => self.acks_failed.push((error.name, 1)),
             },

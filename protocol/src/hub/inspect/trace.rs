@@ -46,15 +46,25 @@ pub fn observe(
     let candidates: Vec<&SessionKey> = match classify(&record.body) {
         RecordClass::Delivery(MessageSource::Published(published)) => {
             let excluded = validated.session.filter(|_| published.no_echo);
-            let members = published.groups.iter().find_map(|group| sessions.groups().get(group));
+            let members = published
+                .groups
+                .iter()
+                .find_map(|group| sessions.groups().get(group));
             let members = members.into_iter().flat_map(|members| members.keys());
-            members.filter(|key| Some(**key) != excluded).take(CANDIDATES_MAX).collect()
+            members
+                .filter(|key| Some(**key) != excluded)
+                .take(CANDIDATES_MAX)
+                .collect()
         }
         _ => validated.recipients.iter().take(CANDIDATES_MAX).collect(),
     };
-    let receivers = candidates.into_iter().map(|key| &sessions[*key]).filter(|session| {
-        session.ownership.is_held_by(proposer.boot()) && session.outbox.lock().can_add_observer()
-    });
+    let receivers = candidates
+        .into_iter()
+        .map(|key| &sessions[*key])
+        .filter(|session| {
+            session.ownership.is_held_by(proposer.boot())
+                && session.outbox.lock().can_add_observer()
+        });
     for session in receivers.take(OBSERVED_RECEIVERS_MAX) {
         if let Some(observer) = fold_observer.on_deliver(&session.identity) {
             session.outbox.lock().observe_next(observer);

@@ -31,33 +31,55 @@ pub struct OwnershipTracker {
 
 impl OwnershipTracker {
     pub fn new(own_boot: BootId) -> Self {
-        Self { own_boot, counts: HolderCounts::default(), awaited_releases: BTreeMap::new() }
+        Self {
+            own_boot,
+            counts: HolderCounts::default(),
+            awaited_releases: BTreeMap::new(),
+        }
     }
 
     pub fn counts(&self) -> HolderCounts {
-        HolderCounts { awaiting_release: self.awaited_releases.len(), ..self.counts }
+        HolderCounts {
+            awaiting_release: self.awaited_releases.len(),
+            ..self.counts
+        }
     }
 
     /// Finds the session that has waited longest for a release. Returns the boot that must release it, and
     /// the offset at which the wait started. Visits every waiting session.
     pub fn oldest_awaited_release(&self) -> Option<(BootId, Offset)> {
-        self.awaited_releases.values().min().map(|(since, owner)| (*owner, *since))
+        self.awaited_releases
+            .values()
+            .min()
+            .map(|(since, owner)| (*owner, *since))
     }
 
     /// Records an ownership change. `before` is `None` for a new session, and `after` is `None` for a removed
     /// one.
-    pub fn record_change(&mut self, key: SessionKey, before: Option<Ownership>, after: Option<Ownership>) {
+    pub fn record_change(
+        &mut self,
+        key: SessionKey,
+        before: Option<Ownership>,
+        after: Option<Ownership>,
+    ) {
         if let Some(ownership) = before {
             *self.counter_for(ownership) -= 1;
         }
         if let Some(ownership) = after {
             *self.counter_for(ownership) += 1;
         }
-        if let Some(Ownership { holder, owner: Some(owner), attach_offset, .. }) = after
+        if let Some(Ownership {
+            holder,
+            owner: Some(owner),
+            attach_offset,
+            ..
+        }) = after
             && holder == Some(self.own_boot)
             && owner != self.own_boot
         {
-            self.awaited_releases.entry(key).or_insert((attach_offset, owner));
+            self.awaited_releases
+                .entry(key)
+                .or_insert((attach_offset, owner));
         } else {
             self.awaited_releases.remove(&key);
         }

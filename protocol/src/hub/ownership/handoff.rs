@@ -18,10 +18,14 @@ pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
 /// or is gone itself.
 pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     let mut proposed_bodies = ctx.proposals.values().map(|proposal| &proposal.record.body);
-    let is_proposed = proposed_bodies.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
+    let is_proposed =
+        proposed_bodies.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
     if ctx.role.is_live() && ctx.state.nodes().is_live(boot) && !is_proposed {
-        let gone =
-            NodeGone { boot, is_graceful: boot == ctx.boot, notify_disconnected: ctx.notify_disconnected };
+        let gone = NodeGone {
+            boot,
+            is_graceful: boot == ctx.boot,
+            notify_disconnected: ctx.notify_disconnected,
+        };
         ctx.propose(Body::NodeGone(gone), Purpose::Background);
     }
 }
@@ -67,8 +71,8 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     }
     // Keep a socket whose own `Attached` record is still in flight. That record comes later in the log, and
     // moves the session back here.
-    let was_unconfirmed =
-        ctx.handoffs.is_attaching(session) && (previous_holder == Some(ctx.boot) || outbox.is_attached());
+    let was_unconfirmed = ctx.handoffs.is_attaching(session)
+        && (previous_holder == Some(ctx.boot) || outbox.is_attached());
     if !is_held_here && !was_unconfirmed {
         outbox.release_socket();
     }
@@ -101,7 +105,8 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
     let mut outbox = ctx.sessions[key].outbox.lock();
     outbox.release_socket();
     outbox.on_restored();
-    ctx.overflowed.extend(outbox.is_over_limits().then_some(key));
+    ctx.overflowed
+        .extend(outbox.is_over_limits().then_some(key));
     outbox.cancel_resume_check();
     outbox.start_resume_check(may_be_rolled_back);
 }
@@ -119,12 +124,19 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;
     if let Body::Released { releases } = &record.body {
-        for &Release { ref connection_id, attach_offset } in releases {
-            let Some(key) = ctx.sessions.key_of(connection_id) else { continue };
+        for &Release {
+            ref connection_id,
+            attach_offset,
+        } in releases
+        {
+            let Some(key) = ctx.sessions.key_of(connection_id) else {
+                continue;
+            };
             let ownership = ctx.sessions[key].ownership;
             // A holder may release a session that has not moved. That hands nothing over, but tells the other
             // gateways that the holder has lost the session's socket.
-            let is_own_attachment = ownership.is_held_by(author) && ownership.attach_offset == attach_offset;
+            let is_own_attachment =
+                ownership.is_held_by(author) && ownership.attach_offset == attach_offset;
             if is_own_attachment && validated.takes_effect() {
                 ctx.sessions[key].lost_attachment = Some(attach_offset);
             }
@@ -134,7 +146,10 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         }
     }
     // The ack goes to the session's newest socket (R6).
-    if let Some(ack) = record.key.ack.filter(|_| author != ctx.boot && validated.takes_effect())
+    if let Some(ack) = record
+        .key
+        .ack
+        .filter(|_| author != ctx.boot && validated.takes_effect())
         && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
         && session.ownership.is_held_by(ctx.boot)
         && !ctx.handoffs.is_attaching(session)
@@ -164,7 +179,9 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
 pub fn process_ownership_changes(ctx: &mut LiveContext) {
     for key in ctx.handoffs.take_changed() {
         let is_unconfirmed = ctx.is_unconfirmed(key);
-        let Some(session) = ctx.sessions.get_mut(key).filter(|_| ctx.role.is_live()) else { continue };
+        let Some(session) = ctx.sessions.get_mut(key).filter(|_| ctx.role.is_live()) else {
+            continue;
+        };
         if !session.ownership.is_held_by(ctx.boot) && !is_unconfirmed {
             // The session has left this gateway, so cancel an end that was only planned (`Finishing`).
             // `Ending` stays, because its `Ended` record is in flight and may still take effect.
@@ -210,9 +227,17 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     // the next owner's retry guard could mistake a new request for a retry of an equal, earlier one.
     reports::flush(ctx);
     let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
-        Some(Release { connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(), attach_offset })
+        Some(Release {
+            connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(),
+            attach_offset,
+        })
     });
     for batch in releases.collect::<Vec<_>>().chunks(RELEASES_PER_RECORD_MAX) {
-        ctx.propose(Body::Released { releases: batch.to_vec() }, Purpose::Background);
+        ctx.propose(
+            Body::Released {
+                releases: batch.to_vec(),
+            },
+            Purpose::Background,
+        );
     }
 }

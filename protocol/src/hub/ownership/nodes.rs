@@ -23,8 +23,14 @@ impl Nodes {
     /// Restores the membership from a checkpoint.
     pub fn restore(stored: &[NodeCheckpoint]) -> Self {
         let by_name = stored.iter().map(|node| (node.name.clone(), node.clone()));
-        let live = stored.iter().filter(|node| node.is_live).map(|node| (node.joined_offset, node.boot));
-        Self { live: live.collect(), by_name: by_name.collect() }
+        let live = stored
+            .iter()
+            .filter(|node| node.is_live)
+            .map(|node| (node.joined_offset, node.boot));
+        Self {
+            live: live.collect(),
+            by_name: by_name.collect(),
+        }
     }
 
     /// Returns the membership in checkpoint form.
@@ -49,12 +55,19 @@ impl Nodes {
 
     /// Returns the highest record version that all live gateways can read, or `None` if none is live.
     pub fn lowest_record_version(&self) -> Option<u8> {
-        self.by_name.values().filter(|node| node.is_live).map(|node| node.record_version).min()
+        self.by_name
+            .values()
+            .filter(|node| node.is_live)
+            .map(|node| node.record_version)
+            .min()
     }
 
     /// Returns the live boot of the gateway with this name.
     pub fn live_boot_of(&self, name: &NodeName) -> Option<BootId> {
-        self.by_name.get(name).filter(|node| node.is_live).map(|node| node.boot)
+        self.by_name
+            .get(name)
+            .filter(|node| node.is_live)
+            .map(|node| node.boot)
     }
 
     /// Applies the `NodeStarted` record at `offset`: adds `boot`, replacing any earlier boot of the same
@@ -65,7 +78,12 @@ impl Nodes {
     ///   log when the record was proposed. Without this check, a delayed copy of an old boot's record would
     ///   revive that boot and replace its successor.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
-        let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
+        let NodeStarted {
+            node: ref name,
+            observed_end,
+            record_version,
+            ..
+        } = *started;
         if let Some(node) = self.by_name.get(name) {
             if node.changed_offset >= observed_end || node.boot == boot {
                 return false;
@@ -88,7 +106,11 @@ impl Nodes {
 
     /// Marks `boot` as gone at `offset`. Returns true if it was live.
     pub fn end(&mut self, offset: Offset, boot: BootId) -> bool {
-        let Some(node) = self.by_name.values_mut().find(|node| node.is_live && node.boot == boot) else {
+        let Some(node) = self
+            .by_name
+            .values_mut()
+            .find(|node| node.is_live && node.boot == boot)
+        else {
             return false;
         };
         node.is_live = false;
@@ -103,8 +125,9 @@ impl Nodes {
             return;
         }
         let gone_nodes = self.by_name.iter().filter(|(_, node)| !node.is_live);
-        if let Some(name) =
-            gone_nodes.min_by_key(|(_, node)| node.changed_offset).map(|(name, _)| name.clone())
+        if let Some(name) = gone_nodes
+            .min_by_key(|(_, node)| node.changed_offset)
+            .map(|(name, _)| name.clone())
         {
             self.by_name.remove(&name);
         }
@@ -117,7 +140,12 @@ mod tests {
 
     fn started(name: &str, log_end: u64) -> NodeStarted {
         let node = NodeName::new(name).unwrap();
-        NodeStarted { node, observed_end: Offset(log_end), record_version: 2, notify_disconnected: false }
+        NodeStarted {
+            node,
+            observed_end: Offset(log_end),
+            record_version: 2,
+            notify_disconnected: false,
+        }
     }
 
     #[test]
@@ -134,7 +162,10 @@ mod tests {
         assert_eq!(nodes.leader(), Some(BootId(3)));
         let restored = Nodes::restore(&nodes.to_checkpoint());
         assert_eq!(restored.to_checkpoint(), nodes.to_checkpoint());
-        assert_eq!((restored.leader(), restored.is_live(BootId(2))), (Some(BootId(3)), false));
+        assert_eq!(
+            (restored.leader(), restored.is_live(BootId(2))),
+            (Some(BootId(3)), false)
+        );
     }
 
     #[test]
@@ -145,8 +176,14 @@ mod tests {
         assert!(!nodes.start(Offset(1), BootId(1), &first), "a second copy");
         assert!(nodes.end(Offset(2), BootId(1)));
         assert!(!nodes.start(Offset(3), BootId(1), &first), "it is gone");
-        assert!(!nodes.start(Offset(4), BootId(1), &started("a", 4)), "whatever it has seen");
-        assert!(!nodes.start(Offset(4), BootId(2), &started("a", 2)), "it has not seen that");
+        assert!(
+            !nodes.start(Offset(4), BootId(1), &started("a", 4)),
+            "whatever it has seen"
+        );
+        assert!(
+            !nodes.start(Offset(4), BootId(2), &started("a", 2)),
+            "it has not seen that"
+        );
         assert!(nodes.start(Offset(5), BootId(2), &started("a", 3)));
     }
 
@@ -154,7 +191,11 @@ mod tests {
     fn only_names_of_gone_gateways_are_pruned() {
         let mut nodes = Nodes::default();
         for n in 0..NODES_MAX as u64 {
-            assert!(nodes.start(Offset(2 * n), BootId(n.into()), &started(&format!("n{n}"), 2 * n)));
+            assert!(nodes.start(
+                Offset(2 * n),
+                BootId(n.into()),
+                &started(&format!("n{n}"), 2 * n)
+            ));
             if n > 0 {
                 nodes.end(Offset(2 * n + 1), BootId(n.into()));
             }

@@ -35,7 +35,8 @@ pub struct PendingAttachment {
 impl PendingHandoffs {
     /// Returns true if this boot has an `Attached` record in flight for the session.
     pub fn is_attaching(&self, session: &Session) -> bool {
-        self.attachments.contains_key(&session.identity.connection_id)
+        self.attachments
+            .contains_key(&session.identity.connection_id)
     }
 
     /// Notes that a session has a new socket, which needs an `Attached` record. `waiting_resume` is `None` if
@@ -48,7 +49,13 @@ impl PendingHandoffs {
         waiting_resume: Option<ResumeRequest>,
     ) -> Option<PendingAttachment> {
         let has_newer_socket = self.attachments.contains_key(&id);
-        self.attachments.insert(id, PendingAttachment { waiting_resume, has_newer_socket })
+        self.attachments.insert(
+            id,
+            PendingAttachment {
+                waiting_resume,
+                has_newer_socket,
+            },
+        )
     }
 
     /// Removes and returns the state of the session's `Attached` record. Call it when that record is

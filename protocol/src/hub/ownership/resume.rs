@@ -42,7 +42,9 @@ use crate::wire::{ConnectionId, Subprotocol};
 ///   waits for its `Attached` record too.
 /// * Otherwise the socket is attached at once. In a shared log, it is unconfirmed at first.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
-    let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else { return };
+    let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else {
+        return;
+    };
     if ctx.state.is_shared() {
         confirm_attachment(ctx, key);
     }
@@ -52,7 +54,11 @@ pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
 /// Attaches the resume's socket, refuses it, or lets it wait for an `Attached` record. Returns the session if
 /// the socket was attached immediately. `is_caught_up` is true if the shard has applied every record that any
 /// gateway had applied when the socket arrived.
-fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool) -> Option<SessionKey> {
+fn try_resume(
+    ctx: &mut LiveContext,
+    request: ResumeRequest,
+    is_caught_up: bool,
+) -> Option<SessionKey> {
     let may_lag = |ctx: &LiveContext, key: SessionKey| {
         let is_unknown = |id| !ctx.sessions[key].outbox.lock().may_have_sent(id);
         !is_caught_up && request.options.last_seen().is_some_and(is_unknown)
@@ -62,7 +68,12 @@ fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool)
             sockets::attach_resumed(ctx, key, request);
             return Some(key);
         }
-        Ok(None) => propose_attached(ctx, request.connection_id.clone(), request.subprotocol, Some(request)),
+        Ok(None) => propose_attached(
+            ctx,
+            request.connection_id.clone(),
+            request.subprotocol,
+            Some(request),
+        ),
         Err(error) => ctx.refuse_open(request.open_id, error),
     }
     None
@@ -71,13 +82,20 @@ fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool)
 /// Validates a resume. Returns the session if this boot holds it. Returns `Ok(None)` if this boot does not,
 /// or if the session is unknown but the log is shared: the socket must then wait for an `Attached` record. If
 /// the error is `TooEarly`, the session's retention has been extended by the delay.
-fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Option<SessionKey>, OpenError> {
+fn validate_resume(
+    ctx: &mut LiveContext,
+    request: &ResumeRequest,
+) -> Result<Option<SessionKey>, OpenError> {
     if !ctx.role.is_live() {
         return Err(OpenError::Unavailable);
     }
     let Some(key) = ctx.sessions.key_of(&request.connection_id) else {
         // Another gateway may have opened the session in a record that is not applied here yet (R10).
-        return if ctx.state.is_shared() { Ok(None) } else { Err(OpenError::Refused) };
+        return if ctx.state.is_shared() {
+            Ok(None)
+        } else {
+            Err(OpenError::Refused)
+        };
     };
     let session = &ctx.sessions[key];
     if !Condition::ResumableWith(request.subprotocol).holds_for(session) {
@@ -108,17 +126,33 @@ fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Opt
 /// earlier resumes. Extends the session's retention by the delay.
 fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError> {
     let session = &mut ctx.sessions[key];
-    let Some((delay_ms, is_first)) = session.reconnect_loop.resume_delay() else { return Ok(()) };
-    let bytes = session.outbox.lock().first_unacknowledged().map(|(_, message)| message.content_bytes());
-    let deadline = session.expires_at.map(|deadline| deadline.plus_ms(delay_ms));
+    let Some((delay_ms, is_first)) = session.reconnect_loop.resume_delay() else {
+        return Ok(());
+    };
+    let bytes = session
+        .outbox
+        .lock()
+        .first_unacknowledged()
+        .map(|(_, message)| message.content_bytes());
+    let deadline = session
+        .expires_at
+        .map(|deadline| deadline.plus_ms(delay_ms));
     expiry::set_deadline(ctx, key, deadline);
-    Err(OpenError::TooEarly { delay_ms, is_first, first_message_bytes: bytes.unwrap_or_default() })
+    Err(OpenError::TooEarly {
+        delay_ms,
+        is_first,
+        first_message_bytes: bytes.unwrap_or_default(),
+    })
 }
 
 /// Proposes an `Attached` record to confirm the new socket of a session that this boot already holds, unless
 /// one is in flight for the session.
 fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
-    let SessionIdentity { connection_id, subprotocol, .. } = ctx.sessions[key].identity.clone();
+    let SessionIdentity {
+        connection_id,
+        subprotocol,
+        ..
+    } = ctx.sessions[key].identity.clone();
     propose_attached(ctx, connection_id, subprotocol, None);
 }
 
@@ -131,9 +165,18 @@ fn propose_attached(
     subprotocol: Subprotocol,
     waiting_resume: Option<ResumeRequest>,
 ) {
-    let Some(previous) = ctx.handoffs.add_socket(connection_id.clone(), waiting_resume) else {
+    let Some(previous) = ctx
+        .handoffs
+        .add_socket(connection_id.clone(), waiting_resume)
+    else {
         let purpose = Purpose::Attach(connection_id.clone());
-        return ctx.propose(Body::Attached { connection_id, subprotocol }, purpose);
+        return ctx.propose(
+            Body::Attached {
+                connection_id,
+                subprotocol,
+            },
+            purpose,
+        );
     };
     if let Some(older) = previous.waiting_resume {
         ctx.refuse_open(older.open_id, OpenError::Unavailable);
@@ -152,9 +195,18 @@ fn propose_attached(
 ///   `Unavailable`, and starts again otherwise.
 /// * It is attached, and the record was proposed for it. It is now confirmed.
 /// * It is attached, but arrived after the record was proposed. An `Attached` record of its own is proposed.
-pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome: Result<(), OpenError>) {
-    let Some(attachment) = ctx.handoffs.take_attachment(id) else { return };
-    let PendingAttachment { waiting_resume, has_newer_socket } = attachment;
+pub fn on_attachment_resolved(
+    ctx: &mut LiveContext,
+    id: &ConnectionId,
+    outcome: Result<(), OpenError>,
+) {
+    let Some(attachment) = ctx.handoffs.take_attachment(id) else {
+        return;
+    };
+    let PendingAttachment {
+        waiting_resume,
+        has_newer_socket,
+    } = attachment;
     let held_key = ctx.sessions.key_if_held_by(id, ctx.boot);
     if let Some(lost_key) = ctx.sessions.key_of(id).filter(|_| held_key.is_none()) {
         drop_socket(ctx, lost_key);
@@ -162,7 +214,9 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
     match (waiting_resume, outcome, held_key) {
         // The record was proposed for an older socket. Its outcome may not hold for this socket, which may
         // use another subprotocol, so start the resume again.
-        (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => resume(ctx, request),
+        (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => {
+            resume(ctx, request)
+        }
         (Some(request), Ok(()), _) => drop(try_resume(ctx, request, true)),
         (Some(request), Err(error), _) => ctx.refuse_open(request.open_id, error),
         (None, _, Some(key)) if has_newer_socket => confirm_attachment(ctx, key),
@@ -178,7 +232,9 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
 /// after that one.
 pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let author = validated.record.key.append.boot;
-    if let Some(key) = validated.session.filter(|_| author != ctx.boot && validated.takes_effect())
+    if let Some(key) = validated
+        .session
+        .filter(|_| author != ctx.boot && validated.takes_effect())
         && ctx.handoffs.is_attaching(&ctx.sessions[key])
         && ctx.sessions[key].ownership.is_held_and_owned_by(author)
         && !matches!(validated.record.body, Body::Attached { .. })

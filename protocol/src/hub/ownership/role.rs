@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::hub::{HubState, IgnoreReason, Output, PendingHandoffs, SessionTable, ValidatedRecord, Verdict};
+use crate::hub::{
+    HubState, IgnoreReason, Output, PendingHandoffs, SessionTable, ValidatedRecord, Verdict,
+};
 use crate::log::{AppendKey, Body, BootId, Offset, RECORD_VERSION};
 use crate::session::Session;
 
@@ -95,15 +97,21 @@ impl Role {
         outputs: &mut VecDeque<Output>,
     ) {
         let body = &validated.record.body;
-        let AppendKey { boot: author, counter, .. } = validated.record.key.append;
-        let is_own_join = matches!(body, Body::NodeStarted(_)) && author == self.boot && counter == 0;
+        let AppendKey {
+            boot: author,
+            counter,
+            ..
+        } = validated.record.key.append;
+        let is_own_join =
+            matches!(body, Body::NodeStarted(_)) && author == self.boot && counter == 0;
         let is_refused = is_own_join && validated.verdict == Verdict::Ignored(IgnoreReason::TooOld);
         if is_refused || state.rules().level() > RECORD_VERSION {
             self.is_live = false;
             return outputs.push_back(Output::TooOld(state.rules().level()));
         }
         if !validated.takes_effect() {
-            return outputs.extend((is_own_join && !self.has_joined).then_some(Output::StartRecordStale));
+            return outputs
+                .extend((is_own_join && !self.has_joined).then_some(Output::StartRecordStale));
         }
         if self.is_live && state.is_shared() {
             self.concurrent_boots.insert(author);
@@ -111,7 +119,11 @@ impl Role {
         if let Body::Booted { .. } = body {
             self.is_live = author == self.boot;
         }
-        let orphans = || sessions.keys_where(|session| session.ownership.holder.is_none()).into_iter();
+        let orphans = || {
+            sessions
+                .keys_where(|session| session.ownership.holder.is_none())
+                .into_iter()
+        };
         if is_own_join {
             (self.is_live, self.has_joined) = (true, true);
             // A resume check tests the client's next sequence ack for signs of a log rollback (R12). Orphans

@@ -4,7 +4,9 @@
 //! record has been proposed.
 
 use crate::hub::context::RecordOptions;
-use crate::hub::{EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer};
+use crate::hub::{
+    EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer,
+};
 use crate::log::{Body, EndReason, EventId, Offset};
 use crate::session::{CloseRequest, Phase, Session};
 use crate::wire::{Close, Downstream};
@@ -17,8 +19,15 @@ use crate::wire::{Close, Downstream};
 ///
 /// * The log is shared. A resume on another gateway may then still cancel the end.
 /// * `close` is `None`, and the socket is already writing its last messages before a close.
-pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, close: Option<Close>) {
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+pub fn end_session(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    reason: EndReason,
+    close: Option<Close>,
+) {
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     if matches!(session.phase, Phase::Ending(_)) {
         return;
     }
@@ -79,27 +88,55 @@ pub fn propose_end(
     attach_offset: Option<Offset>,
     purpose: Purpose,
 ) {
-    let Session { identity, ownership, events, outbox, .. } = &mut ctx.sessions[key];
+    let Session {
+        identity,
+        ownership,
+        events,
+        outbox,
+        ..
+    } = &mut ctx.sessions[key];
     // A session's events are numbered, and the `disconnected` event's id is made from its number. Only the
     // holder knows the session's next event number, so other gateways use a number that is reserved for this
     // case.
     let is_holder = ownership.is_held_by(ctx.boot);
-    let event_number =
-        || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
+    let event_number = || {
+        if is_holder {
+            events.next_number()
+        } else {
+            EventId::last_number(events.boot_count)
+        }
+    };
     let disconnected_number = ctx.notify_disconnected.then(event_number);
     let connection_id = identity.connection_id.clone();
     // Include the ack floor, if the hub's feature level is at least 3, where the delivery audit starts.
     // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
     // unacknowledged.
-    let sequence_ack = outbox.lock().ack_floor().filter(|_| ctx.state.rules().has_exactly_once_features());
-    let body = Body::Ended { connection_id, reason, disconnected_number, attach_offset };
-    ctx.propose_with(body, RecordOptions { sequence_ack, ..RecordOptions::default() }, purpose);
+    let sequence_ack = outbox
+        .lock()
+        .ack_floor()
+        .filter(|_| ctx.state.rules().has_exactly_once_features());
+    let body = Body::Ended {
+        connection_id,
+        reason,
+        disconnected_number,
+        attach_offset,
+    };
+    ctx.propose_with(
+        body,
+        RecordOptions {
+            sequence_ack,
+            ..RecordOptions::default()
+        },
+        purpose,
+    );
 }
 
 /// Revives an ending session whose `Ended` record was ignored, because its client's resume reached the log
 /// first. The session has no socket here afterwards.
 pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
     // `end_session` has closed the socket, and the driver may have reported the close already. For an ending
@@ -120,15 +157,26 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 /// * otherwise the session's holder.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let is_token_expired = ended.is_for_token_expiry();
-    let EndedSession { key, session, cause, notifier, .. } = ended;
+    let EndedSession {
+        key,
+        session,
+        cause,
+        notifier,
+        ..
+    } = ended;
     let mut outbox = session.outbox.lock();
     let (reason, should_report) = match cause {
         EndCause::Decided { reason, .. } => (Some(reason), ctx.role.is_live_as(notifier)),
         EndCause::Closed { message, .. } => {
             // The client first receives its queued messages and the reason.
-            ctx.wakers.extend(outbox.reply(Downstream::Disconnected { message }));
-            ctx.wakers.extend(outbox.close(CloseRequest::AfterFlush(Close::NORMAL)));
-            (Some(EndReason::ClosedByApplication), ctx.role.is_live_as(notifier))
+            ctx.wakers
+                .extend(outbox.reply(Downstream::Disconnected { message }));
+            ctx.wakers
+                .extend(outbox.close(CloseRequest::AfterFlush(Close::NORMAL)));
+            (
+                Some(EndReason::ClosedByApplication),
+                ctx.role.is_live_as(notifier),
+            )
         }
         EndCause::BootGone { .. } => (None, ctx.role.leads(ctx.state)),
     };
@@ -152,14 +200,19 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     if let Some(expiry) = session.token_expiry {
         ctx.timers.cancel(expiry.time(), Timer::TokenExpiry(key));
     }
-    session.requests.unresolved_records().for_each(|record| ctx.proposer.resolve(record.key.append.counter));
+    session
+        .requests
+        .unresolved_records()
+        .for_each(|record| ctx.proposer.resolve(record.key.append.counter));
 }
 
 /// Closes the socket to report that a request was not executed, and drops the session's queued requests. The
 /// session becomes finishing, so it ends once its batch is resolved. Used for raw clients, which can't
 /// receive an error ack, and for errors after which the session must not continue.
 pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseRequest) {
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     drop_queued_requests(session);
     ctx.wakers.extend(session.outbox.lock().close(close));
     if session.phase == Phase::Live {
@@ -179,5 +232,8 @@ pub fn drop_queued_requests(session: &mut Session) {
 
 /// Returns true if the client itself caused the session's end.
 pub fn is_caused_by_client(reason: EndReason) -> bool {
-    matches!(reason, EndReason::ClientClosed | EndReason::ProtocolViolation)
+    matches!(
+        reason,
+        EndReason::ClientClosed | EndReason::ProtocolViolation
+    )
 }

@@ -16,8 +16,8 @@ use super::end;
 use crate::hub::{LiveContext, SessionKey, Timer};
 use crate::log::EndReason;
 use crate::session::{
-    AckFloorQueue, EvictionCandidate, EvictionParticipant, EvictionWork, MemoryBudget, Phase, Usage,
-    UsageReport,
+    AckFloorQueue, EvictionCandidate, EvictionParticipant, EvictionWork, MemoryBudget, Phase,
+    Usage, UsageReport,
 };
 use crate::wire::{Close, ConnectionId};
 
@@ -51,9 +51,11 @@ impl Eviction {
         if restored_bytes > 0 {
             ctx.budget.raise_limit(restored_bytes);
             let retention = u64::from(ctx.config.session_retention_seconds);
-            ctx.timers.set(ctx.now.plus_seconds(retention), Timer::ResetBudget);
+            ctx.timers
+                .set(ctx.now.plus_seconds(retention), Timer::ResetBudget);
         }
-        self.participant.get_or_insert_with(|| ctx.budget.join_eviction_rounds(wakeup.clone()));
+        self.participant
+            .get_or_insert_with(|| ctx.budget.join_eviction_rounds(wakeup.clone()));
     }
 
     /// Takes back the increase of the memory budget that `start` made. Then ends the sessions whose outbox
@@ -69,7 +71,11 @@ impl Eviction {
         for key in std::mem::take(ctx.overflowed) {
             if ctx.is_responsible_for(key) && ctx.sessions[key].outbox.lock().is_over_limits() {
                 let is_reliable = ctx.sessions[key].identity.subprotocol.is_reliable();
-                let close = if is_reliable { Close::OUTBOX_FULL } else { Close::SLOW_CONSUMER };
+                let close = if is_reliable {
+                    Close::OUTBOX_FULL
+                } else {
+                    Close::SLOW_CONSUMER
+                };
                 end::end_session(ctx, key, EndReason::OutboxFull, Some(close));
             }
         }
@@ -101,14 +107,19 @@ impl Eviction {
     /// the report completes a round that finds no victims, rounds pause for `EVICTION_PAUSE_MS`. Otherwise,
     /// once the round is over, another one starts if the process is still over its budget.
     pub fn continue_scan(&mut self, ctx: &mut LiveContext) {
-        let Some((mut report, from)) = self.scan.take() else { return };
+        let Some((mut report, from)) = self.scan.take() else {
+            return;
+        };
         if let Some(next) = scan_batch(ctx, &mut report, from) {
             self.scan = Some((report, Bound::Included(next)));
             return ctx.timers.set(ctx.now.plus_ms(1), Timer::UsageScan);
         }
-        let Some(participant) = &self.participant else { return };
+        let Some(participant) = &self.participant else {
+            return;
+        };
         if ctx.budget.submit_report(participant, report) {
-            ctx.timers.set(ctx.now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
+            ctx.timers
+                .set(ctx.now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
         }
         if let Some(report) = self.end_victims(ctx) {
             // Another shard has already started the next round, so scan again from the first session.
@@ -120,7 +131,9 @@ impl Eviction {
 
     /// Ends the pause that follows a round without victims.
     pub fn end_pause(&self) {
-        self.participant.iter().for_each(EvictionParticipant::end_pause);
+        self.participant
+            .iter()
+            .for_each(EvictionParticipant::end_pause);
     }
 
     /// Ends this shard's victims. Returns the report to fill, if a round asks for a usage scan.
@@ -145,7 +158,11 @@ fn scan_batch(
     from: Bound<ConnectionId>,
 ) -> Option<ConnectionId> {
     let mut steps = 0;
-    for (id, &key) in ctx.sessions.by_connection_id().range((from, Bound::Unbounded)) {
+    for (id, &key) in ctx
+        .sessions
+        .by_connection_id()
+        .range((from, Bound::Unbounded))
+    {
         if steps >= USAGE_SCAN_STEPS_MAX {
             return Some(id.clone());
         }
@@ -154,15 +171,21 @@ fn scan_batch(
         if matches!(session.phase, Phase::Ending(_)) {
             continue;
         }
-        let response_bytes =
-            session.invocations.as_ref().map_or(0, |invocations| invocations.response_bytes());
+        let response_bytes = session
+            .invocations
+            .as_ref()
+            .map_or(0, |invocations| invocations.response_bytes());
         let (outbox, state_bytes) = (session.outbox.lock(), session.state_bytes());
         steps += outbox.message_count();
         let mut usage = outbox.usage();
         usage += Usage::exclusive(state_bytes + response_bytes);
         let is_local = ctx.role.is_responsible_for(session);
-        let candidate =
-            EvictionCandidate { usage, session: Reverse(key.data().as_ffi()), state_bytes, is_local };
+        let candidate = EvictionCandidate {
+            usage,
+            session: Reverse(key.data().as_ffi()),
+            state_bytes,
+            is_local,
+        };
         report.add(session.principal(), candidate);
     }
     None

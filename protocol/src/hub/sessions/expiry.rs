@@ -33,7 +33,9 @@ impl Expiry {
     /// Queues a session whose retention timer has expired, if this boot is responsible for ending it (R5).
     /// Then ends as many queued sessions as `EXPIRING_GROUPS_MAX` allows.
     pub fn on_timer(&mut self, ctx: &mut LiveContext, key: SessionKey) {
-        let Some(session) = ctx.sessions.get_mut(key) else { return };
+        let Some(session) = ctx.sessions.get_mut(key) else {
+            return;
+        };
         session.expires_at = None;
         if ctx.is_responsible_for(key) {
             self.waiting.push_back(key);
@@ -48,7 +50,11 @@ impl Expiry {
         while !self.is_paused
             && let Some(key) = self.waiting.pop_front()
         {
-            let Some(session) = ctx.sessions.get(key).filter(|_| ctx.is_responsible_for(key)) else {
+            let Some(session) = ctx
+                .sessions
+                .get(key)
+                .filter(|_| ctx.is_responsible_for(key))
+            else {
                 continue;
             };
             let has_resumed = session.expires_at.is_some() || session.outbox.lock().is_attached();
@@ -56,7 +62,9 @@ impl Expiry {
                 continue;
             }
             let group_count = session.groups.len();
-            if !self.ending.is_empty() && self.ending_memberships + group_count > EXPIRING_GROUPS_MAX {
+            if !self.ending.is_empty()
+                && self.ending_memberships + group_count > EXPIRING_GROUPS_MAX
+            {
                 return self.waiting.push_front(key);
             }
             self.ending_memberships += group_count;
@@ -77,7 +85,10 @@ impl Expiry {
         let was_isolated = std::mem::replace(&mut self.is_paused, is_isolated);
         if was_isolated && !is_isolated {
             self.waiting.clear();
-            for key in ctx.sessions.keys_where(|session| !session.outbox.lock().is_attached()) {
+            for key in ctx
+                .sessions
+                .keys_where(|session| !session.outbox.lock().is_attached())
+            {
                 start_retention(ctx, key, ctx.now);
             }
         }
@@ -99,8 +110,12 @@ pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
 /// stops being isolated, or another gateway takes the session over. That is intended, because any of these
 /// may have kept the client from resuming.
 pub fn shorten_retention(ctx: &mut LiveContext, key: SessionKey) {
-    let short = ctx.now.plus_seconds(ctx.config.retention_after_close_seconds.into());
-    let deadline = ctx.sessions[key].expires_at.map(|deadline| deadline.min(short));
+    let short = ctx
+        .now
+        .plus_seconds(ctx.config.retention_after_close_seconds.into());
+    let deadline = ctx.sessions[key]
+        .expires_at
+        .map(|deadline| deadline.min(short));
     set_deadline(ctx, key, deadline);
 }
 
@@ -118,7 +133,9 @@ pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Tim
 /// against the user's limit at once. Does nothing if `is_evictable` returns false, if this boot's start
 /// record has not been applied yet, or if this boot is gone.
 pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
-    let Some(key) = ctx.sessions.key_of(connection_id) else { return };
+    let Some(key) = ctx.sessions.key_of(connection_id) else {
+        return;
+    };
     let session = &mut ctx.sessions[key];
     if !ctx.role.is_live() || !is_evictable(session, ctx.boot, ctx.handoffs) {
         return;
@@ -131,7 +148,13 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     // of the current attachment into the `Ended` record, so that the record is ignored if a resume reaches
     // the log first.
     let attach_offset = Some(session.ownership.attach_offset);
-    end::propose_end(ctx, key, EndReason::Expired, attach_offset, Purpose::Background);
+    end::propose_end(
+        ctx,
+        key,
+        EndReason::Expired,
+        attach_offset,
+        Purpose::Background,
+    );
 }
 
 /// Returns true if `expire_early` may end the session. All of these must hold, as far as this boot,
@@ -161,11 +184,14 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
 /// Does nothing if the log is not shared, if the log already records the loss of the socket, or if
 /// `is_evictable` returns false.
 pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else { return };
+    let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else {
+        return;
+    };
     if session.ownership.is_held_by(ctx.boot)
         && session.lost_attachment != Some(session.ownership.attach_offset)
         && is_evictable(session, ctx.boot, ctx.handoffs)
     {
-        ctx.handoffs.queue_release(key, session.ownership.attach_offset);
+        ctx.handoffs
+            .queue_release(key, session.ownership.attach_offset);
     }
 }

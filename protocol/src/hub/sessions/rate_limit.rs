@@ -13,14 +13,25 @@ use crate::wire::{Close, Upstream};
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.
 /// `arrival` says when and on which socket the requests arrived.
-pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, arrival: Arrival, requests: Vec<Request>) {
+pub fn queue_requests(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    arrival: Arrival,
+    requests: Vec<Request>,
+) {
     let session = &mut ctx.sessions[key];
     if ctx.rate_limits.is_unlimited() && session.throttled_count() == 0 {
-        return requests.into_iter().for_each(|request| session.requests.push(arrival, request));
+        return requests
+            .into_iter()
+            .for_each(|request| session.requests.push(arrival, request));
     }
     let (count, user) = (requests.len(), &session.identity.user_id);
-    let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
-    requests.into_iter().for_each(|request| throttle.push(arrival, request));
+    let throttle = session
+        .throttle
+        .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+    requests
+        .into_iter()
+        .for_each(|request| throttle.push(arrival, request));
     release_throttled(ctx, key);
     ctx.stats.throttled += ctx.sessions[key].throttled_count().min(count) as u64;
 }
@@ -29,8 +40,14 @@ pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, arrival: Arrival, 
 /// backlog. Sets a timer for the remaining requests, unless the backlog is too long.
 pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     let is_unconfirmed = ctx.is_unconfirmed(key);
-    let Some(Session { throttle: Some(throttle), ack_window, requests, retry_guard, ownership, .. }) =
-        ctx.sessions.get_mut(key)
+    let Some(Session {
+        throttle: Some(throttle),
+        ack_window,
+        requests,
+        retry_guard,
+        ownership,
+        ..
+    }) = ctx.sessions.get_mut(key)
     else {
         return Backlog::Empty;
     };
@@ -39,14 +56,28 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         // still in the backlog. It takes a request for a retry only if the request arrived on a newer socket
         // than the original. So tell it which socket the oldest delayed request arrived on. Otherwise it
         // would learn that only when the request is put into a batch.
-        throttle.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
+        throttle
+            .oldest_arrival()
+            .iter()
+            .for_each(|arrival| retry_guard.switch_socket(arrival.socket));
     }
     let (period_ms, mut claimed_ahead) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());
-    let is_retry =
-        |request: &Upstream, arrival| retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead);
+    let is_retry = |request: &Upstream, arrival| {
+        retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead)
+    };
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
-    let rates = (ctx.rate_limits, &*ctx.config.sessions.user_rates, retention_ms);
-    let backlog = throttle.release(ctx.now, rates, ctx.config.requests, (ack_window, is_retry), requests);
+    let rates = (
+        ctx.rate_limits,
+        &*ctx.config.sessions.user_rates,
+        retention_ms,
+    );
+    let backlog = throttle.release(
+        ctx.now,
+        rates,
+        ctx.config.requests,
+        (ack_window, is_retry),
+        requests,
+    );
     if let Backlog::Until(deadline) = backlog {
         ctx.timers.set(deadline, Timer::RateLimit(key));
     }
@@ -68,7 +99,14 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     invocations::start_waiting(ctx, key);
-    let Session { throttle, ack_window, receipts, requests, outbox, .. } = &mut ctx.sessions[key];
+    let Session {
+        throttle,
+        ack_window,
+        receipts,
+        requests,
+        outbox,
+        ..
+    } = &mut ctx.sessions[key];
     if !requests.is_empty() || backlog != Backlog::TooLong {
         // The backlog may now be empty although `requests` got nothing. That happens when it held only
         // invocations, which go to a queue of their own.
@@ -78,13 +116,22 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
         let mut outbox = outbox.lock();
         outbox.resolve_requests(1, request.bytes);
         if let Some(mut response) = Throttle::refusal(&request, ack_window) {
-            history::positions::add_to_ack(&mut response, receipts.as_deref(), ack_window, ctx.epoch);
+            history::positions::add_to_ack(
+                &mut response,
+                receipts.as_deref(),
+                ack_window,
+                ctx.epoch,
+            );
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
         }
     }
     ctx.stats.ended_for_rate += 1;
-    end::close_for_refusal(ctx, key, CloseRequest::AfterFlush(Close::RATE_LIMIT_EXCEEDED));
+    end::close_for_refusal(
+        ctx,
+        key,
+        CloseRequest::AfterFlush(Close::RATE_LIMIT_EXCEEDED),
+    );
     true
 }
 
@@ -94,7 +141,14 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
 /// original were kept too, the request could be executed twice. Requests without an ack id are never resent,
 /// so they are kept, unless they follow a dropped request and would overtake its retry.
 pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
-    let Session { throttle: Some(throttle), outbox, .. } = &mut ctx.sessions[key] else { return };
+    let Session {
+        throttle: Some(throttle),
+        outbox,
+        ..
+    } = &mut ctx.sessions[key]
+    else {
+        return;
+    };
     for request in throttle.take_from_first_ack_id() {
         outbox.lock().resolve_requests(1, request.bytes);
     }

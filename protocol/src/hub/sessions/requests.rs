@@ -7,13 +7,13 @@ use super::{end, rate_limit};
 use crate::hub::features::subscriptions::backpressure::BacklogLimit;
 use crate::hub::features::{history, invocations, reports, streams};
 use crate::hub::{
-    AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle, SessionKey,
-    UserEvent, ValidatedRecord, Verdict,
+    AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle,
+    SessionKey, UserEvent, ValidatedRecord, Verdict,
 };
 use crate::log::{Body, FailureCertainty};
 use crate::session::{
-    AppendOutcome, Arrival, BacklogCheck, CloseRequest, EventCall, HubChecks, Join, JoinLimits, NextBatch,
-    Phase, Request, Session,
+    AppendOutcome, Arrival, BacklogCheck, CloseRequest, EventCall, HubChecks, Join, JoinLimits,
+    NextBatch, Phase, Request, Session,
 };
 use crate::wire::{Close, Downstream, Encoding, ErrorName};
 
@@ -26,18 +26,30 @@ pub fn receive(
     handle: SessionHandle,
     mut requests: Vec<Request>,
 ) {
-    let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
+    let Some(session) = ctx.sessions.get_mut(handle.key) else {
+        return;
+    };
     if session.phase != Phase::Live || !session.is_attached_to(handle.attach_id) {
         // The outbox counts the session's pending requests, in order to limit them (R9), and the next socket
         // inherits that count. So subtract the dropped requests from it.
         let bytes = requests.iter().map(|request| request.bytes).sum();
-        return session.outbox.lock().resolve_requests(requests.len(), bytes);
+        return session
+            .outbox
+            .lock()
+            .resolve_requests(requests.len(), bytes);
     }
     if !session.retry_guard.is_empty() {
         let is_stopped = !session.outbox.lock().is_within_request_limits();
-        session.retry_guard.set_reading_stopped(ctx.now, is_stopped, ctx.state.rules().guard_period_ms());
+        session.retry_guard.set_reading_stopped(
+            ctx.now,
+            is_stopped,
+            ctx.state.rules().guard_period_ms(),
+        );
     }
-    let arrival = Arrival { time: ctx.now, socket: handle.attach_id };
+    let arrival = Arrival {
+        time: ctx.now,
+        socket: handle.attach_id,
+    };
     invocations::apply_cancels(ctx, handle.key, &mut requests);
     rate_limit::queue_requests(ctx, handle.key, arrival, requests);
     append_next_batch(ctx, handle.key);
@@ -46,7 +58,11 @@ pub fn receive(
             || !session.requests.invocations.is_empty()
             || session.throttled_count() > 0
     };
-    if ctx.sessions.get(handle.key).is_some_and(has_waiting_requests) {
+    if ctx
+        .sessions
+        .get(handle.key)
+        .is_some_and(has_waiting_requests)
+    {
         // Queued requests use memory. The budget is otherwise checked when records are applied, which does
         // not happen while the log is stalled.
         eviction.check_pressure(ctx.budget);
@@ -71,19 +87,31 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
     }
-    if ctx.sessions.get(key).is_some_and(|session| !session.requests.invocations.is_empty()) {
+    if ctx
+        .sessions
+        .get(key)
+        .is_some_and(|session| !session.requests.invocations.is_empty())
+    {
         invocations::start_waiting(ctx, key);
     }
     let rewinds = ctx.rewind_check();
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
         return;
     }
     if !session.ownership.is_held_and_owned_by(ctx.boot) {
-        let is_invoking =
-            session.invocations.as_ref().is_some_and(|invocations| !invocations.running.is_empty());
-        if session.ownership.is_owned_by(ctx.boot) && session.ownership.holder.is_some() && !is_invoking {
-            ctx.handoffs.queue_release(key, session.ownership.attach_offset);
+        let is_invoking = session
+            .invocations
+            .as_ref()
+            .is_some_and(|invocations| !invocations.running.is_empty());
+        if session.ownership.is_owned_by(ctx.boot)
+            && session.ownership.holder.is_some()
+            && !is_invoking
+        {
+            ctx.handoffs
+                .queue_release(key, session.ownership.attach_offset);
         }
         return;
     }
@@ -101,16 +129,32 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         return;
     }
     let groups_max = ctx.config.groups_per_session_max;
-    let join_limits = JoinLimits { groups_max, budget: ctx.budget, principal: session.principal() };
+    let join_limits = JoinLimits {
+        groups_max,
+        budget: ctx.budget,
+        principal: session.principal(),
+    };
     let mut check = |body: &Body| {
         ctx.state
             .check_proposal(body, ctx.now, ctx.budget)
             .inspect_err(|why| ctx.stats.record_rejection(*why))
     };
-    let plan_rewind = |Join { group, rewind, is_new, outbox }: Join<'_>| {
-        rewinds.plan(rewind, std::slice::from_ref(group), |_| is_new, || outbox.lock().free_capacity())
+    let plan_rewind = |Join {
+                           group,
+                           rewind,
+                           is_new,
+                           outbox,
+                       }: Join<'_>| {
+        rewinds.plan(
+            rewind,
+            std::slice::from_ref(group),
+            |_| is_new,
+            || outbox.lock().free_capacity(),
+        )
     };
-    let admission = ctx.backpressure.admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory);
+    let admission =
+        ctx.backpressure
+            .admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory);
     let oversized = admission.as_ref().and_then(|admission| admission.oversized);
     let mut check_backlog = admission.map(|mut admission| {
         move |body: &Body, has_ack_id: bool| {
@@ -121,8 +165,11 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     });
     let hub = HubChecks {
         check: &mut check,
-        check_backlog: check_backlog.as_mut().map(|check| check as &mut BacklogCheck),
-        stream_refusal: oversized.map(|subscription| BacklogLimit::Bytes.to_ack_error(subscription.name())),
+        check_backlog: check_backlog
+            .as_mut()
+            .map(|check| check as &mut BacklogCheck),
+        stream_refusal: oversized
+            .map(|subscription| BacklogLimit::Bytes.to_ack_error(subscription.name())),
         plan_rewind: &plan_rewind,
         original_position: &|body, why| {
             history::positions::of_original(rewinds.state, *rewinds.epoch, body, why)
@@ -130,18 +177,48 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         guard_period_ms: ctx.state.rules().guard_period_ms(),
         open_streams: ctx.state.streams().of(&session.identity.connection_id),
     };
-    let NextBatch { records, call, close } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
+    let NextBatch {
+        records,
+        call,
+        close,
+    } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
     if session.requests.is_paused() {
         ctx.timers.set_pause(ctx.now, key);
     }
     let batch = session.requests.batch_number();
-    records.last().into_iter().for_each(|last| ctx.backpressure.on_append(last.key.append.counter));
-    ctx.append(AppendId::Batch { session: key, number: batch }, records);
-    if let Some(EventCall { id, event, payload, metadata }) = call {
+    records
+        .last()
+        .into_iter()
+        .for_each(|last| ctx.backpressure.on_append(last.key.append.counter));
+    ctx.append(
+        AppendId::Batch {
+            session: key,
+            number: batch,
+        },
+        records,
+    );
+    if let Some(EventCall {
+        id,
+        event,
+        payload,
+        metadata,
+    }) = call
+    {
         let subject = ctx.sessions[key].event_subject();
-        let event = Box::new(UserEvent { subject, id, time: ctx.now, event, payload, metadata });
+        let event = Box::new(UserEvent {
+            subject,
+            id,
+            time: ctx.now,
+            event,
+            payload,
+            metadata,
+        });
         ctx.outputs.push_back(Output::Call {
-            call: CallId { session: key, kind: CallKind::Event, number: batch },
+            call: CallId {
+                session: key,
+                kind: CallKind::Event,
+                number: batch,
+            },
             event,
         });
         end_if_awaiting_call(ctx, key);
@@ -158,7 +235,9 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Continues a session that was paused because its requests were expensive to validate.
 pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     session.requests.end_pause();
     append_next_batch(ctx, key);
 }
@@ -172,19 +251,28 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
 ///   fails. A raw client can't receive an error ack, so its socket is closed.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let rewind_error = history::rewind::refusal(ctx, validated);
-    let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
+    let Some((key, session)) = validated
+        .session
+        .and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
     else {
         return;
     };
     let outcome = match validated.verdict {
         Verdict::Ignored(IgnoreReason::Rejected(rejection)) => {
-            let original =
-                history::positions::of_original(ctx.state, *ctx.epoch, &validated.record.body, rejection);
+            let original = history::positions::of_original(
+                ctx.state,
+                *ctx.epoch,
+                &validated.record.body,
+                rejection,
+            );
             AppendOutcome::Rejected(rejection, original)
         }
         _ => rewind_error.map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused),
     };
-    if !session.requests.set_outcome(&validated.record.key.append, outcome) {
+    if !session
+        .requests
+        .set_outcome(&validated.record.key.append, outcome)
+    {
         return;
     }
     if outcome != AppendOutcome::Applied {
@@ -212,22 +300,34 @@ pub fn on_batch_failed(
     batch: u64,
     failure: FailureCertainty,
 ) -> bool {
-    let Some(session) = ctx.sessions.get_mut(key) else { return true };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return true;
+    };
     if session.requests.batch_number() != batch {
         return true;
     }
     if !session.requests.record_failure(failure) {
         return false;
     }
-    if session.requests.unresolved_records().any(|record| record.sequence_ack.is_some()) {
+    if session
+        .requests
+        .unresolved_records()
+        .any(|record| record.sequence_ack.is_some())
+    {
         session.outbox.lock().on_ack_floor_lost();
     }
     session.expect_retries(ctx.now);
     streams::on_batch_failed(ctx, key);
     let session = &mut ctx.sessions[key];
-    let failed: Vec<_> = session.requests.unresolved_records().map(|record| record.key).collect();
+    let failed: Vec<_> = session
+        .requests
+        .unresolved_records()
+        .map(|record| record.key)
+        .collect();
     for record_key in failed {
-        session.requests.set_outcome(&record_key.append, AppendOutcome::Failed);
+        session
+            .requests
+            .set_outcome(&record_key.append, AppendOutcome::Failed);
         ctx.proposer.resolve(record_key.append.counter);
     }
     if session.identity.subprotocol.encoding() == Encoding::Raw {
@@ -242,7 +342,9 @@ pub fn on_batch_failed(
 /// While the socket still waits for its `Attached` record, nothing is sent and no batch starts.
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     // A socket gets no acks until its `Attached` record has confirmed it. If this gateway is the session's
     // holder, the acks wait for that record. If it is not, they are discarded, because another gateway now
     // answers the client.
@@ -254,7 +356,10 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     while let Some(resolved) = session.requests.resolve_next(&session.ack_window) {
         outbox.resolve_requests(1, resolved.bytes);
         if let Some(response) = resolved.stream_response.filter(|_| !is_unconfirmed)
-            && streams::is_still_valid(ctx.state.streams().of(&session.identity.connection_id), &response)
+            && streams::is_still_valid(
+                ctx.state.streams().of(&session.identity.connection_id),
+                &response,
+            )
         {
             ctx.wakers.extend(outbox.reply(*response));
         }
@@ -275,7 +380,9 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     if !is_unconfirmed && !session.requests.has_batch() {
         if let Some(streams) = &mut session.streams {
             let open = ctx.state.streams().of(&session.identity.connection_id);
-            streams.finish_batch(open, |response| ctx.wakers.extend(session.outbox.lock().reply(response)));
+            streams.finish_batch(open, |response| {
+                ctx.wakers.extend(session.outbox.lock().reply(response))
+            });
         }
         session.on_batch_resolved(ctx.now);
         append_next_batch(ctx, key);
@@ -287,7 +394,11 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
 /// be slow, and the session has no socket left to deliver the reply on. The call itself is not cancelled.
 /// Requests queued after the call are not executed.
 pub fn end_if_awaiting_call(ctx: &mut LiveContext, key: SessionKey) {
-    if let Some(Session { phase: Phase::Finishing(reason), requests, .. }) = ctx.sessions.get(key)
+    if let Some(Session {
+        phase: Phase::Finishing(reason),
+        requests,
+        ..
+    }) = ctx.sessions.get(key)
         && requests.is_awaiting_handler()
     {
         end::end_session(ctx, key, *reason, None);

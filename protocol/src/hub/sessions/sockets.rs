@@ -8,11 +8,13 @@ use crate::hub::context::RecordOptions;
 use crate::hub::features::{history, retry_guard, subscriptions};
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
-    Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
-    ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
+    Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output,
+    Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
 };
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, TokenExpiry};
-use crate::session::{AttachId, CloseRequest, Phase, Session, SessionCharge, is_within_group_limits};
+use crate::session::{
+    AttachId, CloseRequest, Phase, Session, SessionCharge, is_within_group_limits,
+};
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
@@ -20,10 +22,22 @@ use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken}
 /// the session's rewind can't be delivered, or if the session is to publish as a producer while the hub's
 /// feature level is too low for producers.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
-    let OpenRequest { open_id, session, rewind } = request;
-    let NewSession { identity, roles, groups, reconnection_token: token, state, producer, token_lifetime_ms } =
-        session;
-    if !ctx.role.is_live() || (producer.is_some() && !ctx.state.rules().has_exactly_once_features()) {
+    let OpenRequest {
+        open_id,
+        session,
+        rewind,
+    } = request;
+    let NewSession {
+        identity,
+        roles,
+        groups,
+        reconnection_token: token,
+        state,
+        producer,
+        token_lifetime_ms,
+    } = session;
+    if !ctx.role.is_live() || (producer.is_some() && !ctx.state.rules().has_exactly_once_features())
+    {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
     }
     let groups: BTreeSet<GroupName> = groups.into_iter().collect();
@@ -31,21 +45,49 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::TooManyGroups);
     }
     let groups: Vec<GroupName> = groups.into_iter().collect();
-    let rewind = match ctx.rewind_check().plan(rewind, &groups, |_| true, || ctx.config.outbox) {
+    let rewind = match ctx
+        .rewind_check()
+        .plan(rewind, &groups, |_| true, || ctx.config.outbox)
+    {
         Ok(plan) => plan.filter(|plan| plan.is_wanted()),
         Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),
     };
     let ack_window_size = ctx.config.ack_window_ids;
     let retention_seconds = ctx.config.session_retention_seconds;
-    let token_expiry = token_lifetime_ms.and_then(|lifetime| TokenExpiry::new(ctx.now.plus_ms(lifetime)));
+    let token_expiry =
+        token_lifetime_ms.and_then(|lifetime| TokenExpiry::new(ctx.now.plus_ms(lifetime)));
     let roles = roles.into();
-    let opened =
-        Opened { identity, roles, groups, ack_window_size, retention_seconds, state, rewind, token_expiry };
-    let user_limit = ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref());
+    let opened = Opened {
+        identity,
+        roles,
+        groups,
+        ack_window_size,
+        retention_seconds,
+        state,
+        rewind,
+        token_expiry,
+    };
+    let user_limit = ctx
+        .config
+        .sessions
+        .per_user
+        .as_ref()
+        .zip(opened.identity.user_id.as_ref());
     match reserve(ctx, &opened) {
         Some(_reservation) => {
-            let options = RecordOptions { producer, ..RecordOptions::default() };
-            ctx.propose_with(Body::Opened(opened), options, Purpose::Open { open_id, token, _reservation })
+            let options = RecordOptions {
+                producer,
+                ..RecordOptions::default()
+            };
+            ctx.propose_with(
+                Body::Opened(opened),
+                options,
+                Purpose::Open {
+                    open_id,
+                    token,
+                    _reservation,
+                },
+            )
         }
         None if user_limit.is_some_and(|(users, user_id)| users.is_full(user_id)) => {
             ctx.refuse_open(open_id, OpenError::UserAtCapacity);
@@ -61,12 +103,24 @@ fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
         return None;
     }
     let principal = Session::principal_of(&opened.identity);
-    let _memory = ctx.budget.reserve_session(principal, Session::initial_state_bytes(opened))?;
-    let _user_permit = match ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref()) {
+    let _memory = ctx
+        .budget
+        .reserve_session(principal, Session::initial_state_bytes(opened))?;
+    let _user_permit = match ctx
+        .config
+        .sessions
+        .per_user
+        .as_ref()
+        .zip(opened.identity.user_id.as_ref())
+    {
         Some((users, user_id)) => Some(users.try_acquire(user_id)?),
         None => None,
     };
-    Some(SessionReservation { _charge: SessionCharge::new(ctx.budget, principal), _memory, _user_permit })
+    Some(SessionReservation {
+        _charge: SessionCharge::new(ctx.budget, principal),
+        _memory,
+        _user_permit,
+    })
 }
 
 /// Counts a new or restored session against its user's limit, and starts its retention, because it has no
@@ -90,13 +144,21 @@ pub fn attach_first(
     open_id: OpenId,
     token: Option<ReconnectionToken>,
 ) {
-    let Some(key) = ctx.sessions.key_of(id) else { return };
+    let Some(key) = ctx.sessions.key_of(id) else {
+        return;
+    };
     attach(ctx, key, open_id);
     count_outgoing(ctx, key);
     let session = &mut ctx.sessions[key];
-    let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
-    let receipt =
-        session.receipts.as_ref().and_then(|receipts| receipts.join_without_ack_at(session.opened_offset));
+    let SessionIdentity {
+        connection_id,
+        user_id,
+        ..
+    } = session.identity.clone();
+    let receipt = session
+        .receipts
+        .as_ref()
+        .and_then(|receipts| receipts.join_without_ack_at(session.opened_offset));
     // Ignore the returned waker: the socket's writer has not started yet, so there is nothing to wake.
     let _ = session.outbox.lock().reply_first(Downstream::Connected {
         connection_id,
@@ -105,8 +167,13 @@ pub fn attach_first(
         position: receipt.map(|receipt| history::positions::to_fields(receipt, *ctx.epoch)),
     });
     let id = EventId::FromCounter(session.events.next_number());
-    let connected = ConnectedEvent { subject: session.event_subject(), id, time: ctx.state.time() };
-    ctx.outputs.push_back(Output::Connected(Box::new(connected)));
+    let connected = ConnectedEvent {
+        subject: session.event_subject(),
+        id,
+        time: ctx.state.time(),
+    };
+    ctx.outputs
+        .push_back(Output::Connected(Box::new(connected)));
 }
 
 /// Attaches a socket that resumes a session, replacing the old socket if there is one.
@@ -116,7 +183,12 @@ pub fn attach_first(
 /// would take a valid id for such a loss, so the caller must first make sure that the shard knows the id or
 /// has caught up.
 pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeRequest) {
-    let ResumeRequest { open_id, token, options, .. } = request;
+    let ResumeRequest {
+        open_id,
+        token,
+        options,
+        ..
+    } = request;
     if ctx.sessions[key].outbox.lock().is_attached() {
         on_detached(ctx, key, false);
     }
@@ -133,7 +205,11 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
         session.outbox.lock().expect_slow_ack();
     }
     ctx.stats.redelivered += session.outbox.lock().message_count() as u64;
-    let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
+    let first_unacked_id = session
+        .outbox
+        .lock()
+        .first_unacknowledged()
+        .map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
     session.resume_token = Some(Box::new(token));
@@ -147,14 +223,23 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
 /// Otherwise frees the acknowledged messages, and cancels the outbox's *resume check*. That check looks for a
 /// rollback in the client's first sequence ack after a resume, and may hold back new messages until the ack
 /// arrives. It is not needed once the URL has shown how far the client has got.
-fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options: ResumeOptions) -> bool {
-    let Some(last_seen) = options.last_seen() else { return true };
+fn acknowledge_before_redelivery(
+    session: &Session,
+    attach_id: AttachId,
+    options: ResumeOptions,
+) -> bool {
+    let Some(last_seen) = options.last_seen() else {
+        return true;
+    };
     let mut outbox = session.outbox.lock();
     if !outbox.may_have_sent(last_seen) {
         return false;
     }
     outbox.cancel_resume_check();
-    options.acknowledged.into_iter().for_each(|id| outbox.sequence_ack(attach_id, id));
+    options
+        .acknowledged
+        .into_iter()
+        .for_each(|id| outbox.sequence_ack(attach_id, id));
     true
 }
 
@@ -162,7 +247,9 @@ fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options
 /// be sent on a new socket.
 fn count_outgoing(ctx: &mut LiveContext, key: SessionKey) {
     let outbox = ctx.sessions[key].outbox.lock();
-    ctx.stats.outgoing.add(outbox.message_count(), outbox.content_bytes());
+    ctx.stats
+        .outgoing
+        .add(outbox.message_count(), outbox.content_bytes());
 }
 
 /// Attaches the socket `open_id` to the session's outbox, cancels the retention timer, and tells the driver
@@ -171,8 +258,14 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
     let attach_id = outbox.lock().attach();
-    let attachment = Attachment { session: SessionHandle { key, attach_id }, outbox };
-    ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
+    let attachment = Attachment {
+        session: SessionHandle { key, attach_id },
+        outbox,
+    };
+    ctx.outputs.push_back(Output::Opened {
+        open_id,
+        outcome: Ok(attachment),
+    });
     attach_id
 }
 
@@ -188,12 +281,17 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
 /// attached since. If the session's end has already been decided, its socket is only detached or closed.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     let mut outbox = session.outbox.lock();
     if !outbox.is_current(attach_id) {
         let is_latest = outbox.is_latest(attach_id);
         drop(outbox);
-        if end == SocketEnd::ClosedWithoutCode && is_latest && session.ownership.is_held_by(ctx.boot) {
+        if end == SocketEnd::ClosedWithoutCode
+            && is_latest
+            && session.ownership.is_held_by(ctx.boot)
+        {
             expiry::shorten_retention(ctx, key);
         }
         return;
@@ -221,9 +319,10 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
             }
             return;
         }
-        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode | SocketEnd::ClosedNormally => {
-            EndReason::ClientClosed
-        }
+        SocketEnd::Lost
+        | SocketEnd::Closed
+        | SocketEnd::ClosedWithoutCode
+        | SocketEnd::ClosedNormally => EndReason::ClientClosed,
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
     session.phase = Phase::Finishing(reason);
@@ -242,7 +341,13 @@ fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool
     rate_limit::drop_resendable(ctx, key);
     subscriptions::sockets::on_socket_ended(ctx, key);
     let session = &mut ctx.sessions[key];
-    let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
-    session.reconnect_loop.on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);
+    let first_unacked_id = session
+        .outbox
+        .lock()
+        .first_unacknowledged()
+        .map(|(id, _)| id);
+    session
+        .reconnect_loop
+        .on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);
     session.on_detach(ctx.now);
 }

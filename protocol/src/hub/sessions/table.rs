@@ -92,7 +92,12 @@ struct Indexes {
 }
 
 impl SessionTable {
-    pub fn new(shard_id: ShardId, boot: BootId, config: &ShardConfig, budget: &Arc<MemoryBudget>) -> Self {
+    pub fn new(
+        shard_id: ShardId,
+        boot: BootId,
+        config: &ShardConfig,
+        budget: &Arc<MemoryBudget>,
+    ) -> Self {
         Self {
             shard_id,
             sessions: SlotMap::with_key(),
@@ -128,7 +133,11 @@ impl SessionTable {
 
     /// Returns the keys of the sessions that satisfy `predicate`, in a deterministic order.
     pub fn keys_where(&self, predicate: impl Fn(&Session) -> bool) -> Vec<SessionKey> {
-        self.sessions.iter().filter(|(_, session)| predicate(session)).map(|(key, _)| key).collect()
+        self.sessions
+            .iter()
+            .filter(|(_, session)| predicate(session))
+            .map(|(key, _)| key)
+            .collect()
     }
 
     pub fn key_of(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
@@ -137,15 +146,26 @@ impl SessionTable {
 
     /// Returns the key of the session with this id, if `boot` is its holder.
     pub fn key_if_held_by(&self, connection_id: &ConnectionId, boot: BootId) -> Option<SessionKey> {
-        self.key_of(connection_id).filter(|key| self[*key].ownership.is_held_by(boot))
+        self.key_of(connection_id)
+            .filter(|key| self[*key].ownership.is_held_by(boot))
     }
 
     pub fn keys_in_group(&self, group: &str) -> impl Iterator<Item = SessionKey> {
-        self.indexes.by_group.get(group).into_iter().flat_map(|group| group.keys()).copied()
+        self.indexes
+            .by_group
+            .get(group)
+            .into_iter()
+            .flat_map(|group| group.keys())
+            .copied()
     }
 
     pub fn keys_of_user(&self, user_id: &str) -> impl Iterator<Item = SessionKey> {
-        self.indexes.by_user.get(user_id).into_iter().flatten().copied()
+        self.indexes
+            .by_user
+            .get(user_id)
+            .into_iter()
+            .flatten()
+            .copied()
     }
 
     /// Returns the keys of the sessions in an audience, in a deterministic order.
@@ -160,7 +180,8 @@ impl SessionTable {
 
     /// Returns the session with this id, unless its end has been decided.
     pub fn find_live(&self, connection_id: &ConnectionId) -> Option<&Session> {
-        self.get(self.key_of(connection_id)?).filter(|session| session.phase == Phase::Live)
+        self.get(self.key_of(connection_id)?)
+            .filter(|session| session.phase == Phase::Live)
     }
 
     /// Returns the reliable session whose `Opened` record is at `offset`.
@@ -189,8 +210,13 @@ impl SessionTable {
     /// Returns the number of messages that have been addressed to `session`, for the delivery audit. The
     /// session must be in this table.
     pub fn owed_to(&self, session: &Session) -> u64 {
-        let groups = session.groups.iter().filter_map(|name| self.indexes.by_group.get(name));
-        groups.fold(session.owed, |owed, group| owed.wrapping_add(group.published))
+        let groups = session
+            .groups
+            .iter()
+            .filter_map(|name| self.indexes.by_group.get(name));
+        groups.fold(session.owed, |owed, group| {
+            owed.wrapping_add(group.published)
+        })
     }
 
     pub fn ownership(&self) -> &OwnershipTracker {
@@ -219,29 +245,50 @@ impl SessionTable {
         find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
     ) -> SessionKey {
         let (outbox_limits, request_limits) = self.limits;
-        self.insert(Session::restore(stored, find, outbox_limits, request_limits, &self.budget))
+        self.insert(Session::restore(
+            stored,
+            find,
+            outbox_limits,
+            request_limits,
+            &self.budget,
+        ))
     }
 
     /// Returns a view of the sessions that the record at `offset` may change: those whose checkpoint does not
     /// include the record. Once `offset` is past everything that the restored chunks cover, `is_catching_up`
     /// becomes false.
     pub fn uncovered_at(&mut self, offset: Offset) -> UncoveredSessions<'_> {
-        self.coverage.take_if(|coverage| coverage.max_offset < Some(offset));
-        UncoveredSessions { table: self, offset }
+        self.coverage
+            .take_if(|coverage| coverage.max_offset < Some(offset));
+        UncoveredSessions {
+            table: self,
+            offset,
+        }
     }
 
     fn insert(&mut self, session: Session) -> SessionKey {
         let key = self.sessions.insert(session);
         let (session, indexes) = (&mut self.sessions[key], &mut self.indexes);
-        self.ownership.record_change(key, None, Some(session.ownership));
-        indexes.by_connection_id.insert(session.identity.connection_id.clone(), key);
+        self.ownership
+            .record_change(key, None, Some(session.ownership));
+        indexes
+            .by_connection_id
+            .insert(session.identity.connection_id.clone(), key);
         if session.identity.subprotocol.is_reliable() {
             indexes.by_opened_offset.insert(session.opened_offset, key);
         }
         if let Some(user_id) = &session.identity.user_id {
-            indexes.by_user.entry(user_id.clone()).or_default().insert(key);
+            indexes
+                .by_user
+                .entry(user_id.clone())
+                .or_default()
+                .insert(key);
         }
-        indexes.by_chunk.entry(session.chunk).or_default().insert(key);
+        indexes
+            .by_chunk
+            .entry(session.chunk)
+            .or_default()
+            .insert(key);
         session
             .groups
             .iter()
@@ -252,14 +299,20 @@ impl SessionTable {
 
     fn remove(&mut self, key: SessionKey) -> Option<Session> {
         let (mut session, indexes) = (self.sessions.remove(key)?, &mut self.indexes);
-        self.ownership.record_change(key, Some(session.ownership), None);
-        indexes.by_connection_id.remove(&session.identity.connection_id);
+        self.ownership
+            .record_change(key, Some(session.ownership), None);
+        indexes
+            .by_connection_id
+            .remove(&session.identity.connection_id);
         indexes.by_opened_offset.remove(&session.opened_offset);
         if let Some(user_id) = &session.identity.user_id {
             remove_from_set(&mut indexes.by_user, user_id, key);
         }
         remove_from_set(&mut indexes.by_chunk, &session.chunk, key);
-        session.groups.iter().for_each(|group| indexes.remove_member(group, key, &mut session.owed));
+        session
+            .groups
+            .iter()
+            .for_each(|group| indexes.remove_member(group, key, &mut session.owed));
         self.steps_used += INDEXING_STEPS * session.groups.len();
         Some(session)
     }
@@ -281,7 +334,13 @@ impl IndexMut<SessionKey> for SessionTable {
 
 impl Indexes {
     /// Adds a session to a group. `owed` is the session's `Session::owed`; see `Group::published`.
-    fn add_member(&mut self, name: &GroupName, key: SessionKey, outbox: &SharedOutbox, owed: &mut u64) {
+    fn add_member(
+        &mut self,
+        name: &GroupName,
+        key: SessionKey,
+        outbox: &SharedOutbox,
+        owed: &mut u64,
+    ) {
         let group = self.by_group.entry(name.clone()).or_default();
         group.members.insert(key, Arc::clone(outbox));
         *owed = owed.wrapping_sub(group.published);
@@ -289,7 +348,9 @@ impl Indexes {
 
     /// Reverses `add_member`, and removes the group if it becomes empty.
     fn remove_member(&mut self, name: &GroupName, key: SessionKey, owed: &mut u64) {
-        let Some(group) = self.by_group.get_mut(name) else { return };
+        let Some(group) = self.by_group.get_mut(name) else {
+            return;
+        };
         group.members.swap_remove(&key);
         *owed = owed.wrapping_add(group.published);
         if group.is_empty() {
@@ -299,8 +360,15 @@ impl Indexes {
 }
 
 /// Removes `key` from the set under `name`, and the set if it becomes empty.
-fn remove_from_set<Name: Ord>(sets: &mut BTreeMap<Name, BTreeSet<SessionKey>>, name: &Name, key: SessionKey) {
-    if sets.get_mut(name).is_some_and(|keys| keys.remove(&key) && keys.is_empty()) {
+fn remove_from_set<Name: Ord>(
+    sets: &mut BTreeMap<Name, BTreeSet<SessionKey>>,
+    name: &Name,
+    key: SessionKey,
+) {
+    if sets
+        .get_mut(name)
+        .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
+    {
         sets.remove(name);
     }
 }
@@ -315,7 +383,10 @@ impl UncoveredSessions<'_> {
     /// Returns true if the record must be applied to the state in `chunk`, because the chunk's restored
     /// checkpoint, if any, does not include the record.
     pub fn contains_chunk(&self, chunk: u16) -> bool {
-        self.table.coverage.as_ref().is_none_or(|coverage| coverage.offset_of(chunk) < Some(self.offset))
+        self.table
+            .coverage
+            .as_ref()
+            .is_none_or(|coverage| coverage.offset_of(chunk) < Some(self.offset))
     }
 
     /// Returns true if the session with this key is uncovered: its checkpoint does not include the record.
@@ -328,17 +399,24 @@ impl UncoveredSessions<'_> {
 
     /// Returns the keys of all uncovered sessions, in a deterministic order.
     pub fn keys(&self) -> Vec<SessionKey> {
-        self.table.keys_where(|session| self.contains_chunk(session.chunk))
+        self.table
+            .keys_where(|session| self.contains_chunk(session.chunk))
     }
 
     /// Returns the session with this key, or `None` if it is covered or has been removed.
     pub fn get(&mut self, key: SessionKey) -> Option<SessionMut<'_>> {
-        self.contains_chunk(self.table.get(key)?.chunk).then_some(SessionMut { table: self.table, key })
+        self.contains_chunk(self.table.get(key)?.chunk)
+            .then_some(SessionMut {
+                table: self.table,
+                key,
+            })
     }
 
     /// Like `get`, for reading.
     pub fn peek(&self, key: SessionKey) -> Option<&Session> {
-        self.table.get(key).filter(|session| self.contains_chunk(session.chunk))
+        self.table
+            .get(key)
+            .filter(|session| self.contains_chunk(session.chunk))
     }
 
     /// Returns the groups that have members in this shard, sorted by name. Members whose restored chunk
@@ -378,8 +456,17 @@ impl UncoveredSessions<'_> {
         }
         let ownership = Ownership::new(boot, self.offset);
         let (outbox_limits, request_limits) = self.table.limits;
-        let session = Session::new(opened, ownership, outbox_limits, request_limits, &self.table.budget);
-        Some(SessionMut { key: self.table.insert(session), table: self.table })
+        let session = Session::new(
+            opened,
+            ownership,
+            outbox_limits,
+            request_limits,
+            &self.table.budget,
+        );
+        Some(SessionMut {
+            key: self.table.insert(session),
+            table: self.table,
+        })
     }
 
     /// Returns the keys of the sessions in an audience, including covered ones.
@@ -390,7 +477,10 @@ impl UncoveredSessions<'_> {
     /// Returns the outboxes of the uncovered sessions among `keys`, in order to deliver one message to each.
     /// Adds that message to each session's `owed` count for the delivery audit, and adds the cost of the
     /// deliveries to the steps that `take_steps` returns.
-    pub fn outboxes(&mut self, keys: &[SessionKey]) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
+    pub fn outboxes(
+        &mut self,
+        keys: &[SessionKey],
+    ) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
         self.table.steps_used += DELIVERY_STEPS * keys.len();
         for key in keys {
             if let Some(mut session) = self.get(*key) {
@@ -398,7 +488,9 @@ impl UncoveredSessions<'_> {
             }
         }
         let view = &*self;
-        keys.iter().filter(|key| view.contains(**key)).map(|key| (*key, &view.table[*key].outbox))
+        keys.iter()
+            .filter(|key| view.contains(**key))
+            .map(|key| (*key, &view.table[*key].outbox))
     }
 
     /// Returns the outboxes of a group's uncovered members, in order to deliver one message to each, or
@@ -411,30 +503,45 @@ impl UncoveredSessions<'_> {
         name: &GroupName,
         excluded: Option<SessionKey>,
     ) -> Option<impl Iterator<Item = (SessionKey, &SharedOutbox)>> {
-        let SessionTable { indexes, sessions, coverage, steps_used, .. } = &mut *self.table;
+        let SessionTable {
+            indexes,
+            sessions,
+            coverage,
+            steps_used,
+            ..
+        } = &mut *self.table;
         let group = indexes.by_group.get_mut(name)?;
         group.published += 1;
         *steps_used += DELIVERY_STEPS * group.len();
         let (members, offset) = (&group.members, Some(self.offset));
-        let is_covered =
-            move |session: &Session, coverage: &Coverage| coverage.offset_of(session.chunk) >= offset;
+        let is_covered = move |session: &Session, coverage: &Coverage| {
+            coverage.offset_of(session.chunk) >= offset
+        };
         if let Some(key) = excluded.filter(|key| members.contains_key(key)) {
             sessions[key].owed = sessions[key].owed.wrapping_sub(1);
         }
         let coverage = coverage.as_ref();
         if let Some(coverage) = coverage {
             for key in members.keys() {
-                sessions[*key].owed =
-                    sessions[*key].owed.wrapping_sub(is_covered(&sessions[*key], coverage).into());
+                sessions[*key].owed = sessions[*key]
+                    .owed
+                    .wrapping_sub(is_covered(&sessions[*key], coverage).into());
             }
         }
         let sessions = &*sessions;
-        Some(members.iter().enumerate().filter_map(move |(index, (&key, outbox))| {
-            if index % PREFETCH_OUTBOXES == 0 {
-                prefetch(members[index..].values());
-            }
-            coverage.is_none_or(|coverage| !is_covered(&sessions[key], coverage)).then_some((key, outbox))
-        }))
+        Some(
+            members
+                .iter()
+                .enumerate()
+                .filter_map(move |(index, (&key, outbox))| {
+                    if index % PREFETCH_OUTBOXES == 0 {
+                        prefetch(members[index..].values());
+                    }
+                    coverage
+                        .is_none_or(|coverage| !is_covered(&sessions[key], coverage))
+                        .then_some((key, outbox))
+                }),
+        )
     }
 
     /// Adds `steps` to the count that `take_steps` returns, for work that the table does not count itself.
@@ -452,7 +559,12 @@ impl UncoveredSessions<'_> {
 /// can wait for these cache misses in parallel. Without the prefetch, it would wait for them one at a time,
 /// as each outbox is locked for its delivery.
 fn prefetch<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
-    std::hint::black_box(outboxes.take(PREFETCH_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
+    std::hint::black_box(
+        outboxes
+            .take(PREFETCH_OUTBOXES)
+            .filter(|outbox| outbox.is_locked())
+            .count(),
+    );
 }
 
 /// A session that a record may change. Change its groups and ownership through these methods, which keep the
@@ -480,7 +592,11 @@ impl SessionMut<'_> {
     pub fn leave(&mut self, group: &GroupName) {
         if self.groups.remove(group) {
             self.charge_state();
-            self.table.indexes.remove_member(group, self.key, &mut self.table.sessions[self.key].owed);
+            self.table.indexes.remove_member(
+                group,
+                self.key,
+                &mut self.table.sessions[self.key].owed,
+            );
             self.note_change(group, PresenceKind::Left);
             self.table.steps_used += INDEXING_STEPS;
         }
@@ -495,7 +611,10 @@ impl SessionMut<'_> {
     /// are now in its outbox.
     pub fn restart_counts(&mut self) {
         self.outbox.lock().restart_counts();
-        let (waiting, owed) = (self.outbox.lock().message_count() as u64, self.table.owed_to(self));
+        let (waiting, owed) = (
+            self.outbox.lock().message_count() as u64,
+            self.table.owed_to(self),
+        );
         self.owed = self.owed.wrapping_sub(owed).wrapping_add(waiting);
     }
 
@@ -504,7 +623,9 @@ impl SessionMut<'_> {
     pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {
         let before = self.ownership;
         let (result, after) = (update(&mut self.ownership), self.ownership);
-        self.table.ownership.record_change(self.key, Some(before), Some(after));
+        self.table
+            .ownership
+            .record_change(self.key, Some(before), Some(after));
         result
     }
 
@@ -546,7 +667,10 @@ impl Coverage {
                 *current = Some(offset).max(*current);
             }
         }
-        Self { max_offset: chunks.iter().copied().max().flatten(), chunks }
+        Self {
+            max_offset: chunks.iter().copied().max().flatten(),
+            chunks,
+        }
     }
 
     /// Returns the highest offset that any chunk covers.

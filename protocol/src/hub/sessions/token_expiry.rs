@@ -26,10 +26,14 @@ pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
 /// this boot is responsible for it. A session without a socket is ended by letting its retention run out. The
 /// timer is set again, so this repeats until the session is removed.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get(key) else { return };
+    let Some(session) = ctx.sessions.get(key) else {
+        return;
+    };
     let is_attached = session.outbox.lock().is_attached();
-    let (is_live, has_retention_timer) = (session.phase == Phase::Live, session.expires_at.is_some());
-    ctx.timers.set(ctx.now.plus_ms(RECHECK_MS), Timer::TokenExpiry(key));
+    let (is_live, has_retention_timer) =
+        (session.phase == Phase::Live, session.expires_at.is_some());
+    ctx.timers
+        .set(ctx.now.plus_ms(RECHECK_MS), Timer::TokenExpiry(key));
     if is_live && !is_attached {
         // Let the session's retention run out now, instead of ending the session directly. After a long
         // outage, many tokens may expire at once, and the `expiry` module ends only a limited number of
@@ -44,7 +48,12 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
         // Close the socket now, so that the client is not served in the meantime.
         let session = &mut ctx.sessions[key];
         end::drop_queued_requests(session);
-        ctx.wakers.extend(session.outbox.lock().close(CloseRequest::Now(Close::TOKEN_EXPIRED)));
+        ctx.wakers.extend(
+            session
+                .outbox
+                .lock()
+                .close(CloseRequest::Now(Close::TOKEN_EXPIRED)),
+        );
         if is_live {
             session.phase = Phase::Finishing(EndReason::Expired);
         }

@@ -8,8 +8,17 @@ use crate::session::OutboxLimits;
 use crate::wire::Upstream;
 
 fn with_messages_max(messages_max: usize) -> World {
-    let outbox = OutboxLimits { messages_max, bytes_max: usize::MAX };
-    World::with_config(ShardConfig { outbox, ..settings() }, usize::MAX)
+    let outbox = OutboxLimits {
+        messages_max,
+        bytes_max: usize::MAX,
+    };
+    World::with_config(
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+        usize::MAX,
+    )
 }
 
 /// Passes pending sequence acks to the shard, as the driver would.
@@ -42,11 +51,18 @@ fn logged_ack_floors(world: &World) -> Vec<Vec<AckFloor>> {
         Body::Acked { ack_floors } => Some(ack_floors.clone()),
         _ => None,
     };
-    world.log.iter().filter_map(|record| of_record(&record.body)).collect()
+    world
+        .log
+        .iter()
+        .filter_map(|record| of_record(&record.body))
+        .collect()
 }
 
 fn texts_of(read: &[String]) -> Vec<&str> {
-    read.iter().filter_map(|line| line.split_once(' ')).map(|(_, text)| text).collect()
+    read.iter()
+        .filter_map(|line| line.split_once(' '))
+        .map(|(_, text)| text)
+        .collect()
 }
 
 #[test]
@@ -77,17 +93,34 @@ fn an_ack_floor_is_written_after_a_second_and_identifies_the_session_by_offset()
     send_sequence_ack(&mut world, &bob, 2);
     world.wait_ms(1);
     world.commit_all();
-    let number = world.log.iter().position(|record| record_summary(record) == "bob opened");
+    let number = world
+        .log
+        .iter()
+        .position(|record| record_summary(record) == "bob opened");
     let session = Offset(number.expect("bob's session") as u64);
-    assert_eq!(logged_ack_floors(&world), [[AckFloor { session, sequence_id: 2, expired: 0 }]]);
+    assert_eq!(
+        logged_ack_floors(&world),
+        [[AckFloor {
+            session,
+            sequence_id: 2,
+            expired: 0
+        }]]
+    );
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     assert_eq!(
-        (world.pending_record_count(), world.shard.are_ack_floors_flushed()),
+        (
+            world.pending_record_count(),
+            world.shard.are_ack_floors_flushed()
+        ),
         (0, true),
         "no ack floor has changed"
     );
     send_sequence_ack(&mut world, &bob, 2);
-    assert_eq!(world.shard.poll_timeout(), None, "an ack that frees nothing sets no timer");
+    assert_eq!(
+        world.shard.poll_timeout(),
+        None,
+        "an ack that frees nothing sets no timer"
+    );
 }
 
 #[test]
@@ -102,7 +135,11 @@ fn an_ack_floor_is_capped_at_the_last_assigned_id() {
     publish_each(&mut world, &alice, [4]);
     world.restart();
     let bob = world.resume(&bob);
-    assert_eq!(world.read_frames(&bob), ["4 4"], "what came later is not freed");
+    assert_eq!(
+        world.read_frames(&bob),
+        ["4 4"],
+        "what came later is not freed"
+    );
 }
 
 #[test]
@@ -117,7 +154,11 @@ fn messages_that_expired_unsent_are_not_restored() {
         }
         world.round_trip(&alice, request);
         world.wait_ms(2_000);
-        assert_eq!(world.read_frames(&bob), [""; 0], "it is over when it could be sent");
+        assert_eq!(
+            world.read_frames(&bob),
+            [""; 0],
+            "it is over when it could be sent"
+        );
         process_acks(&mut world);
         world.commit_all();
     }
@@ -126,7 +167,12 @@ fn messages_that_expired_unsent_are_not_restored() {
     world.commit_all();
     let bob = world.resume(&bob);
     assert_eq!(world.read_frames(&bob), [""; 0]);
-    assert!(logged_ack_floors(&world).iter().flatten().all(|ack_floor| ack_floor.sequence_id < 1_000));
+    assert!(
+        logged_ack_floors(&world)
+            .iter()
+            .flatten()
+            .all(|ack_floor| ack_floor.sequence_id < 1_000)
+    );
 }
 
 #[test]
@@ -136,7 +182,11 @@ fn a_sessions_own_record_carries_its_ack_floor() {
     publish_each(&mut world, &alice, 1..=3);
     send_sequence_ack(&mut world, &alice, 2);
     world.send(&alice, [publish(1, "h", "x"), publish(2, "h", "y")]);
-    let acks: Vec<_> = world.appends[0].1.iter().map(|record| record.sequence_ack).collect();
+    let acks: Vec<_> = world.appends[0]
+        .1
+        .iter()
+        .map(|record| record.sequence_ack)
+        .collect();
     assert_eq!(acks, [Some(2), None]);
     world.commit_all();
     ack_floor(&mut world);
@@ -174,7 +224,11 @@ fn acking_over_a_quarter_of_the_limit_writes_the_ack_floor_immediately() {
     send_sequence_ack(&mut world, &bob, 55);
     assert_eq!(world.pending_record_count(), 1, "one is in flight");
     world.commit_all();
-    assert_eq!(logged_ack_floors(&world).len(), 2, "the next follows at once");
+    assert_eq!(
+        logged_ack_floors(&world).len(),
+        2,
+        "the next follows at once"
+    );
     assert_eq!(world.shard.poll_timeout(), None);
 }
 
@@ -189,14 +243,22 @@ fn one_ack_floor_record_is_in_flight_and_a_failed_one_is_superseded() {
         world.wait_ms(ACK_FLOOR_DELAY_MS);
         send_sequence_ack(&mut world, &bob, 3);
         world.wait_ms(10 * ACK_FLOOR_DELAY_MS);
-        assert_eq!(world.pending_record_count(), 1, "the first has no outcome yet");
+        assert_eq!(
+            world.pending_record_count(),
+            1,
+            "the first has no outcome yet"
+        );
         let (_, late) = world.fail(certainty);
         world.wait_ms(ACK_FLOOR_DELAY_MS - 1);
         assert_eq!(world.pending_record_count(), 0, "it is not tried again");
         world.wait_ms(1);
         world.commit_all();
         assert_eq!(logged_ack_floors(&world).concat().len(), 1);
-        assert_eq!(logged_ack_floors(&world)[0][0].sequence_id, 3, "the next record has a higher floor");
+        assert_eq!(
+            logged_ack_floors(&world)[0][0].sequence_id,
+            3,
+            "the next record has a higher floor"
+        );
         if certainty == Indefinite {
             world.log.extend(late);
             world.apply();
@@ -212,16 +274,24 @@ fn a_record_has_at_most_4096_ack_floors() {
     let mut world = World::new();
     let alice = world.open("alice");
     let count = ACK_FLOORS_PER_RECORD_MAX + 1;
-    let members: Vec<Client> = (0..count).map(|n| world.open_in(&format!("m{n}"), &["g"])).collect();
+    let members: Vec<Client> = (0..count)
+        .map(|n| world.open_in(&format!("m{n}"), &["g"]))
+        .collect();
     publish_each(&mut world, &alice, [1]);
-    members.iter().for_each(|member| world.send(member, [acknowledge(1)]));
+    members
+        .iter()
+        .for_each(|member| world.send(member, [acknowledge(1)]));
     process_acks(&mut world);
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     assert_eq!(world.pending_record_count(), 1, "one batch at a time");
     world.commit_all();
     let lengths: Vec<usize> = logged_ack_floors(&world).iter().map(Vec::len).collect();
     assert_eq!(lengths, [ACK_FLOORS_PER_RECORD_MAX, 1]);
-    assert!(logged_ack_floors(&world).iter().all(|ack_floors| ack_floors.is_sorted()));
+    assert!(
+        logged_ack_floors(&world)
+            .iter()
+            .all(|ack_floors| ack_floors.is_sorted())
+    );
 }
 
 #[test]
@@ -236,11 +306,27 @@ fn on_shutdown_ack_floors_are_written_immediately_and_not_retried() {
     world.handle(Input::FlushAckFloors);
     assert!(!world.shard.are_ack_floors_flushed());
     world.commit_all();
-    assert_eq!((logged_ack_floors(&world).len(), world.shard.are_ack_floors_flushed()), (2, true));
+    assert_eq!(
+        (
+            logged_ack_floors(&world).len(),
+            world.shard.are_ack_floors_flushed()
+        ),
+        (2, true)
+    );
     send_sequence_ack(&mut world, &bob, 5);
-    assert_eq!(world.pending_record_count(), 1, "also what comes after that");
+    assert_eq!(
+        world.pending_record_count(),
+        1,
+        "also what comes after that"
+    );
     world.fail(Definite);
-    assert_eq!((world.pending_record_count(), world.shard.are_ack_floors_flushed()), (0, true));
+    assert_eq!(
+        (
+            world.pending_record_count(),
+            world.shard.are_ack_floors_flushed()
+        ),
+        (0, true)
+    );
 }
 
 #[test]
@@ -253,7 +339,13 @@ fn an_ending_session_gets_no_ack_floor() {
     world.close(&bob, crate::hub::SocketEnd::ClosedNormally);
     ack_floor(&mut world);
     assert!(logged_ack_floors(&world).is_empty());
-    assert_eq!((world.shard.session_count(), world.shard.sessions.by_opened_offset().len()), (1, 1));
+    assert_eq!(
+        (
+            world.shard.session_count(),
+            world.shard.sessions.by_opened_offset().len()
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -261,11 +353,20 @@ fn unreliable_sessions_have_no_ack_floors() {
     let mut world = World::new();
     let alice = world.open("alice");
     let session = new_session_with_user("plain", crate::wire::Subprotocol::Json, "u");
-    let plain = world.open_with(crate::hub::NewSession { groups: vec![group("g")], ..session });
+    let plain = world.open_with(crate::hub::NewSession {
+        groups: vec![group("g")],
+        ..session
+    });
     publish_each(&mut world, &alice, 1..=5);
     assert_eq!(world.read_frames(&plain).len(), 6);
     world.read_frames(&plain);
-    assert_eq!((world.shard.poll_timeout(), world.shard.sessions.by_opened_offset().len()), (None, 1));
+    assert_eq!(
+        (
+            world.shard.poll_timeout(),
+            world.shard.sessions.by_opened_offset().len()
+        ),
+        (None, 1)
+    );
 }
 
 /// Returns a restarted world whose detached subscriber has `unacked` messages above its ack floor.
@@ -293,7 +394,12 @@ fn messages_restored_by_a_restart_do_not_overflow_an_outbox() {
     for _ in 0..3 {
         world.restart();
         world.commit_all();
-        assert_eq!(world.shard.session_count(), 2, "{:?}", world.record_summaries());
+        assert_eq!(
+            world.shard.session_count(),
+            2,
+            "{:?}",
+            world.record_summaries()
+        );
     }
     let bob = world.resume(&bob);
     assert_eq!(world.read_frames(&bob).len(), 16);
@@ -315,7 +421,10 @@ fn after_a_restart_an_outbox_holds_at_most_twice_its_limit() {
     publish_each(&mut world, &alice, 9..=16);
     assert_eq!(world.shard.session_count(), 2);
     publish_each(&mut world, &alice, [17]);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::OutboxFull)
+    );
     assert_eq!(world.resume_error(&bob), OpenError::Refused);
 }
 
@@ -332,7 +441,10 @@ fn the_doubled_limit_lasts_until_all_restored_messages_are_acknowledged() {
     publish_each(&mut world, &alice, 14..=16);
     assert_eq!(world.shard.session_count(), 2, "8 messages are queued");
     publish_each(&mut world, &alice, [17]);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::OutboxFull)
+    );
 }
 
 #[test]
@@ -347,13 +459,19 @@ fn restored_messages_cause_no_eviction_for_one_retention_period() {
     let budget_bytes = setup(usize::MAX).0.budget.used_bytes() + 1_000;
     let (mut world, ..) = setup(budget_bytes);
     world.restart();
-    let [alice, bob] = ["alice", "bob"]
-        .map(|id| world.try_resume(id, crate::wire::Subprotocol::JsonReliable).expect("an attachment"));
+    let [alice, bob] = ["alice", "bob"].map(|id| {
+        world
+            .try_resume(id, crate::wire::Subprotocol::JsonReliable)
+            .expect("an attachment")
+    });
     publish_each(&mut world, &alice, 61..=100);
     assert!(world.budget.used_bytes() > budget_bytes);
     assert_eq!(world.shard.session_count(), 2);
     world.wait_ms(RETENTION_MS);
     world.commit_all();
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::Evicted));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::Evicted)
+    );
     assert_eq!(world.read_frames(&bob).last().unwrap(), "close 1008");
 }

@@ -12,9 +12,19 @@ const PAST_RETRY_DELAY_MS: u64 = 1_000;
 fn a_definite_failure_is_answered_and_the_same_request_may_be_sent_again() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
-    world.send(&alice, [publish(1, "g", "hi"), join(2, "h"), publish(None, "g", "lost")]);
+    world.send(
+        &alice,
+        [
+            publish(1, "g", "hi"),
+            join(2, "h"),
+            publish(None, "g", "lost"),
+        ],
+    );
     world.fail(Definite);
-    assert_eq!(world.read_frames(&alice), ["ack 1 InternalServerError", "ack 2 InternalServerError"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 1 InternalServerError", "ack 2 InternalServerError"]
+    );
     world.wait_ms(PAST_RETRY_DELAY_MS);
     assert_eq!(world.pending_record_count(), 0, "only the client retries");
     world.send(&alice, [publish(1, "g", "hi"), join(2, "h")]);
@@ -29,13 +39,21 @@ fn r7_after_an_indefinite_failure_nothing_later_is_appended_until_it_is_resolved
     world.send(&alice, [publish(1, "g", "a"), publish(2, "g", "b")]);
     world.send(&alice, [publish(3, "g", "c")]);
     let (_, first) = world.fail(Indefinite);
-    assert_eq!((world.read_frames(&alice), world.pending_record_count()), (vec![], 0));
+    assert_eq!(
+        (world.read_frames(&alice), world.pending_record_count()),
+        (vec![], 0)
+    );
     world.send(&alice, [publish(4, "g", "d")]);
     world.wait_ms(PAST_RETRY_DELAY_MS);
     assert_eq!(world.appends.len(), 1);
-    assert_eq!(world.appends[0].1, first, "the same records under the same keys");
+    assert_eq!(
+        world.appends[0].1, first,
+        "the same records under the same keys"
+    );
     world.commit_all();
-    let expected = ["1 a", "ack 1", "2 b", "ack 2", "3 c", "ack 3", "4 d", "ack 4"];
+    let expected = [
+        "1 a", "ack 1", "2 b", "ack 2", "3 c", "ack 3", "4 d", "ack 4",
+    ];
     assert_eq!(world.read_frames(&alice), expected);
 }
 
@@ -47,7 +65,10 @@ fn r7_queued_publishes_do_not_overtake_a_failed_one() {
     world.send(&alice, [publish(2, "g", "b")]);
     world.fail(Definite);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 1 InternalServerError", "ack 2 InternalServerError"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 1 InternalServerError", "ack 2 InternalServerError"]
+    );
     world.send(&alice, [publish(1, "g", "a"), publish(2, "g", "b")]);
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["1 a", "ack 1", "2 b", "ack 2"]);
@@ -58,11 +79,17 @@ fn r8_the_second_copy_of_a_retried_append_is_ignored() {
     let mut world = World::new();
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
-    world.send(&alice, [publish(1, "g", "hi"), publish(None, "g", "no ack id")]);
+    world.send(
+        &alice,
+        [publish(1, "g", "hi"), publish(None, "g", "no ack id")],
+    );
     world.fail_but_store();
     world.wait_ms(PAST_RETRY_DELAY_MS);
     world.store();
-    assert_eq!(world.record_summaries()[3..], ["alice published hi", "alice published no ack id"].repeat(2));
+    assert_eq!(
+        world.record_summaries()[3..],
+        ["alice published hi", "alice published no ack id"].repeat(2)
+    );
     world.apply();
     assert_eq!(
         (world.read_frames(&alice), world.read_frames(&bob)),
@@ -70,7 +97,11 @@ fn r8_the_second_copy_of_a_retried_append_is_ignored() {
     );
     world.restart();
     let bob = world.resume(&bob);
-    assert_eq!(world.read_frames(&bob), ["1 hi", "2 no ack id"], "the fold after a restart does the same");
+    assert_eq!(
+        world.read_frames(&bob),
+        ["1 hi", "2 no ack id"],
+        "the fold after a restart does the same"
+    );
 }
 
 #[test]
@@ -102,15 +133,28 @@ fn r8_reading_records_back_resolves_an_append_despite_a_reported_failure() {
         world.handle(crate::hub::Input::AppendFailed { append, certainty });
         world.wait_ms(PAST_RETRY_DELAY_MS);
     }
-    assert_eq!((world.read_frames(&alice), world.pending_record_count()), (vec![], 0));
-    assert_eq!(world.round_trip(&alice, publish(2, "g", "ho")), ["2 ho", "ack 2"]);
+    assert_eq!(
+        (world.read_frames(&alice), world.pending_record_count()),
+        (vec![], 0)
+    );
+    assert_eq!(
+        world.round_trip(&alice, publish(2, "g", "ho")),
+        ["2 ho", "ack 2"]
+    );
 }
 
 #[test]
 fn r8_only_unresolved_records_are_retried() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
-    world.send(&alice, [publish(1, "g", "a"), publish(2, "g", "b"), publish(3, "g", "c")]);
+    world.send(
+        &alice,
+        [
+            publish(1, "g", "a"),
+            publish(2, "g", "b"),
+            publish(3, "g", "c"),
+        ],
+    );
     let (_, records) = world.appends[0].clone();
     world.log.push(records[0].clone());
     world.apply();
@@ -135,7 +179,10 @@ fn r8_once_in_doubt_a_batch_stays_in_doubt() {
     for _ in 0..3 {
         world.wait_ms(PAST_RETRY_DELAY_MS);
         world.fail(Definite);
-        assert_eq!((world.read_frames(&alice), world.pending_record_count()), (vec![], 0));
+        assert_eq!(
+            (world.read_frames(&alice), world.pending_record_count()),
+            (vec![], 0)
+        );
     }
     world.log.extend(late);
     world.apply();
@@ -147,7 +194,11 @@ fn r8_once_in_doubt_a_batch_stays_in_doubt() {
     );
     world.send(&alice, [publish(3, "g", "third")]);
     world.fail(Definite);
-    assert_eq!(world.read_frames(&alice), ["ack 3 InternalServerError"], "the next batch is not in doubt");
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 3 InternalServerError"],
+        "the next batch is not in doubt"
+    );
 }
 
 #[test]
@@ -155,8 +206,14 @@ fn a_failed_open_returns_unavailable_and_leaves_no_state() {
     let mut world = World::new();
     let open = world.request_open(new_session("alice"));
     world.fail(Definite);
-    assert_eq!(world.open_results[&open].as_ref().unwrap_err(), &OpenError::Unavailable);
-    assert_eq!((world.shard.session_count(), world.shard.poll_timeout()), (0, None));
+    assert_eq!(
+        world.open_results[&open].as_ref().unwrap_err(),
+        &OpenError::Unavailable
+    );
+    assert_eq!(
+        (world.shard.session_count(), world.shard.poll_timeout()),
+        (0, None)
+    );
 }
 
 #[test]
@@ -172,7 +229,10 @@ fn r8_an_open_in_doubt_is_retried_until_it_is_resolved() {
     world.apply();
     assert!(world.open_results[&open].is_ok(), "and it is answered once");
     assert_eq!(
-        (world.shard.session_count(), world.record_summaries()[1..].to_vec()),
+        (
+            world.shard.session_count(),
+            world.record_summaries()[1..].to_vec()
+        ),
         (1, texts(["alice opened"; 2]))
     );
 }
@@ -184,15 +244,25 @@ fn r8_a_duplicate_opened_record_does_not_reset_the_session() {
     world.fail_but_store();
     world.apply();
     let attachment = world.open_results.remove(&open).unwrap().unwrap();
-    let alice = Client { id: crate::wire::ConnectionId::new("alice"), attachment };
+    let alice = Client {
+        id: crate::wire::ConnectionId::new("alice"),
+        attachment,
+    };
     assert_eq!(world.read_frames(&alice), ["connected"]);
     assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1"]);
     let duplicate = world.log[1].clone();
     world.log.push(duplicate);
     world.apply();
-    assert_eq!(world.round_trip(&alice, publish(2, "g", "hi")), ["1 hi", "ack 2"]);
+    assert_eq!(
+        world.round_trip(&alice, publish(2, "g", "hi")),
+        ["1 hi", "ack 2"]
+    );
     world.wait_ms(RETENTION_MS);
-    assert_eq!(world.shard.session_count(), 1, "the session does not count as detached");
+    assert_eq!(
+        world.shard.session_count(),
+        1,
+        "the session does not count as detached"
+    );
     assert_eq!(world.read_frames(&alice), Vec::<String>::new());
 }
 
@@ -202,7 +272,10 @@ fn commands_are_answered_once_their_outcome_is_known() {
     world.open("alice");
     let failed = world.change_rule("alice", Permission::SendToGroup, "g", false);
     world.fail(Definite);
-    assert_eq!(world.command_results[&failed], Err(CommandError::Unavailable));
+    assert_eq!(
+        world.command_results[&failed],
+        Err(CommandError::Unavailable)
+    );
     let in_doubt = world.change_rule("alice", Permission::SendToGroup, "g", false);
     world.fail(Indefinite);
     world.wait_ms(PAST_RETRY_DELAY_MS);
@@ -210,13 +283,25 @@ fn commands_are_answered_once_their_outcome_is_known() {
     world.wait_ms(PAST_RETRY_DELAY_MS);
     assert_eq!(world.command_results.get(&in_doubt), None);
     world.commit_all();
-    assert_eq!(world.command_results[&in_doubt], Ok(CommandOutcome::Executed));
+    assert_eq!(
+        world.command_results[&in_doubt],
+        Ok(CommandOutcome::Executed)
+    );
 }
 
 #[test]
 fn r9_a_session_whose_end_cannot_be_stored_is_doomed_until_it_is() {
-    let limits = crate::session::OutboxLimits { messages_max: 2, bytes_max: 1000 };
-    let mut world = World::with_config(crate::hub::ShardConfig { outbox: limits, ..settings() }, usize::MAX);
+    let limits = crate::session::OutboxLimits {
+        messages_max: 2,
+        bytes_max: 1000,
+    };
+    let mut world = World::with_config(
+        crate::hub::ShardConfig {
+            outbox: limits,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
     for ack_id in 1..=3 {
@@ -239,7 +324,10 @@ fn r9_a_session_whose_end_cannot_be_stored_is_doomed_until_it_is() {
     }
     world.commit_all();
     assert_eq!(world.resume_error(&bob), OpenError::Refused);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::OutboxFull)
+    );
     assert_eq!(world.shard.poll_timeout(), None);
 }
 
@@ -252,7 +340,10 @@ fn a_resume_after_a_normal_close_is_refused_even_before_the_end_is_stored() {
     assert_eq!(world.resume_error(&alice), OpenError::Refused);
     world.wait_ms(PAST_RETRY_DELAY_MS);
     world.commit_all();
-    assert_eq!((world.shard.session_count(), world.resume_error(&alice)), (0, OpenError::Refused));
+    assert_eq!(
+        (world.shard.session_count(), world.resume_error(&alice)),
+        (0, OpenError::Refused)
+    );
 }
 
 #[test]
@@ -277,10 +368,17 @@ fn a_batch_in_doubt_survives_its_socket_and_its_ack_goes_to_the_next() {
     world.lose_socket(&alice);
     let alice = world.resume(&alice);
     world.send(&alice, [publish(1, "g", "hi")]);
-    assert_eq!(world.read_frames(&alice), Vec::<String>::new(), "the resend waits for its original");
+    assert_eq!(
+        world.read_frames(&alice),
+        Vec::<String>::new(),
+        "the resend waits for its original"
+    );
     world.apply();
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["1 hi", "ack 1", "ack 1 Duplicate"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["1 hi", "ack 1", "ack 1 Duplicate"]
+    );
     world.wait_ms(PAST_RETRY_DELAY_MS);
     assert_eq!(world.pending_record_count(), 0);
 }
@@ -298,10 +396,16 @@ fn a_batch_of_an_ended_session_is_not_retried() {
     world.commit_all();
     assert_eq!(world.shard.session_count(), 0);
     world.wait_ms(PAST_RETRY_DELAY_MS);
-    assert_eq!((world.pending_record_count(), world.shard.poll_timeout()), (0, None));
+    assert_eq!(
+        (world.pending_record_count(), world.shard.poll_timeout()),
+        (0, None)
+    );
     world.open("bob");
     let key = world.log.last().unwrap().key.append;
-    assert_eq!(key.resolved_below, key.counter, "no earlier append is unresolved");
+    assert_eq!(
+        key.resolved_below, key.counter,
+        "no earlier append is unresolved"
+    );
 }
 
 #[test]
@@ -311,12 +415,22 @@ fn a_hub_that_has_not_folded_its_own_boot_is_not_available() {
     world.start();
     assert!(!world.shard.is_live());
     let open = world.request_open(new_session("bob"));
-    assert_eq!(world.open_results[&open].as_ref().unwrap_err(), &OpenError::Unavailable);
+    assert_eq!(
+        world.open_results[&open].as_ref().unwrap_err(),
+        &OpenError::Unavailable
+    );
     assert_eq!(world.resume_error(&alice), OpenError::Unavailable);
     let command = world.change_rule("alice", Permission::SendToGroup, "g", true);
-    assert_eq!(world.command_results[&command], Err(CommandError::Unavailable));
+    assert_eq!(
+        world.command_results[&command],
+        Err(CommandError::Unavailable)
+    );
     world.apply();
-    assert_eq!(world.resume_error(&alice), OpenError::Unavailable, "an earlier boot's record is not its own");
+    assert_eq!(
+        world.resume_error(&alice),
+        OpenError::Unavailable,
+        "an earlier boot's record is not its own"
+    );
     assert_eq!(world.pending_record_count(), 0);
     world.boot();
     assert!(world.shard.is_live());

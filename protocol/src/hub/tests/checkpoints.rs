@@ -138,7 +138,12 @@ impl World {
             store: BTreeMap::new(),
             shards: Vec::new(),
             folded: Vec::new(),
-            checkpointer: Checkpointer::new(1, CONFIG, None, checkpoint::inventory::Inventory::default()),
+            checkpointer: Checkpointer::new(
+                1,
+                CONFIG,
+                None,
+                checkpoint::inventory::Inventory::default(),
+            ),
             writes: Vec::new(),
             acknowledged: BTreeMap::new(),
             rounds: 0,
@@ -163,7 +168,9 @@ impl World {
             }
             Action::WriteDone(shard, is_ok, is_stored) => {
                 let shard = shard % self.shards.len();
-                let Some(changes) = self.writes[shard].take() else { return };
+                let Some(changes) = self.writes[shard].take() else {
+                    return;
+                };
                 if *is_stored {
                     self.store(changes);
                 }
@@ -171,8 +178,9 @@ impl World {
                 if let Some(before) = trimmed {
                     self.rounds += 1;
                     let count = self.writer.log.len();
-                    self.first_untrimmed =
-                        (self.first_untrimmed..count).find(|at| offset_of(*at) >= before).unwrap_or(count);
+                    self.first_untrimmed = (self.first_untrimmed..count)
+                        .find(|at| offset_of(*at) >= before)
+                        .unwrap_or(count);
                 }
             }
             Action::Acknowledge(id, sequence_id) => {
@@ -195,7 +203,11 @@ impl World {
     fn store(&mut self, changes: Vec<CheckpointChange>) {
         for change in changes {
             match change {
-                CheckpointChange::Save { key, covered_offset: covers, bytes } => {
+                CheckpointChange::Save {
+                    key,
+                    covered_offset: covers,
+                    bytes,
+                } => {
                     self.store.insert(key.to_string(), (covers, bytes));
                 }
                 CheckpointChange::Delete { key } => drop(self.store.remove(&key.to_string())),
@@ -214,7 +226,10 @@ impl World {
             .iter()
             .flat_map(|hub| hub.sessions.values())
             .map(|session| {
-                (session.identity.connection_id.to_string(), unacked_ids(&session.to_checkpoint(None)))
+                (
+                    session.identity.connection_id.to_string(),
+                    unacked_ids(&session.to_checkpoint(None)),
+                )
             })
             .collect();
         self.start(shards);
@@ -227,18 +242,37 @@ impl World {
         for (key, (covers, bytes)) in &self.store {
             loader.load(key, *covers, bytes.clone()).unwrap();
         }
-        let (end, boot) = (offset_of(self.writer.log.len()), BootId(self.writer.boot.0 + 1));
+        let (end, boot) = (
+            offset_of(self.writer.log.len()),
+            BootId(self.writer.boot.0 + 1),
+        );
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
-        let mut resolver = loader.into_resolver(&settings(), shards, boot, &budget, end).unwrap();
+        let mut resolver = loader
+            .into_resolver(&settings(), shards, boot, &budget, end)
+            .unwrap();
         while let Some(offset) = resolver.first_missing_offset() {
             let at = (offset.0 / 3) as usize;
-            assert!(at >= self.first_untrimmed, "a message was trimmed that a session keeps");
+            assert!(
+                at >= self.first_untrimmed,
+                "a message was trimmed that a session keeps"
+            );
             resolver.read(offset, &self.writer.log[at]);
-            assert_ne!(resolver.first_missing_offset(), Some(offset), "the record has no such message");
+            assert_ne!(
+                resolver.first_missing_offset(),
+                Some(offset),
+                "the record has no such message"
+            );
         }
-        let RestoredHub { shards, checkpointer, applied } = resolver.finish(CONFIG).unwrap();
+        let RestoredHub {
+            shards,
+            checkpointer,
+            applied,
+        } = resolver.finish(CONFIG).unwrap();
         let from = applied.map_or(0, |applied| applied.0 as usize / 3 + 1);
-        assert!(from >= self.first_untrimmed, "a record was trimmed that is to be folded");
+        assert!(
+            from >= self.first_untrimmed,
+            "a record was trimmed that is to be folded"
+        );
         self.writer.apply_step(&Step::Boot);
         self.folded = vec![from; shards.len()];
         self.writes = vec![None; shards.len()];
@@ -253,7 +287,9 @@ impl World {
     fn fold(&mut self, shard: usize, records: usize) {
         let from = self.folded[shard];
         let to = self.writer.log.len().min(from.saturating_add(records));
-        let batch = (from..to).map(|at| (offset_of(at), Arc::clone(&self.writer.log[at]))).collect();
+        let batch = (from..to)
+            .map(|at| (offset_of(at), Arc::clone(&self.writer.log[at])))
+            .collect();
         self.folded[shard] = to;
         self.shards[shard].handle(NOW, Input::Records(batch));
         while self.shards[shard].has_pending_records() {
@@ -274,7 +310,9 @@ impl World {
             Arc::new(MemoryBudget::new(usize::MAX)),
         );
         let records = self.writer.log.iter().enumerate();
-        let records = records.map(|(at, record)| (offset_of(at), Arc::clone(record))).collect();
+        let records = records
+            .map(|(at, record)| (offset_of(at), Arc::clone(record)))
+            .collect();
         reference.handle(NOW, Input::Records(records));
         while reference.has_pending_records() {
             reference.handle(NOW, Input::Continue);
@@ -282,7 +320,10 @@ impl World {
         for hub in &self.shards {
             assert_eq!(hub_part(hub), hub_part(&reference));
         }
-        assert_eq!(members(&self.shards), members(std::slice::from_ref(&reference)));
+        assert_eq!(
+            members(&self.shards),
+            members(std::slice::from_ref(&reference))
+        );
         assert_eq!(
             pending_notifications(&self.shards),
             pending_notifications(std::slice::from_ref(&reference))
@@ -296,11 +337,22 @@ impl World {
         let (mut restored, mut expected) = (state(&self.shards), state(&[reference]));
         for (id, (session, messages, _)) in &mut expected {
             // Unlogged acks may be lost, but only acknowledged messages may be missing.
-            let Some((restored, restored_messages, _)) = restored.get_mut(id) else { continue };
-            let acknowledged = session.unacknowledged.len().saturating_sub(restored.unacknowledged.len());
-            let acked_ids = session.unacknowledged[..acknowledged].iter().map(|(id, _)| *id);
+            let Some((restored, restored_messages, _)) = restored.get_mut(id) else {
+                continue;
+            };
+            let acknowledged = session
+                .unacknowledged
+                .len()
+                .saturating_sub(restored.unacknowledged.len());
+            let acked_ids = session.unacknowledged[..acknowledged]
+                .iter()
+                .map(|(id, _)| *id);
             let ids_before = before.get(id.as_str()).map_or(&[][..], Vec::as_slice);
-            let highest_acked = self.acknowledged.get(id.as_str()).copied().unwrap_or_default();
+            let highest_acked = self
+                .acknowledged
+                .get(id.as_str())
+                .copied()
+                .unwrap_or_default();
             for lost in acked_ids {
                 assert!(
                     lost <= highest_acked && !ids_before.contains(&lost),
@@ -309,7 +361,10 @@ impl World {
             }
             session.unacknowledged.drain(..acknowledged);
             messages.drain(..acknowledged);
-            session.counts.iter_mut().for_each(|counts| counts.acknowledged += acknowledged as u64);
+            session
+                .counts
+                .iter_mut()
+                .for_each(|counts| counts.acknowledged += acknowledged as u64);
             if !self.starts_at_level_3 {
                 (session.counts, restored.counts) = (None, None);
             }
@@ -325,9 +380,17 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
 fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
-    let requests =
-        shard.state.pages().map(|pages| pages.iter().map(|(_, request)| *request).collect::<Vec<_>>());
-    (shard.applied_offset(), shard.state.to_checkpoint(), requests.concat())
+    let requests = shard.state.pages().map(|pages| {
+        pages
+            .iter()
+            .map(|(_, request)| *request)
+            .collect::<Vec<_>>()
+    });
+    (
+        shard.applied_offset(),
+        shard.state.to_checkpoint(),
+        requests.concat(),
+    )
 }
 
 fn state(shards: &[Shard]) -> SessionStates {
@@ -336,21 +399,45 @@ fn state(shards: &[Shard]) -> SessionStates {
         for key in hub.sessions.keys_where(|_| true) {
             let session = &hub.sessions[key];
             let outbox = session.outbox.lock();
-            let responses = session.invocations.iter().flat_map(|invocations| invocations.bodies());
-            let messages = outbox.unacknowledged().map(|(_, message)| message).chain(responses);
+            let responses = session
+                .invocations
+                .iter()
+                .flat_map(|invocations| invocations.bodies());
+            let messages = outbox
+                .unacknowledged()
+                .map(|(_, message)| message)
+                .chain(responses);
             let messages: Vec<_> = messages.map(|message| message.to_checkpoint()).collect();
-            let bytes: usize = outbox.unacknowledged().map(|(_, message)| message.content_bytes()).sum();
+            let bytes: usize = outbox
+                .unacknowledged()
+                .map(|(_, message)| message.content_bytes())
+                .sum();
             assert_eq!(outbox.content_bytes(), bytes);
             drop(outbox);
-            assert!(session.expires_at.is_none_or(|at| hub.timers.contains(at, Timer::Expire(key))));
-            let entry =
-                (session.to_checkpoint(Some(hub.sessions.owed_to(session))), messages, session.expires_at);
-            assert_eq!(state.insert(session.identity.connection_id.to_string(), entry), None);
+            assert!(
+                session
+                    .expires_at
+                    .is_none_or(|at| hub.timers.contains(at, Timer::Expire(key)))
+            );
+            let entry = (
+                session.to_checkpoint(Some(hub.sessions.owed_to(session))),
+                messages,
+                session.expires_at,
+            );
+            assert_eq!(
+                state.insert(session.identity.connection_id.to_string(), entry),
+                None
+            );
         }
         // One timer per session, plus at most one that ends the allowance for restored state.
         // At most one more removes expired message ids.
-        let sweeps = hub.timers.count_of(Timer::Feature(FeatureTimer::MessageIds)).min(1);
-        assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps)));
+        let sweeps = hub
+            .timers
+            .count_of(Timer::Feature(FeatureTimer::MessageIds))
+            .min(1);
+        assert!(
+            (hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps))
+        );
         let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
         assert_eq!(
             (in_chunks, hub.sessions.by_connection_id().len()),
@@ -371,8 +458,12 @@ fn pending_notifications(shards: &[Shard]) -> Vec<Disconnected> {
         notifications
     };
     let mut notifications: Vec<_> = shards.iter().flat_map(notifications_of).collect();
-    notifications
-        .sort_unstable_by(|a, b| a.subject.identity.connection_id.cmp(&b.subject.identity.connection_id));
+    notifications.sort_unstable_by(|a, b| {
+        a.subject
+            .identity
+            .connection_id
+            .cmp(&b.subject.identity.connection_id)
+    });
     notifications
 }
 
@@ -380,8 +471,13 @@ fn members(shards: &[Shard]) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
     let mut members_by_group: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for hub in shards {
         for (group, members) in hub.sessions.groups() {
-            let ids = members.keys().map(|key| hub.sessions[*key].identity.connection_id.clone());
-            members_by_group.entry(group.clone()).or_default().extend(ids);
+            let ids = members
+                .keys()
+                .map(|key| hub.sessions[*key].identity.connection_id.clone());
+            members_by_group
+                .entry(group.clone())
+                .or_default()
+                .extend(ids);
         }
     }
     members_by_group

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::harness::*;
 use crate::hub::features::presence::directory::Directory;
 use crate::hub::{
-    Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard, ShardConfig,
-    ShardId,
+    Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard,
+    ShardConfig, ShardId,
 };
 use crate::log::{LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
@@ -48,7 +48,11 @@ impl Cluster {
 
     pub fn with_budget(nodes: usize, settings: ShardConfig, budget_bytes: usize) -> Self {
         let node = |_| World::before_first_start(settings.clone(), budget_bytes);
-        let mut cluster = Self { nodes: (0..nodes).map(node).collect(), log: Vec::new(), boots: 0 };
+        let mut cluster = Self {
+            nodes: (0..nodes).map(node).collect(),
+            log: Vec::new(),
+            boots: 0,
+        };
         (0..nodes).for_each(|node| cluster.start(node));
         cluster.commit_all();
         cluster
@@ -66,16 +70,32 @@ impl Cluster {
             world
         };
         let nodes: Vec<_> = (0..).zip(Directory::for_shards(2)).map(node).collect();
-        let log = vec![Arc::new(Shard::booted_record(nodes[0].shard_boot(), START, false))];
-        let mut cluster = Self { nodes, log, boots: 1 };
+        let log = vec![Arc::new(Shard::booted_record(
+            nodes[0].shard_boot(),
+            START,
+            false,
+        ))];
+        let mut cluster = Self {
+            nodes,
+            log,
+            boots: 1,
+        };
         cluster.commit_all();
         cluster
     }
 
     /// Gives the hub feature level 3 and these rules.
     pub fn with_rules(mut self, rules: Rules) -> Self {
-        self.execute(A, Action::RaiseLevel(LEVEL_EXACTLY_ONCE)).unwrap();
-        self.execute(A, Action::Configure { rules, previous: None }).unwrap();
+        self.execute(A, Action::RaiseLevel(LEVEL_EXACTLY_ONCE))
+            .unwrap();
+        self.execute(
+            A,
+            Action::Configure {
+                rules,
+                previous: None,
+            },
+        )
+        .unwrap();
         self
     }
 
@@ -105,17 +125,28 @@ impl Cluster {
     }
 
     pub fn append_start_record(&mut self, node: usize, log_end: u64) {
-        let (boot, now, notify) = (self[node].shard_boot(), self[node].now, self[node].notify_disconnected);
-        let started = Shard::node_started_record(boot, node_name(node), Offset(log_end), now, notify);
+        let (boot, now, notify) = (
+            self[node].shard_boot(),
+            self[node].now,
+            self[node].notify_disconnected,
+        );
+        let started =
+            Shard::node_started_record(boot, node_name(node), Offset(log_end), now, notify);
         self.log.push(Arc::new(started));
         self.catch_up(node);
     }
 
     /// Stores the node's oldest pending append and returns the summaries of its records.
     pub fn store_next_append(&mut self, node: usize) -> Vec<String> {
-        let (_, records) = self[node].appends.pop_front().expect("nothing is to be appended");
+        let (_, records) = self[node]
+            .appends
+            .pop_front()
+            .expect("nothing is to be appended");
         self.log.extend(records.iter().cloned());
-        records.iter().map(|record| record_summary(record)).collect()
+        records
+            .iter()
+            .map(|record| record_summary(record))
+            .collect()
     }
 
     /// Applies the records that the node has not read yet.
@@ -150,7 +181,10 @@ impl Cluster {
                 (hub, (node.shard_id.count == 1).then_some(chunks))
             })
             .collect();
-        assert!(folds.windows(2).all(|pair| pair[0] == pair[1]), "folds differ: {folds:#?}");
+        assert!(
+            folds.windows(2).all(|pair| pair[0] == pair[1]),
+            "folds differ: {folds:#?}"
+        );
     }
 
     /// Makes node `by` declare node `gone` gone.
@@ -161,7 +195,13 @@ impl Cluster {
 
     /// Opens a reliable session in group `g` on a node.
     pub fn open(&mut self, node: usize, id: &str) -> Client {
-        self.open_with(node, NewSession { groups: vec![group("g")], ..new_session(id) })
+        self.open_with(
+            node,
+            NewSession {
+                groups: vec![group("g")],
+                ..new_session(id)
+            },
+        )
     }
 
     pub fn open_with(&mut self, node: usize, session: NewSession) -> Client {
@@ -182,9 +222,15 @@ impl Cluster {
 
     /// Returns the client that results from a successful `request_resume`.
     pub fn take_resumed_client(&mut self, node: usize, client: &Client, open: OpenId) -> Client {
-        let attachment: Attachment =
-            self[node].open_results.remove(&open).expect("an answer").expect("an attachment");
-        Client { id: client.id.clone(), attachment }
+        let attachment: Attachment = self[node]
+            .open_results
+            .remove(&open)
+            .expect("an answer")
+            .expect("an attachment");
+        Client {
+            id: client.id.clone(),
+            attachment,
+        }
     }
 
     /// Resumes a session on a node, which becomes its holder and owner.
@@ -195,7 +241,10 @@ impl Cluster {
     }
 
     pub fn record_summaries_since(&self, at: usize) -> Vec<String> {
-        self.log[at..].iter().map(|record| record_summary(record)).collect()
+        self.log[at..]
+            .iter()
+            .map(|record| record_summary(record))
+            .collect()
     }
 }
 

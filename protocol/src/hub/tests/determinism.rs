@@ -11,8 +11,8 @@ use super::super::*;
 use super::harness::{audit_of, group, settings};
 use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::log::{
-    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, Published, RequestDigest, Rules,
-    Selection, Sent,
+    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, Published, RequestDigest,
+    Rules, Selection, Sent,
 };
 use crate::session::InvocationStatus;
 use crate::session::testing::read_until_idle;
@@ -53,7 +53,9 @@ fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize
     ends.sort_unstable();
     let mut from = 0;
     for end in ends {
-        let batch = (from..end).map(|n| (offset_of(n), Arc::clone(&log[n]))).collect();
+        let batch = (from..end)
+            .map(|n| (offset_of(n), Arc::clone(&log[n])))
+            .collect();
         from = end;
         hub.handle(now, Input::Records(batch));
         while hub.has_pending_records() {
@@ -62,7 +64,10 @@ fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize
             hub.handle(now, Input::Continue);
         }
         hub.handle(now, Input::Timeout);
-        assert!(hub.poll_output().is_none(), "a shard that is not live produces no output");
+        assert!(
+            hub.poll_output().is_none(),
+            "a shard that is not live produces no output"
+        );
     }
     hub
 }
@@ -74,34 +79,60 @@ fn outcome(shards: &[Shard]) -> Outcome {
         outbox.cancel_resume_check();
         let attach_id = outbox.attach();
         let deliveries = read_until_idle(&mut outbox, attach_id, Time(0));
-        let may_publish = session.permissions.allows(Permission::SendToGroup, &group(GROUPS[0]));
-        let handler_state = session.events.state.as_ref().map(text_of).unwrap_or_default();
-        let state =
-            (deliveries, session.groups.iter().cloned().collect::<BTreeSet<_>>(), may_publish, handler_state);
-        assert_eq!(outcome.insert(session.identity.connection_id.to_string(), state), None);
+        let may_publish = session
+            .permissions
+            .allows(Permission::SendToGroup, &group(GROUPS[0]));
+        let handler_state = session
+            .events
+            .state
+            .as_ref()
+            .map(text_of)
+            .unwrap_or_default();
+        let state = (
+            deliveries,
+            session.groups.iter().cloned().collect::<BTreeSet<_>>(),
+            may_publish,
+            handler_state,
+        );
+        assert_eq!(
+            outcome.insert(session.identity.connection_id.to_string(), state),
+            None
+        );
         let name = &session.identity.connection_id;
-        let unconfirmed = session.retry_guard.to_checkpoint().into_iter().map(|(offset, _)| offset.0);
+        let unconfirmed = session
+            .retry_guard
+            .to_checkpoint()
+            .into_iter()
+            .map(|(offset, _)| offset.0);
         outcome.insert(format!("unconfirmed {name}"), list(unconfirmed));
-        let invocations = session.invocations.iter().flat_map(|invocations| {
-            invocations.to_checkpoint().0.into_iter().map(|key| match invocations.look_up(key) {
-                InvocationStatus::Answered(body) => {
-                    format!(
-                        "{} {}",
-                        key.ack_id,
-                        body.map(|body| text(&body.message().payload)).unwrap_or_default()
-                    )
-                }
-                other => format!("{} {other:?}", key.ack_id),
-            })
-        });
+        let invocations =
+            session.invocations.iter().flat_map(|invocations| {
+                invocations.to_checkpoint().0.into_iter().map(|key| {
+                    match invocations.look_up(key) {
+                        InvocationStatus::Answered(body) => {
+                            format!(
+                                "{} {}",
+                                key.ack_id,
+                                body.map(|body| text(&body.message().payload))
+                                    .unwrap_or_default()
+                            )
+                        }
+                        other => format!("{} {other:?}", key.ack_id),
+                    }
+                })
+            });
         outcome.insert(format!("invocations {name}"), list(invocations));
     }
     let (counts, hub_counts) = (audit_of(shards), shards.iter().map(Shard::audit_hub));
     assert_eq!(counts.imbalance, 0);
     if shards[0].state.rules().has_exactly_once_features() {
-        let (published, suppressed) =
-            hub_counts.fold((0, 0), |sum, hub| (sum.0 + hub.published, sum.1 + hub.suppressed));
-        outcome.insert("audit".to_owned(), list([published, suppressed, counts.owed, counts.waiting]));
+        let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| {
+            (sum.0 + hub.published, sum.1 + hub.suppressed)
+        });
+        outcome.insert(
+            "audit".to_owned(),
+            list([published, suppressed, counts.owed, counts.waiting]),
+        );
     }
     let notifications_of = |shard: &Shard| {
         (0..CHUNKS)
@@ -110,16 +141,36 @@ fn outcome(shards: &[Shard]) -> Outcome {
             .collect::<Vec<_>>()
     };
     for disconnected in shards.iter().flat_map(notifications_of) {
-        let handler_state = disconnected.subject.state.as_ref().map(text_of).unwrap_or_default();
-        let notification = (vec![disconnected.number.to_string()], BTreeSet::new(), false, handler_state);
-        let name = format!("pending notification {}", disconnected.subject.identity.connection_id);
+        let handler_state = disconnected
+            .subject
+            .state
+            .as_ref()
+            .map(text_of)
+            .unwrap_or_default();
+        let notification = (
+            vec![disconnected.number.to_string()],
+            BTreeSet::new(),
+            false,
+            handler_state,
+        );
+        let name = format!(
+            "pending notification {}",
+            disconnected.subject.identity.connection_id
+        );
         assert_eq!(outcome.insert(name, notification), None);
     }
     outcome
 }
 
-fn list(items: impl IntoIterator<Item = impl ToString>) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
-    (items.into_iter().map(|item| item.to_string()).collect(), BTreeSet::new(), false, String::new())
+fn list(
+    items: impl IntoIterator<Item = impl ToString>,
+) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
+    (
+        items.into_iter().map(|item| item.to_string()).collect(),
+        BTreeSet::new(),
+        false,
+        String::new(),
+    )
 }
 
 fn text(payload: &Payload) -> String {
@@ -194,51 +245,81 @@ impl ModelHub {
     fn admit(&mut self, record: &Record) -> bool {
         let id = match (&record.body, self.rules.message_id_key()) {
             (
-                Body::Published(Published { metadata, payload, .. })
-                | Body::Sent(Sent { metadata, payload, .. }),
+                Body::Published(Published {
+                    metadata, payload, ..
+                })
+                | Body::Sent(Sent {
+                    metadata, payload, ..
+                }),
                 Some("id"),
-            ) => metadata.iter().next().map(|(_, id)| (id.to_owned(), text(payload), self.time)),
+            ) => metadata
+                .iter()
+                .next()
+                .map(|(_, id)| (id.to_owned(), text(payload), self.time)),
             _ => None,
         };
-        self.ids.retain(|(.., time)| time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
+        self.ids
+            .retain(|(.., time)| time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
         if let Some((id, payload, _)) = &id
-            && let Some((_, known_payload, _)) = self.ids.iter().find(|(known_id, ..)| known_id == id)
+            && let Some((_, known_payload, _)) =
+                self.ids.iter().find(|(known_id, ..)| known_id == id)
         {
             self.suppressed += u64::from(known_payload == payload);
             return false;
         }
-        if record.producer.is_some_and(|epoch| self.epochs.get(&epoch.name_hash) != Some(&epoch.offset)) {
+        if record
+            .producer
+            .is_some_and(|epoch| self.epochs.get(&epoch.name_hash) != Some(&epoch.offset))
+        {
             return false;
         }
         if let Some((id, rules)) = id.zip(self.rules.message_ids.as_ref()) {
             self.ids.push(id);
-            self.ids.drain(..self.ids.len().saturating_sub(rules.messages_max as usize));
+            self.ids
+                .drain(..self.ids.len().saturating_sub(rules.messages_max as usize));
         }
-        self.published += record.body.published().map_or(0, |(messages, _)| messages as u64);
+        self.published += record
+            .body
+            .published()
+            .map_or(0, |(messages, _)| messages as u64);
         true
     }
 }
 
 impl ModelSession {
     fn waiting(&self) -> u64 {
-        if self.is_reliable { (self.deliveries.len() - self.acknowledged) as u64 } else { 0 }
+        if self.is_reliable {
+            (self.deliveries.len() - self.acknowledged) as u64
+        } else {
+            0
+        }
     }
 
     fn deliver(&mut self, payload: &Payload, owed: &mut u64) {
-        self.deliveries.push(format!("{} {}", sequence_id_at(self.deliveries.len() + 1), text(payload)));
+        self.deliveries.push(format!(
+            "{} {}",
+            sequence_id_at(self.deliveries.len() + 1),
+            text(payload)
+        ));
         *owed += 1;
     }
 
     fn acknowledge(&mut self, id: u64) {
-        let acknowledged =
-            (1..=self.deliveries.len()).filter(|position| sequence_id_at(*position) <= id).count();
+        let acknowledged = (1..=self.deliveries.len())
+            .filter(|position| sequence_id_at(*position) <= id)
+            .count();
         self.acknowledged = self.acknowledged.max(acknowledged);
     }
 
     /// Returns the pending notification of a session whose last record has no event number.
     fn notification(&self) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
         let last = self.boots * 1_000_000_000 + 999_999_999;
-        (vec![last.to_string()], BTreeSet::new(), false, self.state.clone())
+        (
+            vec![last.to_string()],
+            BTreeSet::new(),
+            false,
+            self.state.clone(),
+        )
     }
 }
 
@@ -250,9 +331,20 @@ fn model_fold(log: &Log) -> Outcome {
     let mut notifications = Outcome::new();
     let mut hub = ModelHub::default();
     for (index, record) in log.iter().enumerate() {
-        let Record { key: Key { append: boot, request, .. }, sequence_ack, body, .. } = &**record;
+        let Record {
+            key:
+                Key {
+                    append: boot,
+                    request,
+                    ..
+                },
+            sequence_ack,
+            body,
+            ..
+        } = &**record;
         if seen.iter().any(|seen_key| {
-            (seen_key.boot, seen_key.shard, seen_key.counter) == (boot.boot, boot.shard, boot.counter)
+            (seen_key.boot, seen_key.shard, seen_key.counter)
+                == (boot.boot, boot.shard, boot.counter)
         }) {
             continue;
         }
@@ -266,11 +358,20 @@ fn model_fold(log: &Log) -> Outcome {
             continue;
         }
         requests.extend(request.map(|request| request.digest));
-        refused.extend(request.filter(|_| body.refusal().is_some()).map(|request| request.digest));
-        let name = body.connection_id().map(ToString::to_string).unwrap_or_default();
+        refused.extend(
+            request
+                .filter(|_| body.refusal().is_some())
+                .map(|request| request.digest),
+        );
+        let name = body
+            .connection_id()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let is_guarded = match body {
             // A transaction that can only settle leases is exempt.
-            Body::Transaction(settling) if settling.items.is_empty() && settling.sequence_id.is_none() => {
+            Body::Transaction(settling)
+                if settling.items.is_empty() && settling.sequence_id.is_none() =>
+            {
                 false
             }
             Body::Published(_) | Body::Transaction(_) | Body::Handled { .. } => {
@@ -278,20 +379,28 @@ fn model_fold(log: &Log) -> Outcome {
             }
             _ => matches!(body, Body::RetrySuppressed { .. }),
         };
-        if let Some(session) = sessions.get_mut(&name).filter(|session| is_guarded && session.is_reliable) {
+        if let Some(session) = sessions
+            .get_mut(&name)
+            .filter(|session| is_guarded && session.is_reliable)
+        {
             session.unconfirmed.push(offset_of(index).0);
         }
         match body {
-            Body::Booted { notify_disconnected, ends_all_sessions: ends_all, .. } => {
-                sessions.retain(|name, session| {
-                    let survives = session.is_reliable && !ends_all;
-                    if !survives && *notify_disconnected {
-                        notifications.insert(format!("pending notification {name}"), session.notification());
-                    }
-                    session.boots += 1;
-                    survives
-                })
-            }
+            Body::Booted {
+                notify_disconnected,
+                ends_all_sessions: ends_all,
+                ..
+            } => sessions.retain(|name, session| {
+                let survives = session.is_reliable && !ends_all;
+                if !survives && *notify_disconnected {
+                    notifications.insert(
+                        format!("pending notification {name}"),
+                        session.notification(),
+                    );
+                }
+                session.boots += 1;
+                survives
+            }),
             Body::Opened(opened) => {
                 let groups = opened.groups.iter().cloned().collect();
                 let is_reliable = opened.identity.subprotocol.is_reliable();
@@ -306,7 +415,9 @@ fn model_fold(log: &Log) -> Outcome {
                 sessions.insert(name, model_session);
             }
             Body::Joined { groups, .. } => {
-                sessions.entry(name).and_modify(|session| session.groups.extend(groups.iter().cloned()));
+                sessions
+                    .entry(name)
+                    .and_modify(|session| session.groups.extend(groups.iter().cloned()));
             }
             Body::Left { groups, .. } => {
                 let id = sequence_ack.unwrap_or_default();
@@ -317,14 +428,19 @@ fn model_fold(log: &Log) -> Outcome {
             }
             Body::Acked { ack_floors } => {
                 for ack_floor in ack_floors {
-                    let matching = sessions.values_mut().find(|session| session.number == ack_floor.session);
-                    matching.into_iter().for_each(|session| session.acknowledge(ack_floor.sequence_id));
+                    let matching = sessions
+                        .values_mut()
+                        .find(|session| session.number == ack_floor.session);
+                    matching
+                        .into_iter()
+                        .for_each(|session| session.acknowledge(ack_floor.sequence_id));
                 }
             }
             Body::Published(published) => {
                 for group in &published.groups {
                     for (member, session) in &mut sessions {
-                        let is_no_echo_sender = published.no_echo && *member == name && !name.is_empty();
+                        let is_no_echo_sender =
+                            published.no_echo && *member == name && !name.is_empty();
                         if session.groups.contains(group) && !is_no_echo_sender {
                             session.deliver(&published.payload, &mut hub.owed);
                         }
@@ -333,12 +449,22 @@ fn model_fold(log: &Log) -> Outcome {
             }
             Body::Granted { .. } | Body::Revoked { .. } => {
                 let allow = matches!(body, Body::Granted { .. });
-                sessions.entry(name).and_modify(|session| session.may_publish = allow);
+                sessions
+                    .entry(name)
+                    .and_modify(|session| session.may_publish = allow);
             }
-            Body::Ended { disconnected_number: disconnected, .. } => {
+            Body::Ended {
+                disconnected_number: disconnected,
+                ..
+            } => {
                 let ended = sessions.remove(&name);
                 if let (Some(session), Some(number)) = (ended, disconnected) {
-                    let notification = (vec![number.to_string()], BTreeSet::new(), false, session.state);
+                    let notification = (
+                        vec![number.to_string()],
+                        BTreeSet::new(),
+                        false,
+                        session.state,
+                    );
                     notifications.insert(format!("pending notification {name}"), notification);
                 }
             }
@@ -363,19 +489,32 @@ fn model_fold(log: &Log) -> Outcome {
             Body::Level(_) if hub.has_level_3 => {}
             Body::Level(_) => {
                 let owed = sessions.values().map(ModelSession::waiting).sum();
-                hub = ModelHub { has_level_3: true, time: hub.time, owed, ..ModelHub::default() };
+                hub = ModelHub {
+                    has_level_3: true,
+                    time: hub.time,
+                    owed,
+                    ..ModelHub::default()
+                };
             }
             Body::Configured { previous, .. } if *previous != hub.configured_offset => {}
             Body::Configured { rules, .. } => {
-                hub.ids.retain(|_| rules.message_id_key() == hub.rules.message_id_key());
+                hub.ids
+                    .retain(|_| rules.message_id_key() == hub.rules.message_id_key());
                 (hub.rules, hub.configured_offset) = (rules.clone(), Some(offset_of(index)));
             }
-            Body::Producer(producer) if producer.is_removed => _ = hub.epochs.remove(&producer.name_hash),
-            Body::Producer(producer) => _ = hub.epochs.insert(producer.name_hash, offset_of(index).0),
+            Body::Producer(producer) if producer.is_removed => {
+                _ = hub.epochs.remove(&producer.name_hash)
+            }
+            Body::Producer(producer) => {
+                _ = hub.epochs.insert(producer.name_hash, offset_of(index).0)
+            }
             Body::Report(report) => {
                 hub.suppressed += report.suppressed;
                 for range in &report.confirmations {
-                    for session in sessions.values_mut().filter(|session| session.number.0 == range.session) {
+                    for session in sessions
+                        .values_mut()
+                        .filter(|session| session.number.0 == range.session)
+                    {
                         session
                             .unconfirmed
                             .retain(|offset| *offset <= range.after || *offset > range.through);
@@ -384,32 +523,61 @@ fn model_fold(log: &Log) -> Outcome {
             }
             Body::RetrySuppressed { original, .. } => {
                 hub.suppressed += 1;
-                sessions
-                    .entry(name)
-                    .and_modify(|session| session.unconfirmed.retain(|offset| *offset != original.0));
+                sessions.entry(name).and_modify(|session| {
+                    session.unconfirmed.retain(|offset| *offset != original.0)
+                });
             }
             Body::Streamed(_) => unreachable!("the random logs have no streams"),
             Body::Invoked(invoked) => {
-                let Some(session) = sessions.get_mut(&name) else { continue };
-                invoked.state.iter().for_each(|state| session.state = text_of(state));
-                let body = invoked.reply.as_ref().map(|reply| text(&reply.payload)).unwrap_or_default();
-                let response = if invoked.is_reply_dropped { "NotKept".to_owned() } else { body };
-                if session.invocations.iter().all(|(id, _)| *id != invoked.invocation.ack_id) {
-                    session.invocations.push((invoked.invocation.ack_id, response));
+                let Some(session) = sessions.get_mut(&name) else {
+                    continue;
+                };
+                invoked
+                    .state
+                    .iter()
+                    .for_each(|state| session.state = text_of(state));
+                let body = invoked
+                    .reply
+                    .as_ref()
+                    .map(|reply| text(&reply.payload))
+                    .unwrap_or_default();
+                let response = if invoked.is_reply_dropped {
+                    "NotKept".to_owned()
+                } else {
+                    body
+                };
+                if session
+                    .invocations
+                    .iter()
+                    .all(|(id, _)| *id != invoked.invocation.ack_id)
+                {
+                    session
+                        .invocations
+                        .push((invoked.invocation.ack_id, response));
                 }
             }
             Body::Transaction(transaction) => {
                 for item in &transaction.items {
-                    let Sent { selection, payload, .. } = &item.message;
-                    let excluded = transaction.publisher.iter().filter(|_| item.no_echo).cloned().collect();
-                    let selection = Selection { excluded, ..selection.clone() };
+                    let Sent {
+                        selection, payload, ..
+                    } = &item.message;
+                    let excluded = transaction
+                        .publisher
+                        .iter()
+                        .filter(|_| item.no_echo)
+                        .cloned()
+                        .collect();
+                    let selection = Selection {
+                        excluded,
+                        ..selection.clone()
+                    };
                     for_each_selected(&mut sessions, &selection, |session| {
                         session.deliver(payload, &mut hub.owed)
                     });
                 }
-                sessions
-                    .entry(name)
-                    .and_modify(|session| session.acknowledge(transaction.sequence_id.unwrap_or(0)));
+                sessions.entry(name).and_modify(|session| {
+                    session.acknowledge(transaction.sequence_id.unwrap_or(0))
+                });
             }
             Body::NotificationsSent(_) => unreachable!("the random logs have no presence"),
             Body::Notified { connection_ids } => {
@@ -422,19 +590,32 @@ fn model_fold(log: &Log) -> Outcome {
                     session.deliver(&sent.payload, &mut hub.owed)
                 });
             }
-            Body::Added { selection, groups, .. } => {
+            Body::Added {
+                selection, groups, ..
+            } => {
                 for_each_selected(&mut sessions, selection, |session| {
                     session.groups.extend(groups.iter().cloned())
                 });
             }
-            Body::Removed { selection, groups } => for_each_selected(&mut sessions, selection, |session| {
-                session.groups.retain(|group| !groups.is_empty() && !groups.contains(group));
-            }),
-            Body::Closed { selection, notify_disconnected, .. } => {
+            Body::Removed { selection, groups } => {
+                for_each_selected(&mut sessions, selection, |session| {
+                    session
+                        .groups
+                        .retain(|group| !groups.is_empty() && !groups.contains(group));
+                })
+            }
+            Body::Closed {
+                selection,
+                notify_disconnected,
+                ..
+            } => {
                 for_each_selected(&mut sessions, selection, |session| session.is_closed = true);
                 sessions.retain(|name, session| {
                     if session.is_closed && *notify_disconnected {
-                        notifications.insert(format!("pending notification {name}"), session.notification());
+                        notifications.insert(
+                            format!("pending notification {name}"),
+                            session.notification(),
+                        );
                     }
                     !session.is_closed
                 });
@@ -444,19 +625,34 @@ fn model_fold(log: &Log) -> Outcome {
     let mut lists = Outcome::new();
     for (name, session) in &sessions {
         lists.insert(format!("unconfirmed {name}"), list(&session.unconfirmed));
-        let invocations = session.invocations.iter().map(|(id, response)| format!("{id} {response}"));
+        let invocations = session
+            .invocations
+            .iter()
+            .map(|(id, response)| format!("{id} {response}"));
         lists.insert(format!("invocations {name}"), list(invocations));
     }
     if hub.has_level_3 {
         let waiting = sessions.values().map(ModelSession::waiting).sum();
-        lists.insert("audit".to_owned(), list([hub.published, hub.suppressed, hub.owed, waiting]));
+        lists.insert(
+            "audit".to_owned(),
+            list([hub.published, hub.suppressed, hub.owed, waiting]),
+        );
     }
     let outcome = sessions.into_iter().map(|(name, session)| {
         // An unreliable session ends only when its own holder restarts, and this shard has another boot id.
-        let acknowledged = if session.is_reliable { session.acknowledged } else { session.deliveries.len() };
+        let acknowledged = if session.is_reliable {
+            session.acknowledged
+        } else {
+            session.deliveries.len()
+        };
         (
             name,
-            (session.deliveries[acknowledged..].to_vec(), session.groups, session.may_publish, session.state),
+            (
+                session.deliveries[acknowledged..].to_vec(),
+                session.groups,
+                session.may_publish,
+                session.state,
+            ),
         )
     });
     outcome.chain(notifications).chain(lists).collect()

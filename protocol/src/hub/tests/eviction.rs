@@ -28,7 +28,11 @@ fn hubs<const N: usize>() -> (Arc<MemoryBudget>, [World; N]) {
 
 /// Runs the hubs that have been woken until all are idle.
 fn run_until_idle(hubs: &mut [&mut World]) {
-    let is_woken = |hub: &World| hub.shard.poll_wakeup(&mut Context::from_waker(Waker::noop())).is_ready();
+    let is_woken = |hub: &World| {
+        hub.shard
+            .poll_wakeup(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    };
     while let Some(hub) = hubs.iter_mut().find(|hub| is_woken(hub)) {
         hub.handle(Input::Wakeup);
         hub.commit_all();
@@ -36,7 +40,10 @@ fn run_until_idle(hubs: &mut [&mut World]) {
 }
 
 fn member(id: &str, user: &str, name: &str) -> NewSession {
-    NewSession { groups: vec![group(name)], ..new_session_with_user(id, Subprotocol::JsonReliable, user) }
+    NewSession {
+        groups: vec![group(name)],
+        ..new_session_with_user(id, Subprotocol::JsonReliable, user)
+    }
 }
 
 fn to_group(name: &str) -> Selection {
@@ -47,11 +54,18 @@ fn to_group(name: &str) -> Selection {
 fn open_detached_with_backlog(world: &mut World, session: NewSession, bytes: usize) {
     let client = world.open_with(session);
     world.lose_socket(&client);
-    world.send_from_app(Selection::unfiltered(Audience::Connection(client.id)), &"x".repeat(bytes));
+    world.send_from_app(
+        Selection::unfiltered(Audience::Connection(client.id)),
+        &"x".repeat(bytes),
+    );
 }
 
 fn evicted_users(world: &World) -> Vec<&str> {
-    world.ended.iter().map(|ended| ended.user_id.as_ref().map_or("", |user| user.as_str())).collect()
+    world
+        .ended
+        .iter()
+        .map(|ended| ended.user_id.as_ref().map_or("", |user| user.as_str()))
+        .collect()
 }
 
 #[test]
@@ -59,22 +73,35 @@ fn subscribers_sharing_a_body_are_not_evicted_for_many_smaller_sessions() {
     for (readers, attackers) in [(20, 1), (1, 1), (20, 200), (1, 200)] {
         let (budget, [mut world]) = hubs();
         for n in 0..20 {
-            world.open_with(member(&format!("r{n}"), &format!("reader{}", n % readers), "g"));
+            world.open_with(member(
+                &format!("r{n}"),
+                &format!("reader{}", n % readers),
+                "g",
+            ));
         }
         world.send_from_app(to_group("g"), &"x".repeat(100_000));
         for n in 0..200 {
             open_detached_with_backlog(
                 &mut world,
-                member(&format!("m{n}"), &format!("mallory{}", n % attackers), "own"),
+                member(
+                    &format!("m{n}"),
+                    &format!("mallory{}", n % attackers),
+                    "own",
+                ),
                 10_000,
             );
             assert!(budget.used_bytes() <= BUDGET_BYTES);
         }
         assert!(
-            evicted_users(&world).iter().all(|user| user.starts_with("mallory")),
+            evicted_users(&world)
+                .iter()
+                .all(|user| user.starts_with("mallory")),
             "{readers} {attackers}"
         );
-        assert!(budget.used_bytes() > BUDGET_BYTES * 7 / 8, "one tenant may use the whole budget");
+        assert!(
+            budget.used_bytes() > BUDGET_BYTES * 7 / 8,
+            "one tenant may use the whole budget"
+        );
     }
 }
 
@@ -83,7 +110,8 @@ fn a_principal_cannot_avoid_eviction_by_sharing_messages() {
     let (budget, [mut world]) = hubs();
     open_detached_with_backlog(&mut world, member("b", "bystander", "own"), 100_000);
     for name in (0..40).map(|n| format!("g{n}")) {
-        (0..30).for_each(|n| drop(world.open_with(member(&format!("{name}-{n}"), "mallory", &name))));
+        (0..30)
+            .for_each(|n| drop(world.open_with(member(&format!("{name}-{n}"), "mallory", &name))));
         world.send_from_app(to_group(&name), &"x".repeat(50_000));
         run_until_idle(&mut [&mut world]);
         assert!(budget.used_bytes() <= BUDGET_BYTES);
@@ -95,7 +123,11 @@ fn a_principal_cannot_avoid_eviction_by_sharing_messages() {
 fn many_small_principals_of_an_idle_hub_are_evicted_before_a_busy_hubs_session() {
     let (budget, [mut idle, mut busy]) = hubs();
     (0..90).for_each(|n| {
-        open_detached_with_backlog(&mut idle, member(&format!("m{n}"), &format!("m{n}"), "own"), 10_000)
+        open_detached_with_backlog(
+            &mut idle,
+            member(&format!("m{n}"), &format!("m{n}"), "own"),
+            10_000,
+        )
     });
     open_detached_with_backlog(&mut busy, member("b", "bystander", "own"), 250_000);
     run_until_idle(&mut [&mut idle, &mut busy]);
@@ -116,13 +148,19 @@ fn a_user_in_many_hubs_is_one_principal() {
 #[test]
 fn an_address_is_still_one_principal_after_a_restart() {
     let (budget, [mut world]) = hubs();
-    let session_from = |address, n: u128| new_session(tagged_connection_id(n << 32, address).as_str());
+    let session_from =
+        |address, n: u128| new_session(tagged_connection_id(n << 32, address).as_str());
     (0..80).for_each(|n| open_detached_with_backlog(&mut world, session_from(1, n), 10_000));
     world.restart();
     world.shard.budget.reset_limit();
     open_detached_with_backlog(&mut world, session_from(2, 0), 300_000);
     assert!(!world.ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
-    assert!(world.ended.iter().all(|ended| ended.connection_id.as_str().ends_with('1')));
+    assert!(
+        world
+            .ended
+            .iter()
+            .all(|ended| ended.connection_id.as_str().ends_with('1'))
+    );
 }
 
 #[test]
@@ -146,7 +184,9 @@ fn a_local_subscriber_is_not_evicted_for_small_sessions_on_another_gateway() {
 fn a_user_that_fills_the_budget_with_groups_does_not_lock_out_others() {
     let (budget, [mut flooded, mut other]) = hubs();
     let mut sessions = 0..;
-    while let Ok(client) = flooded.try_open(member(&format!("m{:?}", sessions.next()), "mallory", "own")) {
+    while let Ok(client) =
+        flooded.try_open(member(&format!("m{:?}", sessions.next()), "mallory", "own"))
+    {
         flooded.send(&client, (0..99).map(|n| join(n, &format!("{n:0>1000}"))));
         flooded.commit_all_across_pause();
         flooded.read_frames(&client);
@@ -156,26 +196,51 @@ fn a_user_that_fills_the_budget_with_groups_does_not_lock_out_others() {
         let client = hub.open_with(member("b", "bystander", "g"));
         hub.send(&client, [join(1, "h"), publish(2, "h", "hello")]);
         hub.commit_all();
-        assert_eq!(hub.read_frames(&client), ["connected", "ack 1", "1 hello", "ack 2"]);
+        assert_eq!(
+            hub.read_frames(&client),
+            ["connected", "ack 1", "1 hello", "ack 2"]
+        );
         let selection = Selection::unfiltered(Audience::Connection(client.id));
-        let command = hub.command(Action::Add { selection, groups: vec![group("k")], rewind: None });
+        let command = hub.command(Action::Add {
+            selection,
+            groups: vec![group("k")],
+            rewind: None,
+        });
         hub.commit_all();
         assert_eq!(hub.command_results[&command], Ok(CommandOutcome::Executed));
     }
-    assert_eq!(flooded.try_open(member("more", "mallory", "own")).map(|_| ()), Err(OpenError::AtCapacity));
+    assert_eq!(
+        flooded
+            .try_open(member("more", "mallory", "own"))
+            .map(|_| ()),
+        Err(OpenError::AtCapacity)
+    );
     assert!(flooded.ended.is_empty(), "refusing is enough");
 
     open_detached_with_backlog(&mut other, member("away", "bystander", "own"), 300_000);
     run_until_idle(&mut [&mut flooded, &mut other]);
     assert!(other.ended.is_empty() && !flooded.ended.is_empty());
-    assert!(evicted_users(&flooded).iter().all(|user| *user == "mallory"));
+    assert!(
+        evicted_users(&flooded)
+            .iter()
+            .all(|user| *user == "mallory")
+    );
 }
 
 #[test]
 fn a_large_usage_scan_runs_in_batches() {
     const MESSAGES: usize = 2_000;
-    let outbox = OutboxLimits { messages_max: usize::MAX, bytes_max: usize::MAX };
-    let mut world = World::with_config(ShardConfig { outbox, ..settings() }, 8_000_000);
+    let outbox = OutboxLimits {
+        messages_max: usize::MAX,
+        bytes_max: usize::MAX,
+    };
+    let mut world = World::with_config(
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+        8_000_000,
+    );
     for n in 0..USAGE_SCAN_STEPS_MAX / MESSAGES + 10 {
         world.open_with(member(&format!("r{n}"), &format!("r{n}"), "g"));
     }

@@ -12,14 +12,14 @@ use super::super::*;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
     Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty,
-    HandlerReply, IdempotencyKey, LogEpoch, MessageIdRules, Permission, PresenceNotification, ProducerEpoch,
-    Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, WorkerChange,
+    HandlerReply, IdempotencyKey, LogEpoch, MessageIdRules, Permission, PresenceNotification,
+    ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, WorkerChange,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
 use crate::wire::{
-    ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol,
-    TransactionMessage, Upstream, UserId,
+    ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
+    Subprotocol, TransactionMessage, Upstream, UserId,
 };
 
 pub(super) const RETENTION_MS: u64 = 60_000;
@@ -42,7 +42,10 @@ const CHECKPOINTS: CheckpointConfig = CheckpointConfig {
 
 pub(super) fn settings() -> ShardConfig {
     ShardConfig {
-        outbox: OutboxLimits { messages_max: 10_000, bytes_max: 1 << 24 },
+        outbox: OutboxLimits {
+            messages_max: 10_000,
+            bytes_max: 1 << 24,
+        },
         ack_window_ids: 1000,
         session_retention_seconds: RETENTION_MS as u32 / 1000,
         groups_per_session_max: 100,
@@ -127,7 +130,12 @@ impl World {
         let budget = Arc::new(MemoryBudget::new(budget_bytes));
         Self {
             now: START,
-            shard: Shard::new(settings.clone(), ShardId::UNSHARDED, BootId(0), Arc::clone(&budget)),
+            shard: Shard::new(
+                settings.clone(),
+                ShardId::UNSHARDED,
+                BootId(0),
+                Arc::clone(&budget),
+            ),
             budget,
             log: Vec::new(),
             appends: VecDeque::new(),
@@ -167,12 +175,16 @@ impl World {
         let checkpointer = self.checkpointer.get_or_insert_with(new);
         let mut trimmed_before = None;
         while trimmed_before <= self.shard.applied_offset() {
-            let CheckpointStep::Write(changes) = checkpointer.step(self.now, &self.shard) else { continue };
+            let CheckpointStep::Write(changes) = checkpointer.step(self.now, &self.shard) else {
+                continue;
+            };
             for change in changes {
                 match change.with_string_key() {
-                    CheckpointChange::Save { key, covered_offset, bytes } => {
-                        self.checkpoint.insert(key, (covered_offset, bytes))
-                    }
+                    CheckpointChange::Save {
+                        key,
+                        covered_offset,
+                        bytes,
+                    } => self.checkpoint.insert(key, (covered_offset, bytes)),
                     CheckpointChange::Delete { key } => self.checkpoint.remove(&key),
                 };
             }
@@ -190,8 +202,14 @@ impl World {
             loader.load(key, *covered_offset, bytes.clone()).unwrap();
         }
         let end = Offset(self.log.len() as u64);
-        let resolver = loader.into_resolver(&self.settings, 1, self.shard_boot(), &self.budget, end).unwrap();
-        let RestoredHub { mut shards, checkpointer, .. } = resolver.finish(CHECKPOINTS).unwrap();
+        let resolver = loader
+            .into_resolver(&self.settings, 1, self.shard_boot(), &self.budget, end)
+            .unwrap();
+        let RestoredHub {
+            mut shards,
+            checkpointer,
+            ..
+        } = resolver.finish(CHECKPOINTS).unwrap();
         (self.shard, self.checkpointer) = (shards.remove(0), Some(checkpointer));
         (self.applied, self.checkpoint) = (applied, checkpoint);
         self.boot();
@@ -213,7 +231,12 @@ impl World {
         self.ended.clear();
         self.applied = 0;
         let budget = Arc::clone(&self.budget);
-        self.shard = Shard::new(self.settings.clone(), self.shard_id, BootId(self.boots), budget);
+        self.shard = Shard::new(
+            self.settings.clone(),
+            self.shard_id,
+            BootId(self.boots),
+            budget,
+        );
         (self.checkpoint, self.checkpointer) = Default::default();
     }
 
@@ -225,7 +248,11 @@ impl World {
     /// Stores the process's boot record and applies the log.
     pub fn boot(&mut self) {
         self.handle(Input::SetNotifyDisconnected(self.notify_disconnected));
-        self.log.push(Arc::new(Shard::booted_record(BootId(self.boots), self.now, self.notify_disconnected)));
+        self.log.push(Arc::new(Shard::booted_record(
+            BootId(self.boots),
+            self.now,
+            self.notify_disconnected,
+        )));
         self.apply();
         self.handle(Input::SetEpoch(LogEpoch(0)));
     }
@@ -238,7 +265,10 @@ impl World {
         while let Some(output) = self.shard.poll_output() {
             match output {
                 Output::Append { append, records } => self.appends.push_back((append, records)),
-                Output::Opened { open_id: open, outcome } => {
+                Output::Opened {
+                    open_id: open,
+                    outcome,
+                } => {
                     assert!(self.open_results.insert(open, outcome).is_none())
                 }
                 Output::CommandDone { command, outcome } => {
@@ -278,9 +308,15 @@ impl World {
 
     /// Like `apply`, for at most `count_max` records.
     pub fn apply_at_most(&mut self, count_max: usize) {
-        let records = self.log.iter().enumerate().skip(self.applied).take(count_max);
-        let batch: Vec<_> =
-            records.map(|(offset, record)| (Offset(offset as u64), Arc::clone(record))).collect();
+        let records = self
+            .log
+            .iter()
+            .enumerate()
+            .skip(self.applied)
+            .take(count_max);
+        let batch: Vec<_> = records
+            .map(|(offset, record)| (Offset(offset as u64), Arc::clone(record)))
+            .collect();
         self.applied += batch.len();
         self.handle(Input::Records(batch));
     }
@@ -301,8 +337,15 @@ impl World {
     /// the log start.
     pub fn scan_at_most(&mut self, count_max: usize) {
         let mut scan = self.scans.pop_front().expect("no scan is pending");
-        if self.shard.log_start().is_some_and(|start| start <= scan.start()) {
-            let mut records = (0..).zip(&self.log).skip(scan.start().0 as usize).take(count_max);
+        if self
+            .shard
+            .log_start()
+            .is_some_and(|start| start <= scan.start())
+        {
+            let mut records = (0..)
+                .zip(&self.log)
+                .skip(scan.start().0 as usize)
+                .take(count_max);
             records.all(|(offset, record)| scan.read(Offset(offset), record));
         }
         self.handle(Input::Scanned(scan));
@@ -318,14 +361,20 @@ impl World {
     /// Fails the oldest pending append without storing it.
     pub fn fail(&mut self, certainty: FailureCertainty) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.appends.pop_front().expect("no append is pending");
-        self.handle(Input::AppendFailed { append: append.0, certainty });
+        self.handle(Input::AppendFailed {
+            append: append.0,
+            certainty,
+        });
         append
     }
 
     /// Stores the oldest pending append, but reports an indefinite failure to the shard.
     pub fn fail_but_store(&mut self) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.store();
-        self.handle(Input::AppendFailed { append: append.0, certainty: FailureCertainty::Indefinite });
+        self.handle(Input::AppendFailed {
+            append: append.0,
+            certainty: FailureCertainty::Indefinite,
+        });
         append
     }
 
@@ -343,7 +392,10 @@ impl World {
     }
 
     pub fn record_summaries(&self) -> Vec<String> {
-        self.log.iter().map(|record| record_summary(record)).collect()
+        self.log
+            .iter()
+            .map(|record| record_summary(record))
+            .collect()
     }
 
     // Sockets.
@@ -351,7 +403,14 @@ impl World {
     /// Requests a new session without storing any append.
     pub fn request_open(&mut self, session: NewSession) -> OpenId {
         let open = self.next_id();
-        self.handle(OpenRequest { open_id: OpenId(open), session, rewind: None }.into());
+        self.handle(
+            OpenRequest {
+                open_id: OpenId(open),
+                session,
+                rewind: None,
+            }
+            .into(),
+        );
         OpenId(open)
     }
 
@@ -384,8 +443,10 @@ impl World {
 
     /// [`World::open`] with groups from the token.
     pub fn open_in(&mut self, id: &str, groups: &[&str]) -> Client {
-        let client = self
-            .open_with(NewSession { groups: groups.iter().map(|g| group(g)).collect(), ..new_session(id) });
+        let client = self.open_with(NewSession {
+            groups: groups.iter().map(|g| group(g)).collect(),
+            ..new_session(id)
+        });
         assert_eq!(self.read_frames(&client), ["connected"]);
         client
     }
@@ -396,7 +457,8 @@ impl World {
 
     /// Resumes a session on a socket that has already waited for the delay that the shard asked for.
     pub fn resume_after_wait(&mut self, client: &Client) -> Client {
-        self.resume_with(client.id.as_str(), Subprotocol::JsonReliable, true).expect("an attachment")
+        self.resume_with(client.id.as_str(), Subprotocol::JsonReliable, true)
+            .expect("an attachment")
     }
 
     fn resume_with(
@@ -406,12 +468,23 @@ impl World {
         has_waited: bool,
     ) -> Result<Client, OpenError> {
         let open = self.request_resume(id, subprotocol, has_waited);
-        let outcome = self.open_results.remove(&open).expect("a resume is answered at once");
-        outcome.map(|attachment| Client { id: ConnectionId::new(id), attachment })
+        let outcome = self
+            .open_results
+            .remove(&open)
+            .expect("a resume is answered at once");
+        outcome.map(|attachment| Client {
+            id: ConnectionId::new(id),
+            attachment,
+        })
     }
 
     /// Requests a resume without storing any append.
-    pub fn request_resume(&mut self, id: &str, subprotocol: Subprotocol, has_waited: bool) -> OpenId {
+    pub fn request_resume(
+        &mut self,
+        id: &str,
+        subprotocol: Subprotocol,
+        has_waited: bool,
+    ) -> OpenId {
         self.request_resume_with(id, subprotocol, has_waited, ResumeOptions::default())
     }
 
@@ -438,16 +511,22 @@ impl World {
     }
 
     pub fn resume(&mut self, client: &Client) -> Client {
-        self.try_resume(client.id.as_str(), Subprotocol::JsonReliable).expect("an attachment")
+        self.try_resume(client.id.as_str(), Subprotocol::JsonReliable)
+            .expect("an attachment")
     }
 
     /// Attempts a resume that must fail, and returns its error.
     pub fn resume_error(&mut self, client: &Client) -> OpenError {
-        self.try_resume(client.id.as_str(), Subprotocol::JsonReliable).map(|_| "attached").unwrap_err()
+        self.try_resume(client.id.as_str(), Subprotocol::JsonReliable)
+            .map(|_| "attached")
+            .unwrap_err()
     }
 
     pub fn close(&mut self, client: &Client, end: SocketEnd) {
-        self.handle(Input::SocketClosed { session: client.attachment.session, end });
+        self.handle(Input::SocketClosed {
+            session: client.attachment.session,
+            end,
+        });
     }
 
     pub fn lose_socket(&mut self, client: &Client) {
@@ -459,11 +538,21 @@ impl World {
         let requests: Vec<Request> = requests
             .into_iter()
             .filter_map(|message| client.attachment.receive(message))
-            .map(|message| Request { bytes: frame_bytes(&message), message })
+            .map(|message| Request {
+                bytes: frame_bytes(&message),
+                message,
+            })
             .collect();
         let bytes = requests.iter().map(|request| request.bytes).sum();
-        client.attachment.outbox.lock().add_requests(requests.len(), bytes);
-        self.handle(Input::Requests { session: client.attachment.session, requests });
+        client
+            .attachment
+            .outbox
+            .lock()
+            .add_requests(requests.len(), bytes);
+        self.handle(Input::Requests {
+            session: client.attachment.session,
+            requests,
+        });
     }
 
     /// Sends a request, commits all appends and returns the client's unread frames.
@@ -488,9 +577,17 @@ impl World {
 
     /// Answers the ping with this summary, as a client's WebSocket library does.
     pub fn pong(&mut self, client: &Client, ping: &str) {
-        let numbers: Vec<u64> =
-            ping.strip_prefix("ping ").unwrap().split(' ').map(|n| n.parse().unwrap()).collect();
-        let payload = Ping { through: Offset(numbers[0]), sent_at: Time(numbers[1]) }.to_bytes();
+        let numbers: Vec<u64> = ping
+            .strip_prefix("ping ")
+            .unwrap()
+            .split(' ')
+            .map(|n| n.parse().unwrap())
+            .collect();
+        let payload = Ping {
+            through: Offset(numbers[0]),
+            sent_at: Time(numbers[1]),
+        }
+        .to_bytes();
         if let Some(ping) = client.attachment.receive_pong(&payload) {
             self.handle(Input::Pong(client.attachment.session, ping));
         }
@@ -498,14 +595,23 @@ impl World {
 
     /// Returns the payloads of a session's unacknowledged messages.
     pub fn outbox_of(&self, id: &str) -> Vec<String> {
-        let outbox = self.shard.sessions[self.shard.sessions.by_connection_id()[id]].outbox.lock();
-        let payloads = outbox.unacknowledged().map(|(_, message)| &message.message().payload.bytes);
-        payloads.map(|bytes| String::from_utf8_lossy(bytes).into_owned()).collect()
+        let outbox = self.shard.sessions[self.shard.sessions.by_connection_id()[id]]
+            .outbox
+            .lock();
+        let payloads = outbox
+            .unacknowledged()
+            .map(|(_, message)| &message.message().payload.bytes);
+        payloads
+            .map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+            .collect()
     }
 
     /// Completes the oldest handler call with a text reply, without storing any append.
     pub fn reply_to_call(&mut self, text: &str) {
-        let reply = Some(HandlerReply { payload: text_payload(text), metadata: Metadata::default() });
+        let reply = Some(HandlerReply {
+            payload: text_payload(text),
+            metadata: Metadata::default(),
+        });
         self.complete_call(Ok(HandlerResponse { reply, state: None }));
     }
 
@@ -517,11 +623,17 @@ impl World {
     // The application.
 
     pub fn raise_level(&mut self) {
-        assert_eq!(self.execute(Action::RaiseLevel(LEVEL_EXACTLY_ONCE)), Ok(CommandOutcome::Executed));
+        assert_eq!(
+            self.execute(Action::RaiseLevel(LEVEL_EXACTLY_ONCE)),
+            Ok(CommandOutcome::Executed)
+        );
     }
 
     pub fn configure(&mut self, rules: Rules) {
-        assert_eq!(self.execute(self.shard.rules_status().configure(rules)), Ok(CommandOutcome::Executed));
+        assert_eq!(
+            self.execute(self.shard.rules_status().configure(rules)),
+            Ok(CommandOutcome::Executed)
+        );
     }
 
     /// Submits a command, commits all appends and returns the command's result.
@@ -537,14 +649,30 @@ impl World {
         producer: Option<ProducerEpoch>,
     ) -> CommandResult {
         let id = CommandId(self.next_id());
-        self.handle(Input::Command(Box::new(Command { id, idempotency_key, producer, action })));
+        self.handle(Input::Command(Box::new(Command {
+            id,
+            idempotency_key,
+            producer,
+            action,
+        })));
         self.commit_all();
         self.command_results[&id]
     }
 
-    pub fn change_rule(&mut self, id: &str, permission: Permission, name: &str, allow: bool) -> CommandId {
+    pub fn change_rule(
+        &mut self,
+        id: &str,
+        permission: Permission,
+        name: &str,
+        allow: bool,
+    ) -> CommandId {
         let connection_id = ConnectionId::new(id);
-        self.command(Action::ChangePermission { connection_id, permission, group: group(name), allow })
+        self.command(Action::ChangePermission {
+            connection_id,
+            permission,
+            group: group(name),
+            allow,
+        })
     }
 
     /// Submits an application command without storing any append.
@@ -553,7 +681,12 @@ impl World {
     }
 
     /// Like `command`, with an optional idempotency key.
-    pub fn request(&mut self, action: Action, request: Option<IdempotencyKey>, is_strict: bool) -> CommandId {
+    pub fn request(
+        &mut self,
+        action: Action,
+        request: Option<IdempotencyKey>,
+        is_strict: bool,
+    ) -> CommandId {
         let command = CommandId(self.next_id());
         let request = request.map(|key| IdempotencyKey { is_strict, ..key });
         self.handle(Input::Command(Box::new(Command {
@@ -587,7 +720,10 @@ pub(super) fn new_session(id: &str) -> NewSession {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
         },
-        roles: vec!["webpubsub.joinLeaveGroup".to_owned(), "webpubsub.sendToGroup".to_owned()],
+        roles: vec![
+            "webpubsub.joinLeaveGroup".to_owned(),
+            "webpubsub.sendToGroup".to_owned(),
+        ],
         groups: Vec::new(),
         reconnection_token: Some(ReconnectionToken("secret".to_owned())),
         state: None,
@@ -598,7 +734,10 @@ pub(super) fn new_session(id: &str) -> NewSession {
 
 /// Returns a reliable session with only the given roles.
 pub(super) fn new_session_with_roles(id: &str, roles: &[&str]) -> NewSession {
-    NewSession { roles: roles.iter().map(|role| (*role).to_owned()).collect(), ..new_session(id) }
+    NewSession {
+        roles: roles.iter().map(|role| (*role).to_owned()).collect(),
+        ..new_session(id)
+    }
 }
 
 pub(super) fn new_session_with_user(id: &str, subprotocol: Subprotocol, user: &str) -> NewSession {
@@ -613,17 +752,27 @@ pub(super) fn group(name: &str) -> GroupName {
 }
 
 pub(super) fn join(ack_id: impl Into<Option<u64>>, name: &str) -> Upstream {
-    Upstream::JoinGroup { group: group(name), ack_id: ack_id.into(), rewind: None }
+    Upstream::JoinGroup {
+        group: group(name),
+        ack_id: ack_id.into(),
+        rewind: None,
+    }
 }
 
 pub(super) fn leave(ack_id: impl Into<Option<u64>>, name: &str) -> Upstream {
-    Upstream::LeaveGroup { group: group(name), ack_id: ack_id.into() }
+    Upstream::LeaveGroup {
+        group: group(name),
+        ack_id: ack_id.into(),
+    }
 }
 
 pub(super) fn publish(ack_id: impl Into<Option<u64>>, name: &str, text: &str) -> Upstream {
     Upstream::SendToGroup {
         group: group(name),
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::copy_from_slice(text.as_bytes()),
+        },
         metadata: Metadata::default(),
         ack_id: ack_id.into(),
         no_echo: false,
@@ -632,7 +781,10 @@ pub(super) fn publish(ack_id: impl Into<Option<u64>>, name: &str, text: &str) ->
 }
 
 pub(super) fn text_payload(text: &str) -> Payload {
-    Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) }
+    Payload {
+        kind: PayloadKind::Text,
+        bytes: Bytes::copy_from_slice(text.as_bytes()),
+    }
 }
 
 /// Returns a publish to the group `g` with a message id.
@@ -649,7 +801,11 @@ pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
 }
 
 /// Returns a transaction that publishes each text to its group.
-pub(super) fn transaction(ack_id: u64, messages: &[(&str, &str)], sequence_id: Option<u64>) -> Upstream {
+pub(super) fn transaction(
+    ack_id: u64,
+    messages: &[(&str, &str)],
+    sequence_id: Option<u64>,
+) -> Upstream {
     let messages = messages.iter().map(|(name, text)| TransactionMessage {
         group: group(name),
         payload: text_payload(text),
@@ -667,12 +823,22 @@ pub(super) fn transaction(ack_id: u64, messages: &[(&str, &str)], sequence_id: O
 
 pub(super) fn user_event(ack_id: u64, text: &str) -> Upstream {
     let (event, payload) = (EventName::new("e").unwrap(), text_payload(text));
-    Upstream::Event { event, payload, metadata: Metadata::default(), ack_id: Some(ack_id) }
+    Upstream::Event {
+        event,
+        payload,
+        metadata: Metadata::default(),
+        ack_id: Some(ack_id),
+    }
 }
 
 pub(super) fn invoke(id: &str, text: &str) -> Upstream {
     let (event, payload) = (EventName::new("e").unwrap(), Some(text_payload(text)));
-    Upstream::Invoke { invocation_id: id.to_owned(), event, payload, metadata: Metadata::default() }
+    Upstream::Invoke {
+        invocation_id: id.to_owned(),
+        event,
+        payload,
+        metadata: Metadata::default(),
+    }
 }
 
 pub(super) fn to_group(name: &str) -> Selection {
@@ -693,12 +859,24 @@ pub(super) fn request_key(id: u128) -> Option<IdempotencyKey> {
 
 /// Returns rules that take message ids from the metadata key `id`.
 pub(super) fn id_rules(window_seconds: u32, messages_max: u32) -> Rules {
-    let message_ids = Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds, messages_max });
-    Rules { message_ids, retry_guard_seconds: 0, ..Rules::default() }
+    let message_ids = Some(MessageIdRules {
+        metadata_key: "id".to_owned(),
+        window_seconds,
+        messages_max,
+    });
+    Rules {
+        message_ids,
+        retry_guard_seconds: 0,
+        ..Rules::default()
+    }
 }
 
 pub(super) fn guard_rules(retry_guard_seconds: u32) -> Rules {
-    Rules { retry_guard_seconds, message_ids: None, ..Rules::default() }
+    Rules {
+        retry_guard_seconds,
+        message_ids: None,
+        ..Rules::default()
+    }
 }
 
 /// Sums the audit's counts over all sessions of these shards.
@@ -722,8 +900,16 @@ pub(super) fn without_echo(mut request: Upstream) -> Upstream {
 }
 
 pub(super) fn send_action(selection: Selection, text: &str) -> Action {
-    let payload = Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) };
-    Action::Send(Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() })
+    let payload = Payload {
+        kind: PayloadKind::Text,
+        bytes: Bytes::copy_from_slice(text.as_bytes()),
+    };
+    Action::Send(Sent {
+        selection,
+        ttl_seconds: 0,
+        payload,
+        metadata: Metadata::default(),
+    })
 }
 
 pub(super) fn acknowledge(sequence_id: u64) -> Upstream {
@@ -738,7 +924,10 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Joined { groups, .. } => format!("joined {}", groups[0]),
         Body::Left { groups, .. } => format!("left {}", groups[0]),
         Body::Published(published) => {
-            format!("published {}", String::from_utf8_lossy(&published.payload.bytes))
+            format!(
+                "published {}",
+                String::from_utf8_lossy(&published.payload.bytes)
+            )
         }
         Body::Granted { group, .. } => format!("granted {group}"),
         Body::Revoked { group, .. } => format!("revoked {group}"),
@@ -748,8 +937,9 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Removed { .. } => "removed".to_owned(),
         Body::Closed { .. } => "closed".to_owned(),
         Body::Handled { reply, .. } => {
-            let text =
-                reply.as_ref().map_or("".into(), |reply| String::from_utf8_lossy(&reply.payload.bytes));
+            let text = reply.as_ref().map_or("".into(), |reply| {
+                String::from_utf8_lossy(&reply.payload.bytes)
+            });
             format!("handled {text}")
         }
         Body::Acked { ack_floors } => format!("acked {}", ack_floors.len()),
@@ -770,7 +960,11 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Invoked(_) => "invoked".to_owned(),
         Body::HistoryDeleted(group) => format!("history deleted {group}"),
         Body::Transaction(transaction) => format!("transaction {}", transaction.items.len()),
-        Body::Streamed(streamed) => format!("streamed {} {}", streamed.stream.id, streamed.message_count()),
+        Body::Streamed(streamed) => format!(
+            "streamed {} {}",
+            streamed.stream.id,
+            streamed.message_count()
+        ),
         Body::Subscription(change) => format!("subscription {}", change.name),
         Body::Worker(WorkerChange::Join { .. }) => "worker joined".to_owned(),
         Body::Worker(_) => "worker left".to_owned(),

@@ -5,7 +5,8 @@ use super::harness::*;
 use crate::hub::{EventError, HandlerResponse, Input, RUNNING_INVOCATIONS_MAX, SocketEnd};
 use crate::log::{FailureCertainty, HandlerState, Rules};
 use crate::session::{
-    INVOCATION_IDS_MAX, RATE_WAIT_MS_MAX, RESPONSES_BYTES_MAX, RESPONSES_MAX, RateLimits, RatesPerSecond,
+    INVOCATION_IDS_MAX, RATE_WAIT_MS_MAX, RESPONSES_BYTES_MAX, RESPONSES_MAX, RateLimits,
+    RatesPerSecond,
 };
 use crate::wire::Upstream;
 
@@ -22,7 +23,9 @@ fn cluster() -> (Cluster, Client) {
 }
 
 fn cancel(id: &str) -> Upstream {
-    Upstream::CancelInvocation { invocation_id: id.to_owned() }
+    Upstream::CancelInvocation {
+        invocation_id: id.to_owned(),
+    }
 }
 
 /// Invokes `id`, lets the handler answer with `reply`, and returns the client's frames.
@@ -38,7 +41,10 @@ fn pending_requests(client: &Client) -> usize {
 }
 
 fn limit_to_one_message_per_second(world: &mut World) {
-    let session = RatesPerSecond { messages: 1, ..RatesPerSecond::default() };
+    let session = RatesPerSecond {
+        messages: 1,
+        ..RatesPerSecond::default()
+    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
         session,
         burst_seconds: 1,
@@ -55,11 +61,28 @@ fn a_response_is_sent_only_after_its_record_and_is_then_replayed() {
     world.reply_to_call("r");
     assert_eq!(world.read_frames(&alice), NOTHING);
     world.commit_all();
-    assert_eq!(world.round_trip(&alice, invoke("i", "a")), ["response i r", "replay i r"]);
-    assert_eq!(world.round_trip(&alice, invoke("i", "b")), ["response i PayloadMismatch"]);
-    assert_eq!((world.calls.len(), pending_requests(&alice), world.outbox_of("alice").len()), (0, 0, 0));
+    assert_eq!(
+        world.round_trip(&alice, invoke("i", "a")),
+        ["response i r", "replay i r"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, invoke("i", "b")),
+        ["response i PayloadMismatch"]
+    );
+    assert_eq!(
+        (
+            world.calls.len(),
+            pending_requests(&alice),
+            world.outbox_of("alice").len()
+        ),
+        (0, 0, 0)
+    );
     let bob = world.open("bob");
-    assert_eq!(call(&mut world, &bob, "i", "own"), ["response i own"], "ids belong to a session");
+    assert_eq!(
+        call(&mut world, &bob, "i", "own"),
+        ["response i own"],
+        "ids belong to a session"
+    );
 }
 
 #[test]
@@ -67,7 +90,10 @@ fn a_response_may_have_no_body_and_may_set_the_connection_state() {
     let (mut world, alice) = world();
     let state = Some(HandlerState("s".into()));
     world.send(&alice, [invoke("i", "a")]);
-    world.complete_call(Ok(HandlerResponse { reply: None, state: state.clone() }));
+    world.complete_call(Ok(HandlerResponse {
+        reply: None,
+        state: state.clone(),
+    }));
     world.commit_all();
     world.send(&alice, [invoke("i", "a"), invoke("j", "a")]);
     assert_eq!(world.read_frames(&alice), ["response i -", "replay i -"]);
@@ -77,14 +103,20 @@ fn a_response_may_have_no_body_and_may_set_the_connection_state() {
 #[test]
 fn duplicates_during_the_call_and_the_append_wait_for_the_one_response() {
     let (mut world, alice) = world();
-    world.send(&alice, [invoke("i", "a"), invoke("i", "a"), invoke("i", "b")]);
+    world.send(
+        &alice,
+        [invoke("i", "a"), invoke("i", "a"), invoke("i", "b")],
+    );
     assert_eq!(world.read_frames(&alice), ["response i PayloadMismatch"]);
     world.reply_to_call("r");
     world.send(&alice, [invoke("i", "a")]);
     world.fail_but_store();
     world.wait_ms(100);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["response i r", "replay i r", "replay i r"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["response i r", "replay i r", "replay i r"]
+    );
     assert_eq!((world.calls.len(), pending_requests(&alice)), (0, 0));
 }
 
@@ -94,14 +126,23 @@ fn a_limited_number_of_calls_run_at_once_and_hold_up_no_other_request() {
     let count = RUNNING_INVOCATIONS_MAX + 2;
     world.send(&alice, [user_event(1, "slow")]);
     world.calls.pop_front();
-    world.send(&alice, (0..count).map(|n| invoke(&n.to_string(), &n.to_string())));
-    assert_eq!((world.calls.len(), pending_requests(&alice)), (RUNNING_INVOCATIONS_MAX, count + 1));
+    world.send(
+        &alice,
+        (0..count).map(|n| invoke(&n.to_string(), &n.to_string())),
+    );
+    assert_eq!(
+        (world.calls.len(), pending_requests(&alice)),
+        (RUNNING_INVOCATIONS_MAX, count + 1)
+    );
     world.calls.swap(0, 5);
     world.reply_to_call("r");
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["response 5 r"]);
     assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX);
-    assert_eq!(world.calls.back().unwrap().1.payload, text_payload(&RUNNING_INVOCATIONS_MAX.to_string()));
+    assert_eq!(
+        world.calls.back().unwrap().1.payload,
+        text_payload(&RUNNING_INVOCATIONS_MAX.to_string())
+    );
 
     let bob = world.open("bob");
     world.send(&bob, (0..count).map(|n| invoke(&n.to_string(), "a")));
@@ -122,7 +163,10 @@ fn after_a_failure_of_the_handler_or_the_store_the_id_may_be_used_again() {
         if cause.is_none() {
             world.fail(FailureCertainty::Definite);
         }
-        assert_eq!(world.read_frames(&alice), vec![format!("response i {name}"); 2]);
+        assert_eq!(
+            world.read_frames(&alice),
+            vec![format!("response i {name}"); 2]
+        );
     }
     assert_eq!(call(&mut world, &alice, "i", "r"), ["response i r"]);
     assert_eq!(pending_requests(&alice), 0);
@@ -143,9 +187,16 @@ fn a_cancel_applies_only_to_the_invocations_before_it() {
             invoke("k", "b"),
         ],
     );
-    let payloads: Vec<_> = world.calls.iter().map(|(_, event)| event.payload.clone()).collect();
+    let payloads: Vec<_> = world
+        .calls
+        .iter()
+        .map(|(_, event)| event.payload.clone())
+        .collect();
     assert_eq!(payloads, [text_payload("a"), text_payload("b")]);
-    assert_eq!((world.read_frames(&alice).len(), pending_requests(&alice)), (0, 2));
+    assert_eq!(
+        (world.read_frames(&alice).len(), pending_requests(&alice)),
+        (0, 2)
+    );
 }
 
 #[test]
@@ -172,16 +223,32 @@ fn a_cancel_after_the_answer_of_the_handler_changes_nothing() {
     assert_eq!(world.round_trip(&alice, cancel("i")), ["response i r"]);
     world.send(&alice, [cancel("i"), invoke("i", "a")]);
     assert_eq!(world.read_frames(&alice), ["replay i r"]);
-    assert_eq!((world.aborted_calls.len(), pending_requests(&alice)), (0, 0));
+    assert_eq!(
+        (world.aborted_calls.len(), pending_requests(&alice)),
+        (0, 0)
+    );
 }
 
 #[test]
 fn a_known_id_does_not_wait_behind_invocations_that_wait_for_a_call() {
     let (mut world, alice) = world();
     call(&mut world, &alice, "known", "r");
-    world.send(&alice, (0..=RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")));
-    world.send(&alice, [invoke("known", "a"), invoke("new", "b"), invoke("0", "other")]);
-    assert_eq!(world.read_frames(&alice), ["replay known r", "response 0 PayloadMismatch"]);
+    world.send(
+        &alice,
+        (0..=RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")),
+    );
+    world.send(
+        &alice,
+        [
+            invoke("known", "a"),
+            invoke("new", "b"),
+            invoke("0", "other"),
+        ],
+    );
+    assert_eq!(
+        world.read_frames(&alice),
+        ["replay known r", "response 0 PayloadMismatch"]
+    );
     for next in ["a", "b"] {
         world.reply_to_call("r");
         world.commit_all();
@@ -192,7 +259,10 @@ fn a_known_id_does_not_wait_behind_invocations_that_wait_for_a_call() {
 #[test]
 fn a_cancel_removes_a_waiting_invocation_and_frees_a_place_for_the_next() {
     let (mut world, alice) = world();
-    world.send(&alice, (0..RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")));
+    world.send(
+        &alice,
+        (0..RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")),
+    );
     world.send(&alice, [invoke("cancelled", "b"), invoke("next", "c")]);
     world.send(&alice, [cancel("cancelled"), cancel("0")]);
     assert_eq!(world.calls.len(), RUNNING_INVOCATIONS_MAX + 1);
@@ -204,15 +274,34 @@ fn a_cancel_removes_a_waiting_invocation_and_frees_a_place_for_the_next() {
 fn an_invocation_counts_as_a_message_and_a_cancel_is_free_and_never_waits() {
     let (mut world, alice) = world();
     limit_to_one_message_per_second(&mut world);
-    world.send(&alice, [invoke("i", "a"), invoke("j", "b"), invoke("k", "c"), publish(1, "g", "a")]);
+    world.send(
+        &alice,
+        [
+            invoke("i", "a"),
+            invoke("j", "b"),
+            invoke("k", "c"),
+            publish(1, "g", "a"),
+        ],
+    );
     assert_eq!(world.calls.len(), 1);
-    world.send(&alice, (0..5_000).map(|n| cancel(&n.to_string())).chain([cancel("i"), cancel("j")]));
-    assert_eq!((world.aborted_calls.len(), pending_requests(&alice)), (1, 2));
+    world.send(
+        &alice,
+        (0..5_000)
+            .map(|n| cancel(&n.to_string()))
+            .chain([cancel("i"), cancel("j")]),
+    );
+    assert_eq!(
+        (world.aborted_calls.len(), pending_requests(&alice)),
+        (1, 2)
+    );
     world.wait_ms(2_000);
     assert_eq!(world.calls.back().unwrap().1.payload, text_payload("c"));
     world.wait_ms(1_000);
     world.commit_all();
-    assert_eq!((world.read_frames(&alice), world.calls.len()), (vec!["ack 1".to_owned()], 2));
+    assert_eq!(
+        (world.read_frames(&alice), world.calls.len()),
+        (vec!["ack 1".to_owned()], 2)
+    );
 }
 
 #[test]
@@ -222,7 +311,10 @@ fn invocations_far_above_the_rate_are_refused_and_end_the_session() {
     world.send(&alice, (0..600).map(|n| invoke(&n.to_string(), "a")));
     world.commit_all();
     let frames = world.read_frames(&alice);
-    assert_eq!((frames[0].as_str(), frames.len(), world.calls.len()), ("response 1 TooManyRequests", 600, 1));
+    assert_eq!(
+        (frames[0].as_str(), frames.len(), world.calls.len()),
+        ("response 1 TooManyRequests", 600, 1)
+    );
     assert_eq!(world.shard.session_count(), 0);
 }
 
@@ -232,7 +324,10 @@ fn a_closed_session_ends_when_its_last_delayed_request_is_an_invocation() {
     call(&mut world, &alice, "i", "r");
     limit_to_one_message_per_second(&mut world);
     // The transaction uses up the rate for longer than a request may wait, so no timer is set for the replay.
-    world.send(&alice, [transaction(1, &[("g", "a"); 20], None), invoke("i", "a")]);
+    world.send(
+        &alice,
+        [transaction(1, &[("g", "a"); 20], None), invoke("i", "a")],
+    );
     world.close(&alice, SocketEnd::ClosedNormally);
     world.wait_ms(3 * RATE_WAIT_MS_MAX);
     world.commit_all();
@@ -243,20 +338,42 @@ fn a_closed_session_ends_when_its_last_delayed_request_is_an_invocation() {
 fn the_oldest_response_is_evicted_at_the_limit_on_their_number() {
     let (mut world, alice) = world();
     (0..=RESPONSES_MAX).for_each(|n| _ = call(&mut world, &alice, &n.to_string(), "r"));
-    world.send(&alice, [invoke("0", "a"), invoke("0", "b"), invoke("1", "a")]);
-    assert_eq!(world.read_frames(&alice), ["response 0 NotKept", "response 0 PayloadMismatch", "replay 1 r"]);
+    world.send(
+        &alice,
+        [invoke("0", "a"), invoke("0", "b"), invoke("1", "a")],
+    );
+    assert_eq!(
+        world.read_frames(&alice),
+        [
+            "response 0 NotKept",
+            "response 0 PayloadMismatch",
+            "replay 1 r"
+        ]
+    );
 }
 
 #[test]
 fn the_oldest_response_is_evicted_at_the_limit_on_their_size() {
     let (mut world, alice) = world();
     let large = "x".repeat(RESPONSES_BYTES_MAX / 4);
-    for (id, reply) in [("small", "r"), ("1", &large), ("2", &large), ("3", &large), ("4", &large[1..])] {
+    for (id, reply) in [
+        ("small", "r"),
+        ("1", &large),
+        ("2", &large),
+        ("3", &large),
+        ("4", &large[1..]),
+    ] {
         call(&mut world, &alice, id, reply);
     }
-    assert_eq!(world.round_trip(&alice, invoke("small", "a")), ["replay small r"]);
+    assert_eq!(
+        world.round_trip(&alice, invoke("small", "a")),
+        ["replay small r"]
+    );
     call(&mut world, &alice, "5", "r");
-    assert_eq!(world.round_trip(&alice, invoke("small", "a")), ["response small NotKept"]);
+    assert_eq!(
+        world.round_trip(&alice, invoke("small", "a")),
+        ["response small NotKept"]
+    );
     assert!(world.round_trip(&alice, invoke("1", "a"))[0].starts_with("replay 1 xxx"));
 }
 
@@ -264,19 +381,31 @@ fn the_oldest_response_is_evicted_at_the_limit_on_their_size() {
 fn a_forgotten_id_runs_again() {
     let (mut world, alice) = world();
     (0..=INVOCATION_IDS_MAX).for_each(|n| _ = call(&mut world, &alice, &n.to_string(), "r"));
-    assert_eq!(world.round_trip(&alice, invoke("1", "a")), ["response 1 NotKept"]);
+    assert_eq!(
+        world.round_trip(&alice, invoke("1", "a")),
+        ["response 1 NotKept"]
+    );
     assert_eq!(call(&mut world, &alice, "0", "again"), ["response 0 again"]);
 }
 
 #[test]
 fn a_response_that_is_too_large_for_the_log_or_the_memory_is_not_kept_but_its_id_is() {
-    for (budget_bytes, reply_bytes) in [(usize::MAX, settings().response_bytes_max + 1), (1 << 20, 800_000)] {
+    for (budget_bytes, reply_bytes) in [
+        (usize::MAX, settings().response_bytes_max + 1),
+        (1 << 20, 800_000),
+    ] {
         let mut world = World::with_config(settings(), budget_bytes);
         world.raise_level();
         let alice = world.open("alice");
-        assert_eq!(call(&mut world, &alice, "i", &"x".repeat(reply_bytes)), ["response i NotKept"]);
+        assert_eq!(
+            call(&mut world, &alice, "i", &"x".repeat(reply_bytes)),
+            ["response i NotKept"]
+        );
         assert!(world.log.last().unwrap().encode().len() < 200);
-        assert_eq!(world.round_trip(&alice, invoke("i", "a")), ["response i NotKept"]);
+        assert_eq!(
+            world.round_trip(&alice, invoke("i", "a")),
+            ["response i NotKept"]
+        );
         assert!(world.calls.is_empty());
     }
 }
@@ -289,21 +418,48 @@ fn a_response_that_found_no_socket_is_replayed_after_a_restart_with_a_trimmed_lo
     world.reply_to_call("r");
     world.store();
     let interrupted_id = world.calls[0].1.id;
-    for restart in [World::restart, World::restart_from_checkpoint, World::restart_from_checkpoint] {
+    for restart in [
+        World::restart,
+        World::restart_from_checkpoint,
+        World::restart_from_checkpoint,
+    ] {
         restart(&mut world);
         let alice = world.resume(&alice);
-        world.send(&alice, [invoke("i", "a"), invoke("i", "b"), invoke("interrupted", "a")]);
-        assert_eq!(world.read_frames(&alice), ["replay i r", "response i PayloadMismatch"]);
-        assert_eq!(world.calls.iter().map(|(_, event)| event.id).collect::<Vec<_>>(), [interrupted_id]);
+        world.send(
+            &alice,
+            [
+                invoke("i", "a"),
+                invoke("i", "b"),
+                invoke("interrupted", "a"),
+            ],
+        );
+        assert_eq!(
+            world.read_frames(&alice),
+            ["replay i r", "response i PayloadMismatch"]
+        );
+        assert_eq!(
+            world
+                .calls
+                .iter()
+                .map(|(_, event)| event.id)
+                .collect::<Vec<_>>(),
+            [interrupted_id]
+        );
     }
 }
 
 #[test]
 fn a_move_during_the_call_drops_it_and_the_new_owner_calls_with_the_same_event_id() {
     let (mut cluster, old) = cluster();
-    cluster[A].send(&old, (0..=RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")));
+    cluster[A].send(
+        &old,
+        (0..=RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")),
+    );
     let alice = cluster.move_to(B, &old);
-    assert_eq!((cluster[A].aborted_calls.len(), pending_requests(&old)), (RUNNING_INVOCATIONS_MAX, 0));
+    assert_eq!(
+        (cluster[A].aborted_calls.len(), pending_requests(&old)),
+        (RUNNING_INVOCATIONS_MAX, 0)
+    );
     cluster[B].send(&alice, [invoke("0", "a")]);
     assert_eq!(cluster[B].calls[0].1.id, cluster[A].calls[0].1.id);
     cluster[A].reply_to_call("late");
@@ -323,12 +479,19 @@ fn a_move_during_the_append_waits_for_its_outcome() {
         cluster.catch_up_all();
         let alice = cluster.take_resumed_client(B, &alice, open);
         cluster[B].send(&alice, [invoke("i", "a")]);
-        assert_eq!((cluster[A].appends.len(), cluster[B].calls.len()), (1, 0), "no release and no call yet");
+        assert_eq!(
+            (cluster[A].appends.len(), cluster[B].calls.len()),
+            (1, 0),
+            "no release and no call yet"
+        );
         if !is_stored {
             cluster[A].fail(FailureCertainty::Definite);
         }
         cluster.commit_all();
-        assert_eq!(cluster[B].read_frames(&alice), ["replay i r"][..usize::from(is_stored)]);
+        assert_eq!(
+            cluster[B].read_frames(&alice),
+            ["replay i r"][..usize::from(is_stored)]
+        );
         assert_eq!(cluster[B].calls.len(), usize::from(!is_stored));
     }
 }

@@ -11,13 +11,25 @@ use crate::wire::{GroupName, Subprotocol};
 
 fn world_with_outbox_limits(messages_max: usize, bytes_max: usize) -> World {
     World::with_config(
-        ShardConfig { outbox: OutboxLimits { messages_max, bytes_max }, ..settings() },
+        ShardConfig {
+            outbox: OutboxLimits {
+                messages_max,
+                bytes_max,
+            },
+            ..settings()
+        },
         usize::MAX,
     )
 }
 
 fn world_with_group_limit(groups_per_session_max: usize) -> World {
-    World::with_config(ShardConfig { groups_per_session_max, ..settings() }, usize::MAX)
+    World::with_config(
+        ShardConfig {
+            groups_per_session_max,
+            ..settings()
+        },
+        usize::MAX,
+    )
 }
 
 #[test]
@@ -32,9 +44,16 @@ fn with_a_limit_of_1000_the_1001st_unacknowledged_message_ends_the_session() {
     world.store();
     world.apply();
     assert_eq!(world.read_frames(&bob), ["close 1008"]);
-    assert_eq!(world.read_frames(&alice).last().unwrap(), "ack 1001", "the publisher's ack is a success");
+    assert_eq!(
+        world.read_frames(&alice).last().unwrap(),
+        "ack 1001",
+        "the publisher's ack is a success"
+    );
     world.commit_all();
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::OutboxFull)
+    );
     assert_eq!(world.resume_error(&bob), OpenError::Refused);
 }
 
@@ -48,7 +67,10 @@ fn acknowledged_messages_do_not_count() {
             world.send(&alice, [acknowledge(n)]);
         }
     }
-    assert_eq!((world.shard.session_count(), world.read_frames(&alice)), (1, vec![]));
+    assert_eq!(
+        (world.shard.session_count(), world.read_frames(&alice)),
+        (1, vec![])
+    );
 }
 
 #[test]
@@ -60,8 +82,14 @@ fn the_outbox_byte_limit_is_exact_and_applies_while_detached() {
     world.round_trip(&alice, publish(1, "g", &"x".repeat(100)));
     assert_eq!(world.shard.session_count(), 2);
     assert_eq!(world.round_trip(&alice, publish(2, "g", "x")), ["ack 2"]);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
-    assert_eq!((world.resume_error(&bob), world.shard.poll_timeout()), (OpenError::Refused, None));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::OutboxFull)
+    );
+    assert_eq!(
+        (world.resume_error(&bob), world.shard.poll_timeout()),
+        (OpenError::Refused, None)
+    );
 }
 
 #[test]
@@ -72,40 +100,63 @@ fn a_publisher_whose_own_messages_overflow_its_outbox_is_ended_too() {
     world.send(&alice, [publish(3, "g", "not yet appended")]);
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["close 1008"]);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("alice", EndReason::OutboxFull));
-    assert_eq!((world.shard.session_count(), world.budget.used_bytes()), (0, 0));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("alice", EndReason::OutboxFull)
+    );
+    assert_eq!(
+        (world.shard.session_count(), world.budget.used_bytes()),
+        (0, 0)
+    );
 }
 
 #[test]
 fn a_slow_client_that_is_not_reliable_is_closed() {
     let mut world = world_with_outbox_limits(2, usize::MAX);
     let alice = world.open("alice");
-    let opening =
-        NewSession { groups: vec![group("g")], ..new_session_with_user("plain", Subprotocol::Json, "u") };
+    let opening = NewSession {
+        groups: vec![group("g")],
+        ..new_session_with_user("plain", Subprotocol::Json, "u")
+    };
     let plain = world.open_with(opening);
     for n in 0..10 {
         world.round_trip(&alice, publish(None, "g", "m"));
-        assert!(!world.read_frames(&plain).is_empty(), "one that reads is not, message {n}");
+        assert!(
+            !world.read_frames(&plain).is_empty(),
+            "one that reads is not, message {n}"
+        );
     }
     for _ in 0..3 {
         world.round_trip(&alice, publish(None, "g", "m"));
     }
     assert_eq!(world.read_frames(&plain), ["close 1008"]);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("plain", EndReason::OutboxFull));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("plain", EndReason::OutboxFull)
+    );
 }
 
 #[test]
 fn a_message_is_charged_to_the_budget_once_and_released_after_the_last_ack() {
     let mut world = World::new();
     let alice = world.open("alice");
-    let members: Vec<Client> = (0..10).map(|n| world.open_in(&format!("m{n}"), &["g"])).collect();
+    let members: Vec<Client> = (0..10)
+        .map(|n| world.open_in(&format!("m{n}"), &["g"]))
+        .collect();
     world.round_trip(&alice, publish(1, "g", &"x".repeat(100_000)));
-    assert!((100_000..110_000).contains(&world.budget.used_bytes()), "{}", world.budget.used_bytes());
+    assert!(
+        (100_000..110_000).contains(&world.budget.used_bytes()),
+        "{}",
+        world.budget.used_bytes()
+    );
     for member in &members {
         assert_eq!(world.read_frames(member).len(), 1);
     }
     let encoded = world.budget.used_bytes();
-    assert!((200_000..220_000).contains(&encoded), "{encoded}: the frame that they share counts, once");
+    assert!(
+        (200_000..220_000).contains(&encoded),
+        "{encoded}: the frame that they share counts, once"
+    );
     for member in &members {
         assert_eq!(world.budget.used_bytes(), encoded);
         world.send(member, [acknowledge(1)]);
@@ -124,7 +175,10 @@ fn over_the_budget_the_session_with_the_largest_outbox_is_evicted() {
     assert_eq!(world.shard.session_count(), 3, "within the budget");
     world.round_trip(&alice, publish(3, "g", &"x".repeat(2_000)));
     assert_eq!(world.read_frames(&large), ["close 1008"]);
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("large", EndReason::Evicted));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("large", EndReason::Evicted)
+    );
     assert_eq!(world.resume_error(&large), OpenError::Refused);
     assert_eq!(world.read_frames(&small).len(), 1);
     assert_eq!(world.shard.session_count(), 2);
@@ -151,7 +205,11 @@ fn encoded_frames_count_towards_eviction() {
         for reader in &readers {
             world.read_frames(reader);
         }
-        assert!(world.budget.used_bytes() < 2 * BUDGET_BYTES, "{}", world.budget.used_bytes());
+        assert!(
+            world.budget.used_bytes() < 2 * BUDGET_BYTES,
+            "{}",
+            world.budget.used_bytes()
+        );
     }
     let evicted = |n: &str| ended_summary(n, EndReason::Evicted);
     assert!(world.record_summaries().contains(&evicted("g0-0")));
@@ -161,15 +219,22 @@ fn encoded_frames_count_towards_eviction() {
 fn long_sender_names_count_towards_eviction() {
     const BUDGET_BYTES: usize = 1_000_000;
     let mut world = World::with_config(settings(), BUDGET_BYTES);
-    let alice =
-        world.open_with(new_session_with_user("alice", Subprotocol::JsonReliable, &"a".repeat(30_000)));
+    let alice = world.open_with(new_session_with_user(
+        "alice",
+        Subprotocol::JsonReliable,
+        &"a".repeat(30_000),
+    ));
     for n in 0..8 {
         world.open_in(&format!("reader-{n}"), &[&format!("g{n}")]);
     }
     for n in 0..400 {
         world.round_trip(&alice, publish(n + 1, &format!("g{}", n % 8), "x"));
         world.read_frames(&alice);
-        assert!(world.budget.used_bytes() < 2 * BUDGET_BYTES, "{}", world.budget.used_bytes());
+        assert!(
+            world.budget.used_bytes() < 2 * BUDGET_BYTES,
+            "{}",
+            world.budget.used_bytes()
+        );
     }
     let evicted = |n: &str| ended_summary(n, EndReason::Evicted);
     assert!(world.record_summaries().contains(&evicted("reader-0")));
@@ -191,8 +256,17 @@ fn encoded_frames_count_when_choosing_the_session_to_evict() {
     world.round_trip(&alice, publish(4, "k", &"x".repeat(60_000)));
     let newcomer = world.open_in("more", &["k"]);
     world.round_trip(&alice, publish(5, "k", &"x".repeat(40_000)));
-    assert_eq!(world.shard.session_count(), 3, "{:?}", world.record_summaries().last());
-    assert!(world.record_summaries().contains(&ended_summary("reader", EndReason::Evicted)));
+    assert_eq!(
+        world.shard.session_count(),
+        3,
+        "{:?}",
+        world.record_summaries().last()
+    );
+    assert!(
+        world
+            .record_summaries()
+            .contains(&ended_summary("reader", EndReason::Evicted))
+    );
     world.resume(&innocent);
     world.close_normally(&newcomer);
 }
@@ -205,7 +279,10 @@ fn queued_requests_cause_eviction_while_the_log_is_stalled() {
     for client in &clients {
         world.send(client, [publish(1, "g", "small")]);
     }
-    let large = |n| Request { message: publish(n, "g", &"x".repeat(10_000)), bytes: 10_000 };
+    let large = |n| Request {
+        message: publish(n, "g", &"x".repeat(10_000)),
+        bytes: 10_000,
+    };
     for client in &clients {
         // One request never completes, so these are queued behind it.
         let outbox = &client.attachment.outbox;
@@ -214,11 +291,19 @@ fn queued_requests_cause_eviction_while_the_log_is_stalled() {
             session: client.attachment.session,
             requests: vec![large(2), large(3)],
         });
-        assert!(world.budget.used_bytes() < 2 * BUDGET_BYTES, "{}", world.budget.used_bytes());
+        assert!(
+            world.budget.used_bytes() < 2 * BUDGET_BYTES,
+            "{}",
+            world.budget.used_bytes()
+        );
     }
     assert_eq!(world.read_frames(&clients[0]), ["close 1008"]);
     world.commit_all();
-    let published = world.record_summaries().iter().filter(|body| body.ends_with("published small")).count();
+    let published = world
+        .record_summaries()
+        .iter()
+        .filter(|body| body.ends_with("published small"))
+        .count();
     assert_eq!(published, clients.len(), "what is in flight is executed");
 }
 
@@ -234,16 +319,28 @@ fn outbox_entries_ack_ids_and_group_names_count_against_the_budget() {
     }
     let entries = 900 * 16;
     assert!(world.budget.used_bytes() > entries + 900 * size_of::<crate::session::SharedMessage>());
-    assert!(world.budget.state_bytes() >= before + 900 * 16, "ids with fingerprints");
+    assert!(
+        world.budget.state_bytes() >= before + 900 * 16,
+        "ids with fingerprints"
+    );
     world.send(&bob, [acknowledge(1 << 50)]);
     assert_eq!(world.budget.used_bytes(), 0);
-    world.send(&alice, (0..100).map(|n| join(1_000 + n, &format!("{n:0>200}"))));
+    world.send(
+        &alice,
+        (0..100).map(|n| join(1_000 + n, &format!("{n:0>200}"))),
+    );
     let state = world.budget.state_bytes();
     world.commit_all_across_pause();
-    assert!(world.budget.state_bytes() >= state + 100 * 200, "names of groups");
+    assert!(
+        world.budget.state_bytes() >= state + 100 * 200,
+        "names of groups"
+    );
     world.close_normally(&alice);
     world.close_normally(&bob);
-    assert_eq!((world.budget.state_bytes(), world.budget.process_sessions()), (0, 0));
+    assert_eq!(
+        (world.budget.state_bytes(), world.budget.process_sessions()),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -255,14 +352,28 @@ fn over_the_memory_budget_new_sessions_are_refused_and_recoveries_are_not() {
     world.send(&alice, (0..90).map(|n| join(n, &format!("{n:0>500}"))));
     world.commit_all_across_pause();
     // Joins stop at the limit, but their ack ids still take memory beyond it.
-    assert!(world.budget.state_bytes() > 50_000, "{}", world.budget.state_bytes());
+    assert!(
+        world.budget.state_bytes() > 50_000,
+        "{}",
+        world.budget.state_bytes()
+    );
     world.read_frames(&alice);
-    assert_eq!(world.try_open(new_session("carol")).map(|_| ()), Err(OpenError::AtCapacity));
+    assert_eq!(
+        world.try_open(new_session("carol")).map(|_| ()),
+        Err(OpenError::AtCapacity)
+    );
     let bob = world.resume(&bob);
     world.round_trip(&alice, publish(200, "g", "m"));
-    assert_eq!(world.read_frames(&bob).len(), 1, "there is room for messages still");
+    assert_eq!(
+        world.read_frames(&bob).len(),
+        1,
+        "there is room for messages still"
+    );
     let refused = world.round_trip(&alice, join(300, "one more"));
-    assert!(refused.concat().contains("InternalServerError"), "{refused:?}");
+    assert!(
+        refused.concat().contains("InternalServerError"),
+        "{refused:?}"
+    );
     world.close_normally(&alice);
     assert!(world.try_open(new_session("carol")).is_ok());
 }
@@ -281,22 +392,41 @@ fn a_small_session_is_not_evicted_for_the_pending_events_of_others() {
     world.commit_all();
     (2..=20).for_each(|n| drop(world.round_trip(&alice, publish(n, "h", "m"))));
     assert_eq!(world.read_frames(&victim).len(), 1, "the session survives");
-    let ended = world.record_summaries().into_iter().filter(|body| body.contains("Evicted")).count();
+    let ended = world
+        .record_summaries()
+        .into_iter()
+        .filter(|body| body.contains("Evicted"))
+        .count();
     assert!(ended > 0 && ended < 10, "{ended}");
 }
 
 #[test]
 fn the_session_limit_refuses_new_sessions_but_not_resumes() {
-    let sessions = SessionLimits { sessions_max: 2, ..SessionLimits::default() };
-    let mut world = World::with_config(ShardConfig { sessions, ..settings() }, usize::MAX);
+    let sessions = SessionLimits {
+        sessions_max: 2,
+        ..SessionLimits::default()
+    };
+    let mut world = World::with_config(
+        ShardConfig {
+            sessions,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let alice = world.open("alice");
     let bob = world.open("bob");
     world.lose_socket(&bob);
-    assert_eq!(world.try_open(new_session("carol")).map(|_| ()), Err(OpenError::AtCapacity));
+    assert_eq!(
+        world.try_open(new_session("carol")).map(|_| ()),
+        Err(OpenError::AtCapacity)
+    );
     let bob = world.resume(&bob);
     world.restart();
     let (_, bob) = (world.resume(&alice), world.resume(&bob));
-    assert_eq!(world.try_open(new_session("carol")).map(|_| ()), Err(OpenError::AtCapacity));
+    assert_eq!(
+        world.try_open(new_session("carol")).map(|_| ()),
+        Err(OpenError::AtCapacity)
+    );
     world.close_normally(&bob);
     let carol = world.try_open(new_session("carol"));
     assert!(carol.is_ok());
@@ -304,24 +434,55 @@ fn the_session_limit_refuses_new_sessions_but_not_resumes() {
 
 #[test]
 fn a_session_that_is_being_opened_counts_against_the_limit() {
-    let sessions = SessionLimits { sessions_max: 1, ..SessionLimits::default() };
-    let mut world = World::with_config(ShardConfig { sessions, ..settings() }, usize::MAX);
+    let sessions = SessionLimits {
+        sessions_max: 1,
+        ..SessionLimits::default()
+    };
+    let mut world = World::with_config(
+        ShardConfig {
+            sessions,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let first = world.request_open(new_session("alice"));
     let second = world.request_open(new_session("bob"));
-    assert_eq!(world.open_results.remove(&second).unwrap().map(|_| ()), Err(OpenError::AtCapacity));
+    assert_eq!(
+        world.open_results.remove(&second).unwrap().map(|_| ()),
+        Err(OpenError::AtCapacity)
+    );
     world.fail(FailureCertainty::Definite);
-    assert_eq!(world.open_results.remove(&first).unwrap().map(|_| ()), Err(OpenError::Unavailable));
-    assert!(world.try_open(new_session("bob")).is_ok(), "the failed open has released its slot");
+    assert_eq!(
+        world.open_results.remove(&first).unwrap().map(|_| ()),
+        Err(OpenError::Unavailable)
+    );
+    assert!(
+        world.try_open(new_session("bob")).is_ok(),
+        "the failed open has released its slot"
+    );
 }
 
 #[test]
 fn the_per_user_session_limit_is_enforced() {
-    let sessions = SessionLimits { per_user: Some(UserSessions::new(2)), ..SessionLimits::default() };
-    let mut world = World::with_config(ShardConfig { sessions, ..settings() }, usize::MAX);
-    let session_of = |id: &str, user: &str| new_session_with_user(id, Subprotocol::JsonReliable, user);
+    let sessions = SessionLimits {
+        per_user: Some(UserSessions::new(2)),
+        ..SessionLimits::default()
+    };
+    let mut world = World::with_config(
+        ShardConfig {
+            sessions,
+            ..settings()
+        },
+        usize::MAX,
+    );
+    let session_of =
+        |id: &str, user: &str| new_session_with_user(id, Subprotocol::JsonReliable, user);
     let first = world.try_open(session_of("a1", "ada")).unwrap();
     assert!(world.try_open(session_of("a2", "ada")).is_ok());
-    assert_eq!(world.try_open(session_of("a3", "ada")).map(|_| ()), Err(OpenError::UserAtCapacity));
+    assert_eq!(
+        world.try_open(session_of("a3", "ada")).map(|_| ()),
+        Err(OpenError::UserAtCapacity)
+    );
     assert!(world.try_open(session_of("b1", "bob")).is_ok());
     world.close_normally(&first);
     assert!(world.try_open(session_of("a3", "ada")).is_ok());
@@ -332,7 +493,9 @@ fn sessions_in_many_groups_expire_in_batches() {
     let mut world = world_with_group_limit(10_000);
     let names: Vec<String> = (0..3_000).map(|n| format!("g{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let clients: Vec<Client> = (0..12).map(|n| world.open_in(&format!("c{n}"), &names)).collect();
+    let clients: Vec<Client> = (0..12)
+        .map(|n| world.open_in(&format!("c{n}"), &names))
+        .collect();
     clients.iter().for_each(|client| world.lose_socket(client));
     let resumed = world.resume(&clients[7]);
     world.now = world.now.plus_ms(RETENTION_MS);
@@ -347,7 +510,10 @@ fn sessions_in_many_groups_expire_in_batches() {
     }
     assert_eq!(batches, [3, 3, 3, 2], "others are served between them");
     assert_eq!(world.shard.session_count(), 1);
-    assert_eq!(world.round_trip(&resumed, publish(1, "g1", "still here")), ["1 still here", "ack 1"]);
+    assert_eq!(
+        world.round_trip(&resumed, publish(1, "g1", "still here")),
+        ["1 still here", "ack 1"]
+    );
 }
 
 #[test]
@@ -355,7 +521,9 @@ fn a_session_that_resumes_while_queued_for_expiry_survives() {
     let mut world = world_with_group_limit(10_000);
     let names: Vec<String> = (0..9_000).map(|n| format!("g{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let clients: Vec<Client> = (0..3).map(|n| world.open_in(&format!("c{n}"), &names)).collect();
+    let clients: Vec<Client> = (0..3)
+        .map(|n| world.open_in(&format!("c{n}"), &names))
+        .collect();
     clients.iter().for_each(|client| world.lose_socket(client));
     world.now = world.now.plus_ms(RETENTION_MS);
     world.handle(Input::Timeout);
@@ -364,7 +532,11 @@ fn a_session_that_resumes_while_queued_for_expiry_survives() {
     let lost_again = world.resume(&clients[2]);
     world.lose_socket(&lost_again);
     world.commit_all();
-    assert_eq!(world.shard.session_count(), 2, "the third waits for its client anew");
+    assert_eq!(
+        world.shard.session_count(),
+        2,
+        "the third waits for its client anew"
+    );
     assert_eq!(world.round_trip(&resumed, join(1, "g1")), ["ack 1"]);
 }
 
@@ -374,28 +546,52 @@ fn the_group_limit_applies_to_joins() {
     let alice = world.open_in("alice", &["a"]);
     world.send(&alice, [join(1, "b"), join(2, "c"), join(3, "d")]);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 1", "ack 2", "ack 3 BadRequest"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 1", "ack 2", "ack 3 BadRequest"]
+    );
     assert_eq!(world.round_trip(&alice, join(4, "d")), ["ack 4 BadRequest"]);
-    assert_eq!(world.round_trip(&alice, join(5, "a")), ["ack 5"], "it is in that one already");
+    assert_eq!(
+        world.round_trip(&alice, join(5, "a")),
+        ["ack 5"],
+        "it is in that one already"
+    );
     world.send(&alice, [leave(6, "a"), join(3, "d"), join(7, "a")]);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 6", "ack 3", "ack 7 BadRequest"]);
-    world.send(&alice, [join(8, "b"), join(9, "b"), leave(10, "x"), join(11, "x")]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 6", "ack 3", "ack 7 BadRequest"]
+    );
+    world.send(
+        &alice,
+        [join(8, "b"), join(9, "b"), leave(10, "x"), join(11, "x")],
+    );
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 8", "ack 9", "ack 10", "ack 11 BadRequest"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 8", "ack 9", "ack 10", "ack 11 BadRequest"]
+    );
 }
 
 #[test]
 fn the_group_limit_applies_to_initial_groups() {
     let mut world = world_with_group_limit(2);
-    let session_in =
-        |id, groups: [&str; 3]| NewSession { groups: groups.map(group).to_vec(), ..new_session(id) };
+    let session_in = |id, groups: [&str; 3]| NewSession {
+        groups: groups.map(group).to_vec(),
+        ..new_session(id)
+    };
     let open = world.request_open(session_in("alice", ["a", "b", "c"]));
-    assert_eq!(world.open_results[&open].as_ref().unwrap_err(), &OpenError::TooManyGroups);
+    assert_eq!(
+        world.open_results[&open].as_ref().unwrap_err(),
+        &OpenError::TooManyGroups
+    );
     assert_eq!(world.pending_record_count(), 0);
     let bob = world.open_with(session_in("bob", ["a", "b", "a"]));
     assert_eq!(world.read_frames(&bob), ["connected"]);
-    assert_eq!(world.round_trip(&bob, publish(1, "a", "once")), ["1 once", "ack 1"]);
+    assert_eq!(
+        world.round_trip(&bob, publish(1, "a", "once")),
+        ["1 once", "ack 1"]
+    );
 }
 
 #[test]
@@ -405,12 +601,20 @@ fn the_permission_rule_limit_counts_pending_changes() {
     let grant = |world: &mut World, n: usize| {
         world.change_rule("alice", Permission::SendToGroup, &format!("g{n}"), true)
     };
-    let commands: Vec<_> = (0..PERMISSION_LITERALS_MAX).map(|n| grant(&mut world, n)).collect();
+    let commands: Vec<_> = (0..PERMISSION_LITERALS_MAX)
+        .map(|n| grant(&mut world, n))
+        .collect();
     let one_more = grant(&mut world, PERMISSION_LITERALS_MAX);
-    let too_many = Err(CommandError::Permission(PermissionError::TooManyPermissionEntries));
+    let too_many = Err(CommandError::Permission(
+        PermissionError::TooManyPermissionEntries,
+    ));
     assert_eq!(world.command_results[&one_more], too_many);
     world.commit_all();
-    assert!(commands.iter().all(|command| world.command_results[command] == Ok(CommandOutcome::Executed)));
+    assert!(
+        commands
+            .iter()
+            .all(|command| world.command_results[command] == Ok(CommandOutcome::Executed))
+    );
     let one_more = grant(&mut world, PERMISSION_LITERALS_MAX);
     assert_eq!(world.command_results[&one_more], too_many);
 }
@@ -423,7 +627,10 @@ fn nothing_grows_over_ten_thousand_sessions() {
     for n in 0..10_000u64 {
         let id = format!("c{n}");
         let client = world.open_in(&id, &["everybody", &id]);
-        world.send(&client, [publish(1, "everybody", "hi"), join(2, "h"), leave(3, "h")]);
+        world.send(
+            &client,
+            [publish(1, "everybody", "hi"), join(2, "h"), leave(3, "h")],
+        );
         match n % 4 {
             0 => world.commit_all(),
             1 => {
@@ -439,8 +646,11 @@ fn nothing_grows_over_ten_thousand_sessions() {
         }
         world.lose_socket(&client);
         let client = world.resume(&client);
-        let end =
-            if n % 2 == 0 { crate::hub::SocketEnd::ClosedNormally } else { crate::hub::SocketEnd::Lost };
+        let end = if n % 2 == 0 {
+            crate::hub::SocketEnd::ClosedNormally
+        } else {
+            crate::hub::SocketEnd::Lost
+        };
         world.close(&client, end);
         world.wait_ms(RETENTION_MS);
         if n % 3 == 0 {
@@ -457,18 +667,43 @@ fn nothing_grows_over_ten_thousand_sessions() {
     world.commit_all();
     let shard = &world.shard;
     assert_eq!(
-        (shard.session_count(), shard.sessions.by_connection_id().len(), shard.sessions.groups().len()),
+        (
+            shard.session_count(),
+            shard.sessions.by_connection_id().len(),
+            shard.sessions.groups().len()
+        ),
         (1, 1, 1)
     );
-    assert_eq!((shard.sessions.by_opened_offset().len(), shard.are_ack_floors_flushed()), (1, true));
-    assert_eq!((shard.proposals.len(), shard.poll_timeout(), shard.effects.overflowed.len()), (0, None, 0));
     assert_eq!(
-        (world.budget.used_bytes(), shard.effects.wakers.len(), shard.effects.outputs.len()),
+        (
+            shard.sessions.by_opened_offset().len(),
+            shard.are_ack_floors_flushed()
+        ),
+        (1, true)
+    );
+    assert_eq!(
+        (
+            shard.proposals.len(),
+            shard.poll_timeout(),
+            shard.effects.overflowed.len()
+        ),
+        (0, None, 0)
+    );
+    assert_eq!(
+        (
+            world.budget.used_bytes(),
+            shard.effects.wakers.len(),
+            shard.effects.outputs.len()
+        ),
         (0, 0, 0)
     );
-    let largest = state_sizes.iter().max().unwrap() - format!("{:?}", crate::hub::HubState::default()).len();
+    let largest =
+        state_sizes.iter().max().unwrap() - format!("{:?}", crate::hub::HubState::default()).len();
     assert!(largest < 300, "{largest} characters about applied appends");
-    assert_eq!(shard.sessions.groups().keys().collect::<Vec<_>>(), [&GroupName::new("everybody").unwrap()]);
+    assert_eq!(
+        shard.sessions.groups().keys().collect::<Vec<_>>(),
+        [&GroupName::new("everybody").unwrap()]
+    );
 }
 
 #[test]
@@ -484,17 +719,41 @@ fn the_total_length_of_a_sessions_group_names_is_limited() {
     for n in 0..count {
         world.round_trip(&alice, join(None, &longest(n)));
     }
-    assert_eq!(world.round_trip(&alice, join(1, &filler)), ["ack 1"], "at the limit");
+    assert_eq!(
+        world.round_trip(&alice, join(1, &filler)),
+        ["ack 1"],
+        "at the limit"
+    );
     assert_eq!(world.round_trip(&alice, join(2, "x")), ["ack 2 BadRequest"]);
-    assert_eq!(world.round_trip(&alice, join(3, &longest(0))), ["ack 3"], "it is in that group already");
-    world.send(&alice, [leave(4, &longest(0)), join(5, "x"), join(6, &longest(0))]);
+    assert_eq!(
+        world.round_trip(&alice, join(3, &longest(0))),
+        ["ack 3"],
+        "it is in that group already"
+    );
+    world.send(
+        &alice,
+        [leave(4, &longest(0)), join(5, "x"), join(6, &longest(0))],
+    );
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 4", "ack 5", "ack 6 BadRequest"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 4", "ack 5", "ack 6 BadRequest"]
+    );
 
     let names: Vec<String> = (0..count).map(longest).chain([filler]).collect();
     let at_the_limit: Vec<&str> = names.iter().map(String::as_str).collect();
     world.open_in("bob", &at_the_limit);
-    let groups = at_the_limit.iter().chain(&["x"]).map(|name| group(name)).collect();
-    let open = world.request_open(NewSession { groups, ..new_session("carol") });
-    assert_eq!(world.open_results[&open].as_ref().unwrap_err(), &OpenError::TooManyGroups);
+    let groups = at_the_limit
+        .iter()
+        .chain(&["x"])
+        .map(|name| group(name))
+        .collect();
+    let open = world.request_open(NewSession {
+        groups,
+        ..new_session("carol")
+    });
+    assert_eq!(
+        world.open_results[&open].as_ref().unwrap_err(),
+        &OpenError::TooManyGroups
+    );
 }

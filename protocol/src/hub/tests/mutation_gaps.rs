@@ -17,8 +17,8 @@ fn a_checkpoint_keeps_grants_and_revocations_apart() {
     let [join, send] = [Permission::JoinLeaveGroup, Permission::SendToGroup]
         .map(|permission| before.to_checkpoint(permission));
     let after = Permissions::restore(join, send, &[]);
-    let allowed =
-        ["granted", "a-revoked", "a-other"].map(|name| after.allows(Permission::SendToGroup, &group(name)));
+    let allowed = ["granted", "a-revoked", "a-other"]
+        .map(|name| after.allows(Permission::SendToGroup, &group(name)));
     assert_eq!(allowed, [true, false, true]);
 }
 
@@ -44,7 +44,10 @@ fn a_shard_with_a_session_is_not_idle_and_knows_its_user() {
     session.identity.user_id = Some(UserId::new("ann"));
     let alice = world.open_with(session);
     assert!(!world.shard.is_idle());
-    assert_eq!(world.shard.user_of(alice.attachment.session), Some(UserId::new("ann")));
+    assert_eq!(
+        world.shard.user_of(alice.attachment.session),
+        Some(UserId::new("ann"))
+    );
 }
 
 #[test]
@@ -52,22 +55,45 @@ fn a_reply_whose_metadata_would_overflow_the_outbox_is_not_appended() {
     let mut world = World::new();
     let alice = world.open("alice");
     world.send(&alice, [event(1, "ask")]);
-    let payload =
-        Payload { kind: PayloadKind::Binary, bytes: Bytes::from(vec![0; settings().outbox.bytes_max]) };
-    let reply = Some(HandlerReply { payload, metadata: Metadata::new([("k", "v")]).unwrap() });
+    let payload = Payload {
+        kind: PayloadKind::Binary,
+        bytes: Bytes::from(vec![0; settings().outbox.bytes_max]),
+    };
+    let reply = Some(HandlerReply {
+        payload,
+        metadata: Metadata::new([("k", "v")]).unwrap(),
+    });
     let (call, _) = world.calls.pop_front().unwrap();
-    world.handle(Input::CallDone { call, response: Ok(HandlerResponse { reply, state: None }) });
+    world.handle(Input::CallDone {
+        call,
+        response: Ok(HandlerResponse { reply, state: None }),
+    });
     assert_eq!(world.pending_record_count(), 0);
 }
 
 #[test]
 fn sequence_ids_jump_after_four_mebibytes_in_few_messages() {
-    let outbox = OutboxLimits { messages_max: 100, bytes_max: 8 << 20 };
-    let mut world = World::with_config(ShardConfig { outbox, ..settings() }, usize::MAX);
+    let outbox = OutboxLimits {
+        messages_max: 100,
+        bytes_max: 8 << 20,
+    };
+    let mut world = World::with_config(
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let alice = world.open("alice");
     for _ in 0..5 {
         world.send_from_app(Selection::unfiltered(Audience::All), &"x".repeat(1 << 20));
     }
-    let last = alice.attachment.outbox.lock().unacknowledged().map(|(id, _)| id).last();
+    let last = alice
+        .attachment
+        .outbox
+        .lock()
+        .unacknowledged()
+        .map(|(id, _)| id)
+        .last();
     assert_eq!(last, Some(305));
 }

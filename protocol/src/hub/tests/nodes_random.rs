@@ -98,8 +98,16 @@ impl Run {
     }
 
     fn step(&mut self, draw: u32) {
-        let actions = if self.protection == Protection::AckIds { 20 } else { 24 };
-        let (action, node, pick) = (draw % actions, (draw >> 8) as usize % NODES, (draw >> 16) as usize);
+        let actions = if self.protection == Protection::AckIds {
+            20
+        } else {
+            24
+        };
+        let (action, node, pick) = (
+            draw % actions,
+            (draw >> 8) as usize % NODES,
+            (draw >> 16) as usize,
+        );
         let actor = pick % CLIENTS;
         match action {
             0..=3 => self.publish(actor),
@@ -124,7 +132,8 @@ impl Run {
         let text = format!("{}-{}", actor.id, actor.next_ack_id);
         actor.unacknowledged.insert(actor.next_ack_id, text.clone());
         if let Some((node, client)) = &actor.socket {
-            self.cluster.nodes[*node].send(client, [self.protection.publish(actor.next_ack_id, &text)]);
+            self.cluster.nodes[*node]
+                .send(client, [self.protection.publish(actor.next_ack_id, &text)]);
         }
         actor.next_ack_id += 1;
         self.published.insert(text);
@@ -150,8 +159,11 @@ impl Run {
     fn request_resume(&mut self, actor: usize, node: usize) {
         let actor = &mut self.actors[actor];
         actor.socket = None;
-        let open =
-            self.cluster.nodes[node].request_resume(&actor.id, crate::wire::Subprotocol::JsonReliable, true);
+        let open = self.cluster.nodes[node].request_resume(
+            &actor.id,
+            crate::wire::Subprotocol::JsonReliable,
+            true,
+        );
         actor.pending_resume = Some((node, open));
     }
 
@@ -178,7 +190,9 @@ impl Run {
     /// its gateway has stopped.
     fn fail(&mut self, node: usize, certainty: FailureCertainty) {
         let world = &mut self.cluster.nodes[node];
-        let Some((append, records)) = world.appends.pop_front() else { return };
+        let Some((append, records)) = world.appends.pop_front() else {
+            return;
+        };
         world.handle(Input::AppendFailed { append, certainty });
         if certainty == FailureCertainty::Indefinite {
             self.past_appends.push(records);
@@ -199,7 +213,8 @@ impl Run {
     fn restart(&mut self, node: usize) {
         // In-flight appends may still reach the log.
         let lost = std::mem::take(&mut self.cluster.nodes[node].appends);
-        self.past_appends.extend(lost.into_iter().map(|(_, records)| records));
+        self.past_appends
+            .extend(lost.into_iter().map(|(_, records)| records));
         for actor in &mut self.actors {
             actor.socket.take_if(|(at, _)| *at == node);
             actor.pending_resume.take_if(|(at, _)| *at == node);
@@ -215,20 +230,27 @@ impl Run {
             {
                 actor.pending_resume = None;
                 if let Ok(attachment) = outcome {
-                    let client = Client { id: crate::wire::ConnectionId::new(&actor.id), attachment };
+                    let client = Client {
+                        id: crate::wire::ConnectionId::new(&actor.id),
+                        attachment,
+                    };
                     if self.protection != Protection::AckIds {
                         let texts = std::mem::take(&mut actor.unacknowledged).into_values();
                         actor.unacknowledged = (actor.next_ack_id..).zip(texts).collect();
                         actor.next_ack_id += actor.unacknowledged.len() as u64;
                     }
-                    let resends =
-                        actor.unacknowledged.iter().map(|(id, text)| self.protection.publish(*id, text));
+                    let resends = actor
+                        .unacknowledged
+                        .iter()
+                        .map(|(id, text)| self.protection.publish(*id, text));
                     let invocations = actor.responses.keys().map(|id| invoke(id, "a"));
                     self.cluster.nodes[node].send(&client, resends.chain(invocations));
                     actor.socket = Some((node, client));
                 }
             }
-            let Some((node, client)) = &actor.socket else { continue };
+            let Some((node, client)) = &actor.socket else {
+                continue;
+            };
             let mut has_ended = false;
             for read in self.cluster.nodes[*node].read_frames(client) {
                 let parts: Vec<&str> = read.split(' ').collect();
@@ -238,7 +260,11 @@ impl Run {
                     }
                     ["ack" | "response", _, "InternalServerError"] => {}
                     ["response" | "replay", id, text] => {
-                        let first = actor.responses.get_mut(id).unwrap().get_or_insert(text.to_owned());
+                        let first = actor
+                            .responses
+                            .get_mut(id)
+                            .unwrap()
+                            .get_or_insert(text.to_owned());
                         assert!(
                             first == text && text.starts_with('r'),
                             "{} reads {read} after {first}",
@@ -249,7 +275,11 @@ impl Run {
                     ["cut"] => has_ended = true,
                     [id, text] if id != "close" => {
                         let before = actor.received.insert(id.parse().unwrap(), text.to_owned());
-                        assert!(before.is_none_or(|before| before == text), "R1: {id} of {}", actor.id);
+                        assert!(
+                            before.is_none_or(|before| before == text),
+                            "R1: {id} of {}",
+                            actor.id
+                        );
                     }
                     _ => panic!("{} reads {read}", actor.id),
                 }
@@ -273,7 +303,12 @@ impl Run {
                 self.request_resume(actor, (actor + round) % NODES);
             }
             self.commit_all();
-            if round > 2 && self.actors.iter().all(|actor| actor.unacknowledged.is_empty()) {
+            if round > 2
+                && self
+                    .actors
+                    .iter()
+                    .all(|actor| actor.unacknowledged.is_empty())
+            {
                 return;
             }
         }
@@ -310,22 +345,45 @@ impl Run {
 
     fn check(&self) {
         self.cluster.expect_equal_folds();
-        assert!(self.actors.iter().flat_map(|actor| actor.responses.values()).all(Option::is_some));
+        assert!(
+            self.actors
+                .iter()
+                .flat_map(|actor| actor.responses.values())
+                .all(Option::is_some)
+        );
         for node in &self.cluster.nodes {
             assert_eq!(audit_of([&node.shard]).imbalance, 0);
             assert!(
-                node.shard.sessions.values().all(|session| session.outbox.lock().pending_requests() == 0)
+                node.shard.sessions.values().all(|session| session
+                    .outbox
+                    .lock()
+                    .pending_requests()
+                    == 0)
             );
         }
         for (text, times) in self.execution_counts() {
             assert_eq!(times, 1, "{text} must be executed once");
         }
-        let lists: Vec<Vec<&String>> =
-            self.actors.iter().map(|actor| actor.received.values().collect()).collect();
-        assert!(lists.windows(2).all(|pair| pair[0] == pair[1]), "not the same for all: {lists:?}");
+        let lists: Vec<Vec<&String>> = self
+            .actors
+            .iter()
+            .map(|actor| actor.received.values().collect())
+            .collect();
+        assert!(
+            lists.windows(2).all(|pair| pair[0] == pair[1]),
+            "not the same for all: {lists:?}"
+        );
         let unique: BTreeSet<&String> = lists[0].iter().copied().collect();
-        assert_eq!(unique.len(), lists[0].len(), "something is there twice: {lists:?}");
-        assert_eq!(unique, self.published.iter().collect(), "something is missing");
+        assert_eq!(
+            unique.len(),
+            lists[0].len(),
+            "something is there twice: {lists:?}"
+        );
+        assert_eq!(
+            unique,
+            self.published.iter().collect(),
+            "something is missing"
+        );
     }
 }
 

@@ -11,7 +11,9 @@ use std::rc::Rc;
 
 use crate::hub::Shard;
 use crate::hub::{HubState, Verdict};
-use crate::log::{AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time};
+use crate::log::{
+    AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time,
+};
 
 /// The safeguard that the model runs without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +96,11 @@ fn boot(node: u8) -> BootId {
 
 impl Model {
     fn new(disabled: DisabledSafeguard, nodes: u8) -> Self {
-        Self { disabled, nodes, folds: BTreeMap::new() }
+        Self {
+            disabled,
+            nodes,
+            folds: BTreeMap::new(),
+        }
     }
 
     /// Converts an index in the model's log to an offset. The preceding records start the nodes and open the
@@ -109,9 +115,15 @@ impl Model {
         }
         let mut state = HubState::default();
         for node in 0..self.nodes {
-            let (name, seen) = (NodeName::new(&format!("n{node}")).unwrap(), Offset(node.into()));
+            let (name, seen) = (
+                NodeName::new(&format!("n{node}")).unwrap(),
+                Offset(node.into()),
+            );
             let started = Shard::node_started_record(boot(node), name, seen, Time(0), false);
-            assert_eq!(state.validate(Offset(node.into()), &started), Verdict::TakesEffect);
+            assert_eq!(
+                state.validate(Offset(node.into()), &started),
+                Verdict::TakesEffect
+            );
         }
         let mut ownership = Ownership::new(boot(0), Offset(self.nodes.into()));
         let mut executed = 0;
@@ -150,8 +162,14 @@ impl Model {
                 }
             }
         }
-        let live = (0..self.nodes).map(|node| state.nodes().is_live(boot(node))).collect();
-        let fold = Rc::new(Fold { live, ownership, executed });
+        let live = (0..self.nodes)
+            .map(|node| state.nodes().is_live(boot(node)))
+            .collect();
+        let fold = Rc::new(Fold {
+            live,
+            ownership,
+            executed,
+        });
         self.folds.insert(log.to_vec(), Rc::clone(&fold));
         fold
     }
@@ -168,8 +186,13 @@ impl Model {
             has_socket: index == 0,
         };
         let nodes = (0..self.nodes).map(node).collect();
-        let first =
-            State { log: Vec::new(), nodes, client_node: 0, delayed_appends: Vec::new(), faults_left };
+        let first = State {
+            log: Vec::new(),
+            nodes,
+            client_node: 0,
+            delayed_appends: Vec::new(),
+            faults_left,
+        };
         let mut visited = BTreeSet::from([first.clone()]);
         let mut frontier = VecDeque::from([first]);
         let mut count = 0;
@@ -233,8 +256,8 @@ impl Model {
         {
             successors.push(with_change(&|node| node.is_request_queued = true));
         }
-        let may_append =
-            fold.ownership.is_owned_by(own_boot) || self.disabled == DisabledSafeguard::WaitForRelease;
+        let may_append = fold.ownership.is_owned_by(own_boot)
+            || self.disabled == DisabledSafeguard::WaitForRelease;
         if node.is_request_queued
             && !node.is_request_in_flight
             && fold.ownership.is_held_by(own_boot)
@@ -249,7 +272,10 @@ impl Model {
         let release = RecordKind::Released(fold.ownership.attach_offset.0);
         let is_released = |entry: &Entry| (entry.0, entry.1) == (release, index);
         if fold.ownership.is_owned_by(own_boot)
-            && fold.ownership.holder.is_some_and(|holder| holder != own_boot)
+            && fold
+                .ownership
+                .holder
+                .is_some_and(|holder| holder != own_boot)
             && !node.is_request_in_flight
             && !node.append_queue.iter().chain(&state.log).any(is_released)
         {
@@ -268,11 +294,12 @@ impl Model {
                 successors.push(late);
             }
         }
-        for other in
-            (0..self.nodes).filter(|other| *other != index && state.faults_left.gone_declarations > 0)
+        for other in (0..self.nodes)
+            .filter(|other| *other != index && state.faults_left.gone_declarations > 0)
         {
             if fold.live[usize::from(other)] {
-                let mut declared = with_change(&|node| node.propose(index, RecordKind::Gone(other)));
+                let mut declared =
+                    with_change(&|node| node.propose(index, RecordKind::Gone(other)));
                 declared.faults_left.gone_declarations -= 1;
                 successors.push(declared);
             }
@@ -286,7 +313,11 @@ impl Model {
             let mut moved = with_change(&|node| {
                 if fold.ownership.is_held_by(own_boot) {
                     node.has_socket = true;
-                } else if !node.append_queue.iter().any(|entry| entry.0 == RecordKind::Attached) {
+                } else if !node
+                    .append_queue
+                    .iter()
+                    .any(|entry| entry.0 == RecordKind::Attached)
+                {
                     node.propose(index, RecordKind::Attached);
                     node.has_socket = false;
                 }
@@ -305,7 +336,8 @@ impl Model {
         let before = self.fold(&state.log[..node.applied]);
         node.applied += 1;
         let after = self.fold(&state.log[..node.applied]);
-        let takes_effect = before.live[usize::from(author)] || self.disabled == DisabledSafeguard::Fence;
+        let takes_effect =
+            before.live[usize::from(author)] || self.disabled == DisabledSafeguard::Fence;
         match kind {
             RecordKind::Attached if author != index && takes_effect => {
                 (node.has_socket, node.is_request_queued) = (false, false)
@@ -336,21 +368,38 @@ impl Node {
     fn crash(&mut self) {
         self.is_alive = false;
         self.append_queue.clear();
-        (self.is_request_queued, self.is_request_in_flight, self.has_socket) = (false, false, false);
+        (
+            self.is_request_queued,
+            self.is_request_in_flight,
+            self.has_socket,
+        ) = (false, false, false);
     }
 }
 
 fn record(kind: RecordKind, node: u8, key: u8) -> Record {
     let body = match kind {
-        RecordKind::Gone(gone) => {
-            Body::NodeGone(NodeGone { boot: boot(gone), is_graceful: false, notify_disconnected: false })
-        }
+        RecordKind::Gone(gone) => Body::NodeGone(NodeGone {
+            boot: boot(gone),
+            is_graceful: false,
+            notify_disconnected: false,
+        }),
         // The body is irrelevant to validation.
-        _ => Body::Notified { connection_ids: Vec::new() },
+        _ => Body::Notified {
+            connection_ids: Vec::new(),
+        },
     };
-    let boot = AppendKey { boot: boot(node), shard: 0, counter: key.into(), resolved_below: 0 };
+    let boot = AppendKey {
+        boot: boot(node),
+        shard: 0,
+        counter: key.into(),
+        resolved_below: 0,
+    };
     Record {
-        key: Key { append: boot, ack: None, request: None },
+        key: Key {
+            append: boot,
+            ack: None,
+            request: None,
+        },
         time: Time(0),
         sequence_ack: None,
         body,
@@ -359,7 +408,12 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
 }
 
 fn fault_budget(moves: u8, crashes: u8, declared: u8, late: u8) -> FaultBudget {
-    FaultBudget { moves, crashes, gone_declarations: declared, late_appends: late }
+    FaultBudget {
+        moves,
+        crashes,
+        gone_declarations: declared,
+        late_appends: late,
+    }
 }
 
 #[test]
@@ -379,11 +433,21 @@ fn r8_a_request_is_executed_once_however_its_session_moves() {
 #[test]
 fn each_ownership_safeguard_is_needed() {
     for (disabled, budget, records) in [
-        (DisabledSafeguard::WaitForRelease, fault_budget(2, 0, 0, 0), 3),
+        (
+            DisabledSafeguard::WaitForRelease,
+            fault_budget(2, 0, 0, 0),
+            3,
+        ),
         (DisabledSafeguard::Fence, fault_budget(2, 0, 1, 0), 4),
-        (DisabledSafeguard::ReleaseMatching, fault_budget(4, 0, 0, 0), 6),
+        (
+            DisabledSafeguard::ReleaseMatching,
+            fault_budget(4, 0, 0, 0),
+            6,
+        ),
     ] {
-        let log = Model::new(disabled, 2).explore(budget).expect_err("a counterexample");
+        let log = Model::new(disabled, 2)
+            .explore(budget)
+            .expect_err("a counterexample");
         assert_eq!(log.len(), records, "{disabled:?}: {log:?}");
     }
 }

@@ -11,8 +11,15 @@ use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
 
 /// Returns rules that report the members of `g…` to `g…!`.
 pub(super) fn presence_rules(members_max: u32) -> Rules {
-    let rule = PresenceRule { groups: "g**".to_owned(), suffix: "!".to_owned(), members_max };
-    Rules { presence: vec![rule], ..Rules::default() }
+    let rule = PresenceRule {
+        groups: "g**".to_owned(),
+        suffix: "!".to_owned(),
+        members_max,
+    };
+    Rules {
+        presence: vec![rule],
+        ..Rules::default()
+    }
 }
 
 /// Raises the world's hub to the level of presence, and gives it these rules.
@@ -26,7 +33,9 @@ pub(super) fn configured(mut world: World, rules: Rules) -> World {
 /// Like `configured`, for a cluster.
 pub(super) fn configured_cluster(cluster: Cluster, rules: Rules) -> Cluster {
     let mut cluster = cluster.with_rules(Rules::default());
-    cluster.execute(A, Action::RaiseLevel(LEVEL_HISTORY)).unwrap();
+    cluster
+        .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
+        .unwrap();
     let configure = cluster[A].shard.rules_status().configure(rules);
     cluster.execute(A, configure).unwrap();
     cluster
@@ -35,15 +44,25 @@ pub(super) fn configured_cluster(cluster: Cluster, rules: Rules) -> Cluster {
 /// Returns the payloads of a client's unread presence messages.
 pub(super) fn read_messages(world: &World, client: &Client) -> Vec<Value> {
     let frames = world.read_frames(client);
-    frames.iter().filter_map(|frame| serde_json::from_str(&frame[frame.find('{')?..]).ok()).collect()
+    frames
+        .iter()
+        .filter_map(|frame| serde_json::from_str(&frame[frame.find('{')?..]).ok())
+        .collect()
 }
 
 /// Describes a message as in `joined alice 1`, `present alice bob` or `suspended`.
 fn summary(message: &Value) -> String {
-    let ids = message["members"].as_array().map_or(vec![message], |members| members.iter().collect());
-    let ids = ids.iter().filter_map(|member| member["connectionId"].as_str().map(str::to_owned));
+    let ids = message["members"]
+        .as_array()
+        .map_or(vec![message], |members| members.iter().collect());
+    let ids = ids
+        .iter()
+        .filter_map(|member| member["connectionId"].as_str().map(str::to_owned));
     let count = message["members"].as_u64().map(|count| count.to_string());
-    let words = [message["event"].as_str().unwrap().to_owned()].into_iter().chain(ids).chain(count);
+    let words = [message["event"].as_str().unwrap().to_owned()]
+        .into_iter()
+        .chain(ids)
+        .chain(count);
     words.collect::<Vec<_>>().join(" ")
 }
 
@@ -53,11 +72,18 @@ fn read(world: &World, client: &Client) -> Vec<String> {
 
 /// Returns the summaries of all presence messages that a session has not acknowledged.
 fn outbox(world: &World, id: &str) -> Vec<String> {
-    world.outbox_of(id).iter().map(|json| summary(&serde_json::from_str(json).unwrap())).collect()
+    world
+        .outbox_of(id)
+        .iter()
+        .map(|json| summary(&serde_json::from_str(json).unwrap()))
+        .collect()
 }
 
 fn session_in(id: &str, name: &str) -> NewSession {
-    NewSession { groups: vec![group(name)], ..new_session(id) }
+    NewSession {
+        groups: vec![group(name)],
+        ..new_session(id)
+    }
 }
 
 /// Returns a world with presence, and a session `w` that watches the empty group `g`.
@@ -76,19 +102,26 @@ fn everyone() -> Selection {
 fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
     let mut world = configured(World::new(), presence_rules(10));
     let ann = new_session_with_user("ann", Subprotocol::JsonReliable, "A\"nn");
-    world.open_with(NewSession { groups: vec![group("g")], ..ann });
+    world.open_with(NewSession {
+        groups: vec![group("g")],
+        ..ann
+    });
     let (watcher, bob) = (world.open("w"), world.open("bob"));
     let at = world.log.len();
-    let list =
-        format!(r#"1 {{"event":"present","at":{at},"members":[{{"connectionId":"ann","userId":"A\"nn"}}]}}"#);
+    let list = format!(
+        r#"1 {{"event":"present","at":{at},"members":[{{"connectionId":"ann","userId":"A\"nn"}}]}}"#
+    );
     assert_eq!(world.round_trip(&watcher, join(1, "g!")), ["ack 1", &list]);
     for (request, event, members) in [(join(1, "g"), "joined", 2), (leave(2, "g"), "left", 1)] {
         let at = world.log.len();
         world.round_trip(&bob, request);
-        let expected =
-            json!({"event": event, "at": at, "connectionId": "bob", "userId": null, "members": members});
+        let expected = json!({"event": event, "at": at, "connectionId": "bob", "userId": null, "members": members});
         assert_eq!(read_messages(&world, &watcher), [expected]);
-        assert_eq!(world.log.len(), at + 2, "one record for the change, and one for the message");
+        assert_eq!(
+            world.log.len(),
+            at + 2,
+            "one record for the change, and one for the message"
+        );
     }
     assert!(world.outbox_of("ann").is_empty() && audit_of([&world.shard]).imbalance == 0);
 }
@@ -107,7 +140,13 @@ fn only_real_changes_of_watched_groups_cost_a_record() {
     let (mut world, watcher) = watched_world(10);
     let alice = world.open_in("alice", &["g"]);
     assert_eq!(read(&world, &watcher), ["joined alice 1"]);
-    let requests = [join(1, "g"), leave(2, "g2"), join(3, "other"), join(4, "other!"), join(5, "g!!")];
+    let requests = [
+        join(1, "g"),
+        leave(2, "g2"),
+        join(3, "other"),
+        join(4, "other!"),
+        join(5, "g!!"),
+    ];
     let records = world.log.len() + requests.len();
     world.send(&alice, requests);
     world.commit_all();
@@ -120,8 +159,14 @@ fn only_real_changes_of_watched_groups_cost_a_record() {
 #[test]
 fn watching_needs_the_permission_for_the_companion_group() {
     let (mut world, _) = watched_world(10);
-    let alice = world.open_with(new_session_with_roles("alice", &["webpubsub.joinLeaveGroup.g"]));
-    assert_eq!(world.round_trip(&alice, join(1, "g!")), ["connected", "ack 1 Forbidden"]);
+    let alice = world.open_with(new_session_with_roles(
+        "alice",
+        &["webpubsub.joinLeaveGroup.g"],
+    ));
+    assert_eq!(
+        world.round_trip(&alice, join(1, "g!")),
+        ["connected", "ack 1 Forbidden"]
+    );
 }
 
 #[test]
@@ -129,23 +174,54 @@ fn every_way_into_and_out_of_a_group_is_reported() {
     let (mut world, watcher) = watched_world(10);
     let mut unreliable = session_in("d", "g");
     unreliable.identity.subprotocol = Subprotocol::Json;
-    let [a, b, _, _] = [session_in("a", "g"), session_in("b", "g"), session_in("c", "g"), unreliable]
-        .map(|session| world.open_with(session));
-    world.execute(Action::Add { selection: everyone(), groups: vec![group("g")], rewind: None }).unwrap();
+    let [a, b, _, _] = [
+        session_in("a", "g"),
+        session_in("b", "g"),
+        session_in("c", "g"),
+        unreliable,
+    ]
+    .map(|session| world.open_with(session));
+    world
+        .execute(Action::Add {
+            selection: everyone(),
+            groups: vec![group("g")],
+            rewind: None,
+        })
+        .unwrap();
     assert_eq!(
         read(&world, &watcher),
-        ["joined a 1", "joined b 2", "joined c 3", "joined d 4", "joined w 5"]
+        [
+            "joined a 1",
+            "joined b 2",
+            "joined c 3",
+            "joined d 4",
+            "joined w 5"
+        ]
     );
-    world.execute(Action::Remove { selection: to_group("g!"), groups: vec![group("g")] }).unwrap();
+    world
+        .execute(Action::Remove {
+            selection: to_group("g!"),
+            groups: vec![group("g")],
+        })
+        .unwrap();
     world.close_normally(&a);
     world.lose_socket(&b);
     world.wait_ms(RETENTION_MS);
     world.commit_all();
-    let selection = Selection::unfiltered(Audience::Connection(crate::wire::ConnectionId::new("c")));
-    world.execute(Action::Close { selection, reason: String::new() }).unwrap();
+    let selection =
+        Selection::unfiltered(Audience::Connection(crate::wire::ConnectionId::new("c")));
+    world
+        .execute(Action::Close {
+            selection,
+            reason: String::new(),
+        })
+        .unwrap();
     world.restart();
     world.commit_all();
-    assert_eq!(outbox(&world, "w")[6..], ["left w 4", "left a 3", "left b 2", "left c 1", "left d 0"]);
+    assert_eq!(
+        outbox(&world, "w")[6..],
+        ["left w 4", "left a 3", "left b 2", "left c 1", "left d 0"]
+    );
 }
 
 #[test]
@@ -163,9 +239,14 @@ fn changes_during_an_append_share_the_next_record_and_keep_their_order_across_fa
     world.fail_but_store();
     world.wait_ms(100);
     world.commit_all();
-    assert_eq!(read(&world, &watcher), ["joined alice 1", "left alice 0", "joined alice 1"]);
+    assert_eq!(
+        read(&world, &watcher),
+        ["joined alice 1", "left alice 0", "joined alice 1"]
+    );
     assert!(
-        world.record_summaries().ends_with(&["presence 1", "presence 1", "presence 2"].map(String::from))
+        world
+            .record_summaries()
+            .ends_with(&["presence 1", "presence 1", "presence 2"].map(String::from))
     );
 }
 
@@ -201,14 +282,24 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
     cluster.declare_gone(B, A);
     cluster.store_next_append(B);
     cluster.commit_all();
-    assert!(cluster.record_summaries_since(0).ends_with(&["presence 1", "presence 1"].map(String::from)));
-    assert_eq!(read(&cluster[C], &watcher), ["joined alice 1", "left alice 0"]);
+    assert!(
+        cluster
+            .record_summaries_since(0)
+            .ends_with(&["presence 1", "presence 1"].map(String::from))
+    );
+    assert_eq!(
+        read(&cluster[C], &watcher),
+        ["joined alice 1", "left alice 0"]
+    );
 }
 
 #[test]
 fn a_list_waits_until_every_shard_has_applied_the_watchers_join() {
     let mut shards = configured_cluster(Cluster::with_two_shards(), presence_rules(10));
-    let (alice, bob) = (shards.open_with(A, new_session("alice")), shards.open_with(B, new_session("bob")));
+    let (alice, bob) = (
+        shards.open_with(A, new_session("alice")),
+        shards.open_with(B, new_session("bob")),
+    );
     shards[B].send(&bob, [join(1, "g")]);
     shards[A].send(&alice, [join(1, "g!")]);
     shards.store_next_append(B);
@@ -226,20 +317,40 @@ fn a_list_waits_until_every_shard_has_applied_the_watchers_join() {
 fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_at_the_limit() {
     let (mut world, watcher) = watched_world(2);
     let [a, b, _, _] = ["a", "b", "c", "d"].map(|id| world.open_in(id, &["g"]));
-    assert_eq!(read(&world, &watcher), ["joined a 1", "joined b 2", "suspended"]);
+    assert_eq!(
+        read(&world, &watcher),
+        ["joined a 1", "joined b 2", "suspended"]
+    );
     let late = world.open_with(session_in("late", "g!"));
-    assert_eq!(read_messages(&world, &late), [json!({"event": "suspended"})]);
+    assert_eq!(
+        read_messages(&world, &late),
+        [json!({"event": "suspended"})]
+    );
     let records = world.log.len();
     world.close_normally(&a);
-    assert_eq!(world.log.len(), records + 1, "a suspended group costs no records");
+    assert_eq!(
+        world.log.len(),
+        records + 1,
+        "a suspended group costs no records"
+    );
 
     world.restart_from_checkpoint();
     world.commit_all();
     let b = world.resume(&b);
     world.close_normally(&b);
-    assert_eq!(outbox(&world, "w")[3..], ["suspended", "resumed", "present c d"]);
-    assert_eq!(outbox(&world, "late"), ["suspended", "resumed", "present c d"]);
-    assert_eq!(world.record_summaries().last().unwrap(), "presence 1", "the watchers share one list");
+    assert_eq!(
+        outbox(&world, "w")[3..],
+        ["suspended", "resumed", "present c d"]
+    );
+    assert_eq!(
+        outbox(&world, "late"),
+        ["suspended", "resumed", "present c d"]
+    );
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "presence 1",
+        "the watchers share one list"
+    );
 }
 
 #[test]
@@ -250,16 +361,28 @@ fn a_group_that_shrinks_just_before_a_crash_is_resumed_by_the_next_boot() {
     world.store();
     world.restart();
     world.commit_all();
-    assert_eq!(outbox(&world, "w")[2..], ["suspended", "resumed", "present b"]);
+    assert_eq!(
+        outbox(&world, "w")[2..],
+        ["suspended", "resumed", "present b"]
+    );
 }
 
 #[test]
 fn a_group_whose_list_would_not_fit_a_message_is_suspended() {
-    let world = World::with_config(ShardConfig { response_bytes_max: 1_000, ..settings() }, usize::MAX);
+    let world = World::with_config(
+        ShardConfig {
+            response_bytes_max: 1_000,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let mut world = configured(world, presence_rules(10));
     let watcher = world.open_with(session_in("w", "g!"));
-    let large =
-        world.open_with(new_session_with_user("large", Subprotocol::JsonReliable, &"u".repeat(1_000)));
+    let large = world.open_with(new_session_with_user(
+        "large",
+        Subprotocol::JsonReliable,
+        &"u".repeat(1_000),
+    ));
     world.send(&large, [join(1, "g"), leave(2, "g")]);
     world.commit_all();
     assert_eq!(read(&world, &watcher), ["present"]);
@@ -281,13 +404,21 @@ fn new_rules_give_existing_watchers_a_list_and_removed_rules_leave_nothing_behin
     let mut world = configured(World::new(), Rules::default());
     let watcher = world.open_in("w", &["g!"]);
     let [a, _] = ["a", "b"].map(|id| world.open_in(id, &["g"]));
-    for (members_max, expected) in [(2, "present a b"), (1, "suspended"), (2, "resumed"), (1, "suspended")] {
+    for (members_max, expected) in [
+        (2, "present a b"),
+        (1, "suspended"),
+        (2, "resumed"),
+        (1, "suspended"),
+    ] {
         world.configure(presence_rules(members_max));
         assert_eq!(read(&world, &watcher)[0], expected);
     }
     world.configure(Rules::default());
     world.close_normally(&a);
-    assert_eq!((read(&world, &watcher), world.budget.hub_state_bytes()), (Vec::new(), 0));
+    assert_eq!(
+        (read(&world, &watcher), world.budget.hub_state_bytes()),
+        (Vec::new(), 0)
+    );
 }
 
 #[test]
@@ -299,35 +430,73 @@ fn joins_are_refused_while_the_memory_for_presence_messages_is_full() {
     world.apply();
     let free_bytes = world.budget.hub_state_bytes_max() - world.budget.hub_state_bytes();
     world.budget.adjust_hub_state_bytes(free_bytes as isize);
-    let add = world.command(Action::Add { selection: everyone(), groups: vec![group("g2")], rewind: None });
+    let add = world.command(Action::Add {
+        selection: everyone(),
+        groups: vec![group("g2")],
+        rewind: None,
+    });
     assert_eq!(world.command_results[&add], Err(CommandError::Unavailable));
-    assert_eq!(world.round_trip(&alice, join(2, "g2")), ["ack 1", "ack 2 InternalServerError"]);
-    assert_eq!(world.round_trip(&alice, join(2, "g2")), ["ack 2"], "the first message has been sent");
+    assert_eq!(
+        world.round_trip(&alice, join(2, "g2")),
+        ["ack 1", "ack 2 InternalServerError"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, join(2, "g2")),
+        ["ack 2"],
+        "the first message has been sent"
+    );
 }
 
 #[test]
 fn a_record_holds_at_most_1000_notifications() {
-    let config = ShardConfig { groups_per_session_max: 2_000, ..settings() };
+    let config = ShardConfig {
+        groups_per_session_max: 2_000,
+        ..settings()
+    };
     let mut world = configured(World::with_config(config, usize::MAX), presence_rules(10));
-    let groups = (0..1_001).map(|number| group(&format!("g{number}"))).collect();
-    world.open_with(NewSession { groups, ..new_session("alice") });
-    assert!(world.record_summaries().ends_with(&["presence 1000", "presence 1"].map(String::from)));
+    let groups = (0..1_001)
+        .map(|number| group(&format!("g{number}")))
+        .collect();
+    world.open_with(NewSession {
+        groups,
+        ..new_session("alice")
+    });
+    assert!(
+        world
+            .record_summaries()
+            .ends_with(&["presence 1000", "presence 1"].map(String::from))
+    );
 }
 
 #[test]
 fn a_client_cannot_forge_presence_messages() {
     let (mut world, watcher) = watched_world(10);
     let forger = world.open("forger");
-    assert_eq!(world.round_trip(&forger, publish(1, "g!", "x")), ["ack 1 Forbidden"]);
+    assert_eq!(
+        world.round_trip(&forger, publish(1, "g!", "x")),
+        ["ack 1 Forbidden"]
+    );
     let both = transaction(2, &[("g", "x"), ("g!", "x")], None);
     assert_eq!(world.round_trip(&forger, both), ["ack 2 Forbidden"]);
     let action = StreamAction::Start(Box::new(StreamOptions::new(group("g!"))));
-    let start = Upstream::Stream { stream_id: StreamId::new("s"), action, ack_id: None };
+    let start = Upstream::Stream {
+        stream_id: StreamId::new("s"),
+        action,
+        ack_id: None,
+    };
     assert_eq!(world.round_trip(&forger, start), ["closed s Forbidden"]);
-    assert_eq!(world.round_trip(&forger, publish(3, "unwatched!", "x")), ["ack 3"]);
+    assert_eq!(
+        world.round_trip(&forger, publish(3, "unwatched!", "x")),
+        ["ack 3"]
+    );
 
     let raw = world.open_with(new_session_with_user("raw", Subprotocol::Raw, "u"));
-    assert!(world.round_trip(&raw, publish(None, "g!", "x")).concat().starts_with("close"));
+    assert!(
+        world
+            .round_trip(&raw, publish(None, "g!", "x"))
+            .concat()
+            .starts_with("close")
+    );
     world.send_from_app(to_group("g!"), "from the application");
     assert_eq!(world.read_frames(&watcher), ["2 from the application"]);
 }

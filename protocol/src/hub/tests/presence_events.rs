@@ -4,23 +4,38 @@ use super::cluster::*;
 use super::harness::*;
 use super::presence::{configured, configured_cluster, presence_rules};
 use crate::hub::{
-    Action, Input, NewSession, PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX, ShardConfig,
+    Action, Input, NewSession, PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX,
+    ShardConfig,
 };
 use crate::log::{Audience, PresenceEventRule, PresenceNotification, Rules, Selection};
 
 fn event_rules(groups: &str, joined: bool, left: bool) -> Rules {
-    let rule = PresenceEventRule { groups: groups.to_owned(), joined, left };
-    Rules { presence_events: vec![rule], ..Rules::default() }
+    let rule = PresenceEventRule {
+        groups: groups.to_owned(),
+        joined,
+        left,
+    };
+    Rules {
+        presence_events: vec![rule],
+        ..Rules::default()
+    }
 }
 
 fn summary(event: &PresenceNotification) -> String {
-    format!("{} {} {}", event.subject.identity.connection_id, event.kind.name(), event.group)
+    format!(
+        "{} {} {}",
+        event.subject.identity.connection_id,
+        event.kind.name(),
+        event.group
+    )
 }
 
 /// Completes the events in flight, and returns their summaries.
 fn complete_events(world: &mut World) -> Vec<String> {
     let events = std::mem::take(&mut world.presence_events);
-    world.handle(Input::PresenceEventsDone(events.iter().map(PresenceNotification::key).collect()));
+    world.handle(Input::PresenceEventsDone(
+        events.iter().map(PresenceNotification::key).collect(),
+    ));
     events.iter().map(summary).collect()
 }
 
@@ -42,7 +57,10 @@ fn a_session_has_one_event_in_flight_and_does_not_delay_other_sessions() {
     world.open_in("bob", &["a"]);
     world.close_normally(&alice);
     assert!(world.shard.pending_presence_events() == 5);
-    assert_eq!(complete_events(&mut world), ["alice joined a", "bob joined a"]);
+    assert_eq!(
+        complete_events(&mut world),
+        ["alice joined a", "bob joined a"]
+    );
     for expected in ["alice joined b", "alice left a", "alice left b"] {
         assert_eq!(complete_events(&mut world), [expected]);
     }
@@ -53,14 +71,29 @@ fn a_session_has_one_event_in_flight_and_does_not_delay_other_sessions() {
 #[test]
 fn only_the_events_in_the_rules_are_stored_and_never_those_of_companion_groups() {
     for (rules, expected) in [
-        (event_rules("**", true, false), &["alice joined g", "alice joined h"][..]),
+        (
+            event_rules("**", true, false),
+            &["alice joined g", "alice joined h"][..],
+        ),
         (event_rules("g**", false, true), &["alice left g"]),
     ] {
-        let mut world = configured(World::new(), Rules { presence: presence_rules(10).presence, ..rules });
+        let mut world = configured(
+            World::new(),
+            Rules {
+                presence: presence_rules(10).presence,
+                ..rules
+            },
+        );
         let groups = ["g", "g!", "h"].map(group).to_vec();
-        let alice = world.open_with(NewSession { groups, ..new_session("alice") });
+        let alice = world.open_with(NewSession {
+            groups,
+            ..new_session("alice")
+        });
         world.close_normally(&alice);
-        assert!(!world.shard.is_idle(), "a hub with pending events must not be closed");
+        assert!(
+            !world.shard.is_idle(),
+            "a hub with pending events must not be closed"
+        );
         assert_eq!(complete_all(&mut world), expected);
         assert!(world.shard.is_idle());
     }
@@ -76,7 +109,10 @@ fn an_event_is_repeated_with_the_same_id_until_its_completion_is_in_the_log() {
         complete_events(&mut world);
         let second = world.presence_events.clone();
         let ids = [&first, &second].map(|events| events[0].event_id().to_string());
-        assert_eq!(ids, [0, 1].map(|index| (10_u128.pow(21) + 65_536 * offset + index).to_string()));
+        assert_eq!(
+            ids,
+            [0, 1].map(|index| (10_u128.pow(21) + 65_536 * offset + index).to_string())
+        );
         restart(&mut world);
         assert_eq!(world.presence_events, first);
         complete_events(&mut world);
@@ -95,11 +131,22 @@ fn ids_do_not_depend_on_the_batches_in_which_a_record_is_applied() {
             world.open_in(id, &["a", "b", "c"]);
         }
         let selection = Selection::unfiltered(Audience::All);
-        world.execute(Action::Close { selection, reason: String::new() }).unwrap();
+        world
+            .execute(Action::Close {
+                selection,
+                reason: String::new(),
+            })
+            .unwrap();
         let (_, chunks) = world.shard.comparable_state(world.shard.id()).unwrap();
-        chunks.into_iter().flat_map(|chunk| chunk.presence_events).collect::<Vec<_>>()
+        chunks
+            .into_iter()
+            .flat_map(|chunk| chunk.presence_events)
+            .collect::<Vec<_>>()
     };
-    assert_eq!(Vec::from_iter(events(1).iter().map(|event| event.index)), [0, 1, 2, 0, 1, 2]);
+    assert_eq!(
+        Vec::from_iter(events(1).iter().map(|event| event.index)),
+        [0, 1, 2, 0, 1, 2]
+    );
     assert_eq!(events(1), events(usize::MAX));
 }
 
@@ -108,7 +155,10 @@ fn only_the_leader_sends_events_and_a_new_leader_continues() {
     let mut cluster = configured_cluster(Cluster::new(3), event_rules("**", true, true));
     let alice = cluster.open(C, "alice");
     cluster.move_to(B, &alice);
-    assert_eq!([A, B, C].map(|node| cluster[node].presence_events.len()), [1, 0, 0]);
+    assert_eq!(
+        [A, B, C].map(|node| cluster[node].presence_events.len()),
+        [1, 0, 0]
+    );
     cluster.declare_gone(C, A);
     cluster.commit_all();
     assert_eq!(cluster[B].presence_events, cluster[A].presence_events);
@@ -125,27 +175,56 @@ fn the_events_in_flight_are_limited() {
     for number in 0..=PRESENCE_EVENTS_IN_FLIGHT_MAX {
         world.open_in(&format!("c{number}"), &["g"]);
     }
-    assert_eq!(complete_events(&mut world).len(), PRESENCE_EVENTS_IN_FLIGHT_MAX);
-    assert_eq!(complete_all(&mut world), [format!("c{PRESENCE_EVENTS_IN_FLIGHT_MAX} joined g")]);
+    assert_eq!(
+        complete_events(&mut world).len(),
+        PRESENCE_EVENTS_IN_FLIGHT_MAX
+    );
+    assert_eq!(
+        complete_all(&mut world),
+        [format!("c{PRESENCE_EVENTS_IN_FLIGHT_MAX} joined g")]
+    );
 }
 
 #[test]
 fn above_the_limit_the_oldest_waiting_events_are_dropped_and_counted() {
-    let config = ShardConfig { groups_per_session_max: usize::MAX, ..settings() };
-    let mut world = configured(World::with_config(config, usize::MAX), event_rules("**", true, false));
-    let groups = (0..PENDING_PRESENCE_EVENTS_MAX).map(|number| group(&format!("{number:05}"))).collect();
-    world.open_with(NewSession { groups, ..new_session("alice") });
+    let config = ShardConfig {
+        groups_per_session_max: usize::MAX,
+        ..settings()
+    };
+    let mut world = configured(
+        World::with_config(config, usize::MAX),
+        event_rules("**", true, false),
+    );
+    let groups = (0..PENDING_PRESENCE_EVENTS_MAX)
+        .map(|number| group(&format!("{number:05}")))
+        .collect();
+    world.open_with(NewSession {
+        groups,
+        ..new_session("alice")
+    });
     assert_eq!(world.shard.take_stats().presence_events_dropped, 0);
     world.open_in("bob", &["a", "b"]);
     assert_eq!(world.shard.take_stats().presence_events_dropped, 2);
-    assert_eq!(world.shard.pending_presence_events(), PENDING_PRESENCE_EVENTS_MAX);
-    assert_eq!(complete_events(&mut world), ["alice joined 00000", "bob joined a"]);
-    assert_eq!(complete_events(&mut world), ["alice joined 00003", "bob joined b"]);
+    assert_eq!(
+        world.shard.pending_presence_events(),
+        PENDING_PRESENCE_EVENTS_MAX
+    );
+    assert_eq!(
+        complete_events(&mut world),
+        ["alice joined 00000", "bob joined a"]
+    );
+    assert_eq!(
+        complete_events(&mut world),
+        ["alice joined 00003", "bob joined b"]
+    );
 }
 
 #[test]
 fn the_oldest_events_are_dropped_while_their_memory_is_full() {
-    let mut world = configured(World::with_config(settings(), 16 << 20), event_rules("**", true, true));
+    let mut world = configured(
+        World::with_config(settings(), 16 << 20),
+        event_rules("**", true, true),
+    );
     let (alice, name) = (world.open("alice"), "g".repeat(1_000));
     for _ in 0..2_000 {
         world.send(&alice, [join(None, &name), leave(None, &name)]);

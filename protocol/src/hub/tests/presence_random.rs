@@ -59,7 +59,13 @@ fn known_members(messages: &[Value]) -> Option<BTreeSet<String>> {
             _ => {}
         }
     }
-    (!is_suspended).then(|| latest.into_iter().filter(|(_, (_, is_in))| *is_in).map(|(id, _)| id).collect())
+    (!is_suspended).then(|| {
+        latest
+            .into_iter()
+            .filter(|(_, (_, is_in))| *is_in)
+            .map(|(id, _)| id)
+            .collect()
+    })
 }
 
 fn run(cluster: Cluster, steps: Vec<Step>) {
@@ -77,10 +83,24 @@ fn run(cluster: Cluster, steps: Vec<Step>) {
         match step {
             Step::Request(number, is_companion, is_join) => {
                 let (node, client) = &clients[number];
-                let (name, set) = if is_companion { ("g!", &mut watchers) } else { ("g", &mut members) };
-                cluster[*node].send(client, [if is_join { join(None, name) } else { leave(None, name) }]);
-                let _ =
-                    if is_join { set.insert(client.id.to_string()) } else { set.remove(client.id.as_str()) };
+                let (name, set) = if is_companion {
+                    ("g!", &mut watchers)
+                } else {
+                    ("g", &mut members)
+                };
+                cluster[*node].send(
+                    client,
+                    [if is_join {
+                        join(None, name)
+                    } else {
+                        leave(None, name)
+                    }],
+                );
+                let _ = if is_join {
+                    set.insert(client.id.to_string())
+                } else {
+                    set.remove(client.id.as_str())
+                };
             }
             Step::Store(node) if cluster[node % nodes].appends.is_empty() => {}
             Step::Store(node) => drop(cluster.store_next_append(node % nodes)),
@@ -94,17 +114,33 @@ fn run(cluster: Cluster, steps: Vec<Step>) {
         cluster.commit_all();
         cluster.wait_ms(10);
     }
-    for (node, client) in clients.iter().filter(|(_, client)| watchers.contains(client.id.as_str())) {
+    for (node, client) in clients
+        .iter()
+        .filter(|(_, client)| watchers.contains(client.id.as_str()))
+    {
         let messages = read_messages(&cluster[*node], client);
         let expected = (members.len() <= MEMBERS_MAX).then(|| members.clone());
-        assert_eq!(known_members(&messages), expected, "{}: {messages:?}", client.id);
-        let changes: Vec<_> = messages.iter().filter(|message| message["connectionId"].is_string()).collect();
+        assert_eq!(
+            known_members(&messages),
+            expected,
+            "{}: {messages:?}",
+            client.id
+        );
+        let changes: Vec<_> = messages
+            .iter()
+            .filter(|message| message["connectionId"].is_string())
+            .collect();
         assert_eq!(
             BTreeSet::from_iter(changes.iter().map(|change| change["at"].as_u64())).len(),
             changes.len()
         );
     }
-    assert!(cluster.nodes.iter().all(|node| node.shard.features.presence.is_idle()));
+    assert!(
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.shard.features.presence.is_idle())
+    );
 }
 
 proptest! {

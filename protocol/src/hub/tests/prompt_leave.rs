@@ -47,8 +47,13 @@ fn a_close_that_completes_later_shortens_the_retention_unless_the_client_has_res
 
 #[test]
 fn a_close_without_a_code_never_lengthens_the_retention() {
-    let mut world =
-        World::with_config(ShardConfig { session_retention_seconds: 3, ..settings() }, usize::MAX);
+    let mut world = World::with_config(
+        ShardConfig {
+            session_retention_seconds: 3,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let alice = world.open("alice");
     world.close(&alice, SocketEnd::ClosedWithoutCode);
     assert_ends_after(&mut world, 3_000);

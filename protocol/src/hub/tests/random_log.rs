@@ -11,9 +11,10 @@ use super::super::*;
 use super::harness::{group, id_rules, text_payload};
 use crate::filter::Filter;
 use crate::log::{
-    AckFloor, AckKey, Audience, Body, Confirmation, EndReason, Fingerprint, HandlerReply, HandlerState,
-    IdempotencyKey, Invoked, Key, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report,
-    RequestDigest, Rules, Selection, Sent, SessionIdentity, Transaction, TransactionItem,
+    AckFloor, AckKey, Audience, Body, Confirmation, EndReason, Fingerprint, HandlerReply,
+    HandlerState, IdempotencyKey, Invoked, Key, Opened, Permission, Producer, ProducerEpoch,
+    Published, Refusal, Report, RequestDigest, Rules, Selection, Sent, SessionIdentity,
+    Transaction, TransactionItem,
 };
 use crate::wire::{ConnectionId, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
@@ -107,16 +108,29 @@ impl SelectionSpec {
             4 => Audience::User(UserId::new(USER)),
             other => Audience::Connection(ConnectionId::new(SESSIONS[other - 5])),
         };
-        let filter = self.is_filtered.then(|| Filter::parse("'g' in groups").unwrap());
-        Selection { audience, excluded: self.excluded.map(ConnectionId::new).into_iter().collect(), filter }
+        let filter = self
+            .is_filtered
+            .then(|| Filter::parse("'g' in groups").unwrap());
+        Selection {
+            audience,
+            excluded: self.excluded.map(ConnectionId::new).into_iter().collect(),
+            filter,
+        }
     }
 }
 
 fn command_step() -> impl Strategy<Value = Step> {
     let groups = || prop::sample::subsequence(GROUPS.to_vec(), 0..=3);
-    let selection_spec =
-        (0..5 + SESSIONS.len(), option::weighted(0.3, select(SESSIONS.to_vec())), any::<bool>())
-            .prop_map(|(audience, excluded, is_filtered)| SelectionSpec { audience, excluded, is_filtered });
+    let selection_spec = (
+        0..5 + SESSIONS.len(),
+        option::weighted(0.3, select(SESSIONS.to_vec())),
+        any::<bool>(),
+    )
+        .prop_map(|(audience, excluded, is_filtered)| SelectionSpec {
+            audience,
+            excluded,
+            is_filtered,
+        });
     let kind = prop_oneof![
         6 => Just(CommandKind::Send),
         2 => groups().prop_map(CommandKind::Add),
@@ -131,14 +145,21 @@ fn command_step() -> impl Strategy<Value = Step> {
 fn level_3_step() -> impl Strategy<Value = Level3Step> {
     let session = || select(SESSIONS.to_vec());
     let epoch = || option::weighted(0.3, any::<Index>());
-    let rules =
-        (0u32..2, option::weighted(0.85, (prop::bool::weighted(0.9), 2u32..12))).prop_map(|(guard, ids)| {
+    let rules = (
+        0u32..2,
+        option::weighted(0.85, (prop::bool::weighted(0.9), 2u32..12)),
+    )
+        .prop_map(|(guard, ids)| {
             let message_ids = ids.and_then(|(is_usual_key, messages_max)| {
                 let mut ids = id_rules(ID_WINDOW_SECONDS, messages_max).message_ids?;
                 ids.metadata_key += if is_usual_key { "" } else { "-2" };
                 Some(ids)
             });
-            Rules { retry_guard_seconds: guard * 10, message_ids, ..Rules::default() }
+            Rules {
+                retry_guard_seconds: guard * 10,
+                message_ids,
+                ..Rules::default()
+            }
         });
     let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
     let items = prop::collection::vec((0..5 + SESSIONS.len(), any::<bool>()), 0..5);
@@ -161,7 +182,11 @@ fn level_3_step() -> impl Strategy<Value = Level3Step> {
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let session = || select(SESSIONS.to_vec());
     let groups = || prop::sample::subsequence(GROUPS.to_vec(), 1..=3);
-    let subprotocol = select(vec![Subprotocol::JsonReliable, Subprotocol::JsonReliable, Subprotocol::Json]);
+    let subprotocol = select(vec![
+        Subprotocol::JsonReliable,
+        Subprotocol::JsonReliable,
+        Subprotocol::Json,
+    ]);
     prop_oneof![
         4 => (session(), subprotocol, prop::sample::subsequence(GROUPS.to_vec(), 0..=2))
             .prop_map(|(id, subprotocol, groups)| Step::Open(id, subprotocol, groups)),
@@ -214,7 +239,11 @@ pub(super) struct LogWriter {
 
 impl SelectionSpec {
     pub fn everybody() -> Self {
-        Self { audience: 0, excluded: None, is_filtered: false }
+        Self {
+            audience: 0,
+            excluded: None,
+            is_filtered: false,
+        }
     }
 }
 
@@ -273,10 +302,21 @@ impl LogWriter {
                     }),
                 )
             }
-            Step::Join(name, names) => {
-                (true, Body::Joined { connection_id: id(name), groups: groups(names), rewind: None })
-            }
-            Step::Leave(name, names) => (true, Body::Left { connection_id: id(name), groups: groups(names) }),
+            Step::Join(name, names) => (
+                true,
+                Body::Joined {
+                    connection_id: id(name),
+                    groups: groups(names),
+                    rewind: None,
+                },
+            ),
+            Step::Leave(name, names) => (
+                true,
+                Body::Left {
+                    connection_id: id(name),
+                    groups: groups(names),
+                },
+            ),
             Step::Publish(publisher, names, no_echo) => (
                 publisher.is_some(),
                 Body::Published(Published {
@@ -285,16 +325,33 @@ impl LogWriter {
                     groups: groups(names),
                     no_echo: *no_echo,
                     ttl_seconds: 0,
-                    payload: Payload { kind: PayloadKind::Text, bytes: format!("m{n}").into() },
+                    payload: Payload {
+                        kind: PayloadKind::Text,
+                        bytes: format!("m{n}").into(),
+                    },
                     metadata: Metadata::default(),
                 }),
             ),
             Step::ChangePermission(name, allow) => {
                 let (connection_id, permission, group) =
                     (id(name), Permission::SendToGroup, group(GROUPS[0]));
-                let granted =
-                    Body::Granted { connection_id: connection_id.clone(), permission, group: group.clone() };
-                (false, if *allow { granted } else { Body::Revoked { connection_id, permission, group } })
+                let granted = Body::Granted {
+                    connection_id: connection_id.clone(),
+                    permission,
+                    group: group.clone(),
+                };
+                (
+                    false,
+                    if *allow {
+                        granted
+                    } else {
+                        Body::Revoked {
+                            connection_id,
+                            permission,
+                            group,
+                        }
+                    },
+                )
             }
             Step::Command(selection_spec, id, kind) => {
                 request = id.map(|id| self.request_key(id));
@@ -303,27 +360,50 @@ impl LogWriter {
                     CommandKind::Send => Body::Sent(Sent {
                         selection,
                         ttl_seconds: 0,
-                        payload: Payload { kind: PayloadKind::Text, bytes: format!("m{n}").into() },
+                        payload: Payload {
+                            kind: PayloadKind::Text,
+                            bytes: format!("m{n}").into(),
+                        },
                         metadata: Metadata::default(),
                     }),
-                    CommandKind::Add(names) => Body::Added { selection, groups: groups(names), rewind: None },
-                    CommandKind::Remove(names) => Body::Removed { selection, groups: groups(names) },
+                    CommandKind::Add(names) => Body::Added {
+                        selection,
+                        groups: groups(names),
+                        rewind: None,
+                    },
+                    CommandKind::Remove(names) => Body::Removed {
+                        selection,
+                        groups: groups(names),
+                    },
                     CommandKind::Refused => Body::Refused(Refusal::UnknownUser),
                     CommandKind::Close => {
                         let notify_disconnected = n.is_multiple_of(2);
-                        Body::Closed { selection, reason: String::new(), notify_disconnected }
+                        Body::Closed {
+                            selection,
+                            reason: String::new(),
+                            notify_disconnected,
+                        }
                     }
                 };
                 (false, body)
             }
             Step::SequenceAck(name, sequence_id) => {
                 sequence_ack = Some(*sequence_id);
-                (false, Body::Left { connection_id: id(name), groups: groups(&["elsewhere"]) })
+                (
+                    false,
+                    Body::Left {
+                        connection_id: id(name),
+                        groups: groups(&["elsewhere"]),
+                    },
+                )
             }
             Step::Acked(names, sequence_id) => {
                 let numbers = names.iter().filter_map(|name| self.opened.get(name));
-                let to_ack_floor =
-                    |session: &Offset| AckFloor { session: *session, sequence_id: *sequence_id, expired: 0 };
+                let to_ack_floor = |session: &Offset| AckFloor {
+                    session: *session,
+                    sequence_id: *sequence_id,
+                    expired: 0,
+                };
                 let mut ack_floors: Vec<_> = numbers.map(to_ack_floor).collect();
                 ack_floors.sort_unstable();
                 if ack_floors.is_empty() {
@@ -345,27 +425,47 @@ impl LogWriter {
             }
             Step::Handled(name, has_reply, has_state) => {
                 let reply = has_reply.then(|| HandlerReply {
-                    payload: Payload { kind: PayloadKind::Text, bytes: format!("m{n}").into() },
+                    payload: Payload {
+                        kind: PayloadKind::Text,
+                        bytes: format!("m{n}").into(),
+                    },
                     metadata: Metadata::default(),
                 });
                 let state = has_state.then(|| HandlerState(format!("s{n}").into()));
-                (true, Body::Handled { connection_id: id(name), reply, state })
+                (
+                    true,
+                    Body::Handled {
+                        connection_id: id(name),
+                        reply,
+                        state,
+                    },
+                )
             }
-            Step::Notified(name) => (false, Body::Notified { connection_ids: vec![id(name)] }),
+            Step::Notified(name) => (
+                false,
+                Body::Notified {
+                    connection_ids: vec![id(name)],
+                },
+            ),
             Step::Boot => {
                 self.boot = BootId(self.boot.0 + 1);
                 self.first_of_boot = self.log.len();
                 self.proposers = [Proposer::new(self.boot, 0), Proposer::new(self.boot, 1)];
-                let (time, backup) =
-                    (Time(n * STEP_MS), n.is_multiple_of(7).then_some(crate::log::LogEpoch(0)));
-                let booted = Shard::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
+                let (time, backup) = (
+                    Time(n * STEP_MS),
+                    n.is_multiple_of(7).then_some(crate::log::LogEpoch(0)),
+                );
+                let booted =
+                    Shard::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
                 return self.log.push(Arc::new(booted));
             }
             // Appends of an earlier boot are never stored after a boot record.
             Step::DuplicateAppend(_) if self.log.len() == self.first_of_boot => return,
             Step::DuplicateAppend(pick) => {
                 let first = self.first_of_boot;
-                return self.log.push(Arc::clone(&self.log[first + pick.index(self.log.len() - first)]));
+                return self.log.push(Arc::clone(
+                    &self.log[first + pick.index(self.log.len() - first)],
+                ));
             }
             Step::RaiseLevel => {
                 self.has_level_3 = true;
@@ -373,35 +473,57 @@ impl LogWriter {
             }
             Step::Level3(_) if !self.has_level_3 => return,
             Step::Level3(step) => {
-                if let Level3Step::PublishWithId { epoch, .. } | Level3Step::Transaction { epoch, .. } = step
+                if let Level3Step::PublishWithId { epoch, .. }
+                | Level3Step::Transaction { epoch, .. } = step
                 {
                     // The latest epochs are the most likely to be current.
-                    producer =
-                        epoch.map(|pick| *pick.get(&self.epochs[self.epochs.len().saturating_sub(3)..]));
+                    producer = epoch
+                        .map(|pick| *pick.get(&self.epochs[self.epochs.len().saturating_sub(3)..]));
                 }
-                if let Level3Step::PublishWithId { publisher: Err(id), .. } = step {
+                if let Level3Step::PublishWithId {
+                    publisher: Err(id), ..
+                } = step
+                {
                     request = id.map(|id| self.request_key(id));
                 }
                 let body = self.level_3_body(step, n);
-                (body.connection_id().is_some() && !matches!(body, Body::Invoked(_)), body)
+                (
+                    body.connection_id().is_some() && !matches!(body, Body::Invoked(_)),
+                    body,
+                )
             }
             Step::UnresolvedProposal => {
                 self.proposers[n as usize % 2].next_key(Time(n * STEP_MS), None);
                 return;
             }
         };
-        let fingerprint =
-            Fingerprint::of(&Upstream::JoinGroup { group: group("g"), ack_id: Some(n), rewind: None });
-        let ack = ack.then_some(AckKey { ack_id: n, fingerprint });
+        let fingerprint = Fingerprint::of(&Upstream::JoinGroup {
+            group: group("g"),
+            ack_id: Some(n),
+            rewind: None,
+        });
+        let ack = ack.then_some(AckKey {
+            ack_id: n,
+            fingerprint,
+        });
         let proposer = &mut self.proposers[n as usize % 2];
         let (key, time) = proposer.next_key(Time(n * STEP_MS), ack);
         proposer.resolve(key.append.counter);
-        self.log.push(Arc::new(Record { key: Key { request, ..key }, time, sequence_ack, body, producer }));
+        self.log.push(Arc::new(Record {
+            key: Key { request, ..key },
+            time,
+            sequence_ack,
+            body,
+            producer,
+        }));
     }
 
     fn request_key(&self, id: u8) -> IdempotencyKey {
         IdempotencyKey {
-            digest: RequestDigest { id: u128::from(id), fingerprint: 0 },
+            digest: RequestDigest {
+                id: u128::from(id),
+                fingerprint: 0,
+            },
             window_seconds: 3600,
             window_size: self.window_requests,
             is_strict: false,
@@ -414,24 +536,51 @@ impl LogWriter {
         let offset = offset_of(self.log.len());
         let earlier_offset = |pick: &Index| offset_of(pick.index(self.log.len()));
         let sent = |audience, text: &str, metadata| Sent {
-            selection: SelectionSpec { audience, ..SelectionSpec::everybody() }.selection(),
+            selection: SelectionSpec {
+                audience,
+                ..SelectionSpec::everybody()
+            }
+            .selection(),
             ttl_seconds: 0,
             payload: text_payload(text),
             metadata,
         };
         match step {
             Level3Step::Configure(rules, is_current) => {
-                let previous =
-                    if *is_current { self.configured_offset.replace(offset) } else { Some(Offset(1)) };
-                Body::Configured { rules: rules.clone(), previous }
+                let previous = if *is_current {
+                    self.configured_offset.replace(offset)
+                } else {
+                    Some(Offset(1))
+                };
+                Body::Configured {
+                    rules: rules.clone(),
+                    previous,
+                }
             }
             &Level3Step::Producer(name_hash, is_removed) => {
-                self.epochs.push(ProducerEpoch { name_hash, offset: offset.0 });
-                Body::Producer(Producer { name_hash, is_removed })
+                self.epochs.push(ProducerEpoch {
+                    name_hash,
+                    offset: offset.0,
+                });
+                Body::Producer(Producer {
+                    name_hash,
+                    is_removed,
+                })
             }
-            Level3Step::PublishWithId { publisher, id, content, .. } => {
-                let sent = sent(1, &format!("c{content}"), Metadata::new([("id", id.to_string())]).unwrap());
-                let Ok(publisher) = publisher else { return Body::Sent(sent) };
+            Level3Step::PublishWithId {
+                publisher,
+                id,
+                content,
+                ..
+            } => {
+                let sent = sent(
+                    1,
+                    &format!("c{content}"),
+                    Metadata::new([("id", id.to_string())]).unwrap(),
+                );
+                let Ok(publisher) = publisher else {
+                    return Body::Sent(sent);
+                };
                 Body::Published(Published {
                     publisher: Some(ConnectionId::new(publisher)),
                     user_id: None,
@@ -442,15 +591,27 @@ impl LogWriter {
                     metadata: sent.metadata,
                 })
             }
-            Level3Step::Transaction { publisher, items, sequence_id, .. } => {
-                let items = items.iter().enumerate().map(|(part, &(audience, no_echo))| {
-                    // Clients publish only to groups.
-                    let audience = if publisher.is_some() { 1 + audience % GROUPS.len() } else { audience };
-                    TransactionItem {
-                        message: sent(audience, &format!("m{n}.{part}"), Metadata::default()),
-                        no_echo,
-                    }
-                });
+            Level3Step::Transaction {
+                publisher,
+                items,
+                sequence_id,
+                ..
+            } => {
+                let items = items
+                    .iter()
+                    .enumerate()
+                    .map(|(part, &(audience, no_echo))| {
+                        // Clients publish only to groups.
+                        let audience = if publisher.is_some() {
+                            1 + audience % GROUPS.len()
+                        } else {
+                            audience
+                        };
+                        TransactionItem {
+                            message: sent(audience, &format!("m{n}.{part}"), Metadata::default()),
+                            no_echo,
+                        }
+                    });
                 let (publisher, sequence_id) = (publisher.map(ConnectionId::new), *sequence_id);
                 Body::Transaction(Transaction {
                     settlements: Vec::new(),
@@ -462,14 +623,21 @@ impl LogWriter {
                 })
             }
             &Level3Step::Invoked(name, id, has_body, is_reply_dropped) => {
-                let reply =
-                    HandlerReply { payload: text_payload(&format!("r{n}")), metadata: Metadata::default() };
+                let reply = HandlerReply {
+                    payload: text_payload(&format!("r{n}")),
+                    metadata: Metadata::default(),
+                };
                 Body::Invoked(Invoked {
                     connection_id: ConnectionId::new(name),
-                    invocation: AckKey { ack_id: id, fingerprint: Fingerprint::of(&Upstream::Ping) },
+                    invocation: AckKey {
+                        ack_id: id,
+                        fingerprint: Fingerprint::of(&Upstream::Ping),
+                    },
                     reply: (has_body && !is_reply_dropped).then_some(reply),
                     is_reply_dropped,
-                    state: n.is_multiple_of(3).then(|| HandlerState(format!("s{n}").into())),
+                    state: n
+                        .is_multiple_of(3)
+                        .then(|| HandlerState(format!("s{n}").into())),
                 })
             }
             Level3Step::RetrySuppressed(name, original) => Body::RetrySuppressed {
@@ -478,9 +646,21 @@ impl LogWriter {
             },
             Level3Step::Report(name, after, through) => {
                 let (after, through) = (earlier_offset(after).0, earlier_offset(through).0);
-                let confirmation = |session: &Offset| Confirmation { session: session.0, after, through };
-                let confirmations = self.opened.get(name).map(confirmation).into_iter().collect();
-                Body::Report(Report { suppressed: n % 3, confirmations })
+                let confirmation = |session: &Offset| Confirmation {
+                    session: session.0,
+                    after,
+                    through,
+                };
+                let confirmations = self
+                    .opened
+                    .get(name)
+                    .map(confirmation)
+                    .into_iter()
+                    .collect();
+                Body::Report(Report {
+                    suppressed: n % 3,
+                    confirmations,
+                })
             }
         }
     }

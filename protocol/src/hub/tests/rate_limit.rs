@@ -10,12 +10,23 @@ use crate::hub::{Input, ShardConfig, SocketEnd};
 use crate::session::{RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, RequestLimits};
 use crate::wire::{Subprotocol, Upstream};
 
-const UNLIMITED: RatesPerSecond = RatesPerSecond { messages: 0, bytes: 0, joins: 0 };
-const ONE_MESSAGE: RatesPerSecond = RatesPerSecond { messages: 1, ..UNLIMITED };
+const UNLIMITED: RatesPerSecond = RatesPerSecond {
+    messages: 0,
+    bytes: 0,
+    joins: 0,
+};
+const ONE_MESSAGE: RatesPerSecond = RatesPerSecond {
+    messages: 1,
+    ..UNLIMITED
+};
 const NO_FRAMES: [&str; 0] = [];
 
 fn rates(session: RatesPerSecond, user: RatesPerSecond) -> Input {
-    Input::SetRateLimits(Box::new(RateLimits { session, user, burst_seconds: 2 }))
+    Input::SetRateLimits(Box::new(RateLimits {
+        session,
+        user,
+        burst_seconds: 2,
+    }))
 }
 
 fn rate_limited_world(session: RatesPerSecond, user: RatesPerSecond) -> World {
@@ -35,7 +46,8 @@ fn message(n: u64) -> Upstream {
 }
 
 fn acks(ids: RangeInclusive<u64>, error: &str) -> Vec<String> {
-    ids.map(|n| format!("ack {n} {error}").trim_end().to_owned()).collect()
+    ids.map(|n| format!("ack {n} {error}").trim_end().to_owned())
+        .collect()
 }
 
 fn read_after(world: &mut World, ms: u64, client: &Client) -> Vec<String> {
@@ -56,13 +68,37 @@ fn published(world: &World) -> Vec<u64> {
 fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
     let churn = |n: u64| if n < 4 { leave(n, "h") } else { join(n, "h") };
     let kinds = [
-        (RatesPerSecond { messages: 2, ..UNLIMITED }, message as fn(u64) -> Upstream),
-        (RatesPerSecond { bytes: 20, ..UNLIMITED }, message),
-        (RatesPerSecond { joins: 2, ..UNLIMITED }, churn),
+        (
+            RatesPerSecond {
+                messages: 2,
+                ..UNLIMITED
+            },
+            message as fn(u64) -> Upstream,
+        ),
+        (
+            RatesPerSecond {
+                bytes: 20,
+                ..UNLIMITED
+            },
+            message,
+        ),
+        (
+            RatesPerSecond {
+                joins: 2,
+                ..UNLIMITED
+            },
+            churn,
+        ),
     ];
     for (rate, request) in kinds {
-        for mut world in [rate_limited_world(rate, UNLIMITED), rate_limited_world(UNLIMITED, rate)] {
-            let (ann, bob) = (open_for_user(&mut world, "a", "ann"), open_for_user(&mut world, "b", "bob"));
+        for mut world in [
+            rate_limited_world(rate, UNLIMITED),
+            rate_limited_world(UNLIMITED, rate),
+        ] {
+            let (ann, bob) = (
+                open_for_user(&mut world, "a", "ann"),
+                open_for_user(&mut world, "b", "bob"),
+            );
             world.send(&ann, (1..=6).map(request));
             assert_eq!(read_after(&mut world, 0, &ann), acks(1..=4, ""), "{rate:?}");
             assert_eq!(world.shard.take_stats().throttled, 2);
@@ -72,7 +108,11 @@ fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
             assert_eq!(read_after(&mut world, 500, &ann), ["ack 6"]);
             world.wait_ms(3_600_000);
             world.send(&ann, (7..=11).map(request));
-            assert_eq!(read_after(&mut world, 0, &ann), acks(7..=10, ""), "a long rest saves up one burst");
+            assert_eq!(
+                read_after(&mut world, 0, &ann),
+                acks(7..=10, ""),
+                "a long rest saves up one burst"
+            );
         }
     }
 }
@@ -81,17 +121,44 @@ fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
 fn only_pings_and_sequence_acks_overtake_a_request_that_waits() {
     let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
     let ann = world.open_in("ann", &["g"]);
-    world.send(&ann, [message(1), message(2), join(3, "h"), message(4), leave(5, "g")]);
-    assert_eq!(read_after(&mut world, 0, &ann), ["1 1", "ack 1", "2 2", "ack 2", "ack 3"]);
+    world.send(
+        &ann,
+        [
+            message(1),
+            message(2),
+            join(3, "h"),
+            message(4),
+            leave(5, "g"),
+        ],
+    );
+    assert_eq!(
+        read_after(&mut world, 0, &ann),
+        ["1 1", "ack 1", "2 2", "ack 2", "ack 3"]
+    );
     world.send(&ann, [Upstream::Ping, acknowledge(2)]);
     assert_eq!(world.read_frames(&ann), ["pong"]);
-    assert!(ann.attachment.outbox.lock().first_unacknowledged().is_none());
-    assert_eq!(read_after(&mut world, 1_000, &ann), ["3 4", "ack 4", "ack 5"]);
+    assert!(
+        ann.attachment
+            .outbox
+            .lock()
+            .first_unacknowledged()
+            .is_none()
+    );
+    assert_eq!(
+        read_after(&mut world, 1_000, &ann),
+        ["3 4", "ack 4", "ack 5"]
+    );
 }
 
 #[test]
 fn a_request_larger_than_the_burst_passes_and_the_next_waits_for_its_debt() {
-    let mut world = rate_limited_world(RatesPerSecond { bytes: 2, ..UNLIMITED }, UNLIMITED);
+    let mut world = rate_limited_world(
+        RatesPerSecond {
+            bytes: 2,
+            ..UNLIMITED
+        },
+        UNLIMITED,
+    );
     let ann = world.open("ann");
     world.send(&ann, (1..=2).map(message));
     assert_eq!(read_after(&mut world, 4_999, &ann), ["ack 1"]);
@@ -103,27 +170,61 @@ fn a_request_that_would_wait_too_long_ends_the_session_and_duplicates_are_still_
     let last = 2 + RATE_WAIT_MS_MAX / 1_000;
     let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
     let ann = world.open("ann");
-    world.send(&ann, (1..=last + 1).map(message).chain([message(last), join(99, "h")]));
-    let read: Vec<_> = (0..last).flat_map(|_| read_after(&mut world, 1_000, &ann)).collect();
-    let refused = ["ack 13 TooManyRequests", "ack 12 Duplicate", "ack 99 TooManyRequests", "close 1008"];
+    world.send(
+        &ann,
+        (1..=last + 1)
+            .map(message)
+            .chain([message(last), join(99, "h")]),
+    );
+    let read: Vec<_> = (0..last)
+        .flat_map(|_| read_after(&mut world, 1_000, &ann))
+        .collect();
+    let refused = [
+        "ack 13 TooManyRequests",
+        "ack 12 Duplicate",
+        "ack 99 TooManyRequests",
+        "close 1008",
+    ];
     assert_eq!(read[..12], acks(1..=last, ""));
     assert_eq!(read[12..16], refused);
     assert_eq!(published(&world), Vec::from_iter(1..=last));
-    assert_eq!((world.shard.session_count(), world.shard.take_stats().ended_for_rate), (0, 1));
+    assert_eq!(
+        (
+            world.shard.session_count(),
+            world.shard.take_stats().ended_for_rate
+        ),
+        (0, 1)
+    );
 }
 
 #[test]
 fn throttled_requests_beyond_half_the_pending_limit_end_the_session() {
     let usual = settings().requests;
-    for requests in
-        [RequestLimits { requests_max: 8, ..usual }, RequestLimits { request_bytes_max: 80, ..usual }]
-    {
-        let mut world = World::with_config(ShardConfig { requests, ..settings() }, usize::MAX);
+    for requests in [
+        RequestLimits {
+            requests_max: 8,
+            ..usual
+        },
+        RequestLimits {
+            request_bytes_max: 80,
+            ..usual
+        },
+    ] {
+        let mut world = World::with_config(
+            ShardConfig {
+                requests,
+                ..settings()
+            },
+            usize::MAX,
+        );
         world.handle(rates(ONE_MESSAGE, UNLIMITED));
         let ann = world.open("ann");
         world.send(&ann, (1..=6).map(message));
         assert_eq!(read_after(&mut world, 0, &ann), acks(1..=2, ""));
-        let refused = [acks(3..=7, "TooManyRequests"), vec!["close 1008".to_owned()]];
+        let refused = [
+            acks(3..=7, "TooManyRequests"),
+            vec!["close 1008".to_owned()],
+        ];
         assert_eq!(world.round_trip(&ann, message(7)), refused.concat());
         assert_eq!(published(&world), [1, 2]);
     }
@@ -153,11 +254,18 @@ fn a_resume_does_not_refill_the_allowance_and_duplicates_do_not_use_it() {
 
 #[test]
 fn the_resends_of_a_client_that_was_offline_pass_however_its_socket_ended() {
-    let rate = RatesPerSecond { messages: 20, bytes: 200, ..UNLIMITED };
+    let rate = RatesPerSecond {
+        messages: 20,
+        bytes: 200,
+        ..UNLIMITED
+    };
     for (session, user) in [(rate, UNLIMITED), (UNLIMITED, rate), (rate, rate)] {
         for end in ["lost", "unnoticed", "restart"] {
             let mut world = rate_limited_world(session, user);
-            let (ann, other) = (open_for_user(&mut world, "a", "ann"), open_for_user(&mut world, "b", "ann"));
+            let (ann, other) = (
+                open_for_user(&mut world, "a", "ann"),
+                open_for_user(&mut world, "b", "ann"),
+            );
             world.round_trip(&ann, message(0));
             if end == "lost" {
                 world.lose_socket(&ann);
@@ -172,7 +280,11 @@ fn the_resends_of_a_client_that_was_offline_pass_however_its_socket_ended() {
             }
             let ann = world.resume(&ann);
             world.send(&ann, (1..=750).map(message));
-            assert_eq!(read_after(&mut world, 0, &ann), acks(1..=750, ""), "{end} {session:?} {user:?}");
+            assert_eq!(
+                read_after(&mut world, 0, &ann),
+                acks(1..=750, ""),
+                "{end} {session:?} {user:?}"
+            );
         }
     }
 }
@@ -182,8 +294,9 @@ fn a_resume_gives_only_the_allowance_that_went_unused_and_the_sessions_of_a_user
     for (session, user, sessions) in [(ONE_MESSAGE, UNLIMITED, 1), (UNLIMITED, ONE_MESSAGE, 3)] {
         for (silent_seconds, passed) in [(25, 2 + 25), (3_600, 2 + RETENTION_MS / 1_000)] {
             let mut world = rate_limited_world(session, user);
-            let clients: Vec<_> =
-                (0..sessions).map(|n| open_for_user(&mut world, &n.to_string(), "ann")).collect();
+            let clients: Vec<_> = (0..sessions)
+                .map(|n| open_for_user(&mut world, &n.to_string(), "ann"))
+                .collect();
             world.wait_ms(silent_seconds * 1_000);
             for (round, client) in (0..6).zip(clients.iter().cycle()) {
                 let client = world.resume(client);
@@ -222,7 +335,13 @@ fn a_throttled_request_is_not_executed_twice_when_resent_with_a_new_ack_id() {
 
 #[test]
 fn a_duplicate_about_to_leave_the_ack_window_is_rate_limited() {
-    let mut world = World::with_config(ShardConfig { ack_window_ids: 1, ..settings() }, usize::MAX);
+    let mut world = World::with_config(
+        ShardConfig {
+            ack_window_ids: 1,
+            ..settings()
+        },
+        usize::MAX,
+    );
     world.handle(rates(ONE_MESSAGE, UNLIMITED));
     let ann = world.open("ann");
     world.round_trip(&ann, message(1));
@@ -236,7 +355,10 @@ fn the_sessions_of_a_user_take_turns_and_a_new_one_refills_nothing() {
     let first = open_for_user(&mut world, "a", "ann");
     world.send(&first, (1..=2).map(message));
     world.close_normally(&first);
-    let (second, third) = (open_for_user(&mut world, "b", "ann"), open_for_user(&mut world, "c", "ann"));
+    let (second, third) = (
+        open_for_user(&mut world, "b", "ann"),
+        open_for_user(&mut world, "c", "ann"),
+    );
     world.send(&second, [3, 5].map(message));
     world.send(&third, [4, 6].map(message));
     for last in 3..=6 {
@@ -257,7 +379,10 @@ fn throttled_requests_are_still_executed_at_the_rate_after_a_normal_close() {
     read_after(&mut world, 999, &ann);
     assert_eq!(published(&world), [1, 2]);
     read_after(&mut world, 1, &ann);
-    assert_eq!((published(&world), world.shard.session_count()), (vec![1, 2, 3], 0));
+    assert_eq!(
+        (published(&world), world.shard.session_count()),
+        (vec![1, 2, 3], 0)
+    );
 }
 
 #[test]
@@ -276,7 +401,13 @@ fn rates_change_for_sessions_that_exist_and_keep_no_state_while_off() {
     let mut world = World::new();
     let ann = world.open("ann");
     world.round_trip(&ann, message(0));
-    assert!(world.shard.sessions.values().all(|session| session.throttle.is_none()));
+    assert!(
+        world
+            .shard
+            .sessions
+            .values()
+            .all(|session| session.throttle.is_none())
+    );
     world.handle(rates(ONE_MESSAGE, UNLIMITED));
     world.send(&ann, (1..=4).map(message));
     world.handle(rates(UNLIMITED, UNLIMITED));
@@ -299,7 +430,10 @@ fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
     cluster[A].send(&ann, (7..=600).map(message));
     cluster.commit_all();
     assert_eq!(cluster[A].read_frames(&ann).last().unwrap(), "close 1008");
-    assert_eq!((published(&cluster[B]), cluster[B].shard.session_count()), (Vec::from_iter(1..=6), 0));
+    assert_eq!(
+        (published(&cluster[B]), cluster[B].shard.session_count()),
+        (Vec::from_iter(1..=6), 0)
+    );
     cluster.expect_equal_folds();
 }
 
@@ -307,7 +441,10 @@ fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
 fn throttled_requests_without_an_ack_id_survive_a_socket_close() {
     let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
     let ann = world.open("ann");
-    world.send(&ann, (1..=6).map(|n| publish((n == 5).then_some(n), "g", &n.to_string())));
+    world.send(
+        &ann,
+        (1..=6).map(|n| publish((n == 5).then_some(n), "g", &n.to_string())),
+    );
     world.close(&ann, SocketEnd::Closed);
     for _ in 0..5 {
         read_after(&mut world, 1_000, &ann);

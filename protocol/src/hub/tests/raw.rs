@@ -20,8 +20,17 @@ fn raw_session(id: &str, roles: &[&str], groups: &[&str]) -> NewSession {
 
 /// Returns a world in which a single pending request pauses reading from its socket.
 fn strict_world() -> World {
-    let requests = RequestLimits { requests_max: 1, ..settings().requests };
-    World::with_config(ShardConfig { requests, ..settings() }, usize::MAX)
+    let requests = RequestLimits {
+        requests_max: 1,
+        ..settings().requests
+    };
+    World::with_config(
+        ShardConfig {
+            requests,
+            ..settings()
+        },
+        usize::MAX,
+    )
 }
 
 fn has_nothing_pending(client: &Client) -> bool {
@@ -40,18 +49,34 @@ fn a_raw_event_that_nobody_handles_closes_with_1011_after_what_was_sent_before_i
     let bob = world.open_in("bob", &["g"]);
     let event = Upstream::Event {
         event: EventName::raw(),
-        payload: Payload { kind: PayloadKind::Text, bytes: "x".into() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: "x".into(),
+        },
         metadata: Metadata::default(),
         ack_id: None,
     };
-    world.send(&raw, [publish(None, "g", "before"), event, publish(None, "g", "after")]);
+    world.send(
+        &raw,
+        [
+            publish(None, "g", "before"),
+            event,
+            publish(None, "g", "after"),
+        ],
+    );
     world.commit_all();
     let (call, _) = world.calls.pop_front().unwrap();
-    world.handle(Input::CallDone { call, response: Err(EventError::NoHandler) });
+    world.handle(Input::CallDone {
+        call,
+        response: Err(EventError::NoHandler),
+    });
     assert_eq!(world.read_frames(&raw), ["close 1011"]);
     world.commit_all();
     assert_eq!(world.read_frames(&bob), ["1 before"]);
-    assert_eq!(world.record_summaries().last().unwrap(), "raw ended ProtocolViolation");
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "raw ended ProtocolViolation"
+    );
 }
 
 #[test]
@@ -75,12 +100,22 @@ fn a_raw_publish_without_permission_closes_with_1008_and_drops_later_requests() 
     let mut world = strict_world();
     let bob = world.open_in("bob", &["g", "h"]);
     let raw = world.open_with(raw_session("raw", &["webpubsub.sendToGroup.g"], &[]));
-    world.send(&raw, [raw_publish("before"), publish(None, "h", "forbidden"), raw_publish("after")]);
+    world.send(
+        &raw,
+        [
+            raw_publish("before"),
+            publish(None, "h", "forbidden"),
+            raw_publish("after"),
+        ],
+    );
     world.send(&raw, [raw_publish("long after")]);
     assert_eq!(world.read_frames(&raw), ["close 1008"]);
     world.commit_all();
     assert_eq!(world.read_frames(&bob), ["1 before"]);
-    assert_eq!(world.record_summaries().last().unwrap(), "raw ended ProtocolViolation");
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "raw ended ProtocolViolation"
+    );
     assert!(has_nothing_pending(&raw));
     assert_eq!(world.shard.session_count(), 1);
 }
@@ -109,7 +144,10 @@ fn a_raw_publish_that_is_not_stored_closes_with_1011_and_nothing_after_it_is_exe
     world.send(&raw, [raw_publish("4")]);
     world.commit_all();
     assert_eq!(world.read_frames(&bob), Vec::<String>::new());
-    assert_eq!(world.record_summaries().last().unwrap(), "raw ended ProtocolViolation");
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "raw ended ProtocolViolation"
+    );
     assert!(has_nothing_pending(&raw));
 }
 
@@ -138,7 +176,10 @@ fn requests_sent_just_before_a_raw_client_disconnects_are_executed() {
         world.close(&raw, end);
         world.commit_all();
         assert_eq!(world.read_frames(&bob), ["1 1", "2 2"], "{end:?}");
-        assert_eq!(world.record_summaries().last().unwrap(), "raw ended ClientClosed");
+        assert_eq!(
+            world.record_summaries().last().unwrap(),
+            "raw ended ClientClosed"
+        );
     }
 }
 
@@ -153,6 +194,9 @@ fn a_lost_raw_client_whose_publish_fails_leaves_nothing_behind() {
     world.fail(FailureCertainty::Definite);
     world.commit_all();
     assert_eq!(world.read_frames(&bob), Vec::<String>::new());
-    assert_eq!(world.record_summaries().last().unwrap(), "raw ended ClientClosed");
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "raw ended ClientClosed"
+    );
     assert_eq!(world.shard.session_count(), 1);
 }

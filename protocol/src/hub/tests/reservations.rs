@@ -13,15 +13,25 @@ fn world() -> World {
 
 /// Groups that take about a tenth of the budget for each session.
 fn groups(set: usize) -> Vec<GroupName> {
-    (0..16).map(|n| group(&format!("{set}-{n:0>1000}"))).collect()
+    (0..16)
+        .map(|n| group(&format!("{set}-{n:0>1000}")))
+        .collect()
 }
 
 fn joins(set: usize) -> impl Iterator<Item = Upstream> {
-    groups(set).into_iter().map(|group| Upstream::JoinGroup { group, ack_id: None, rewind: None })
+    groups(set).into_iter().map(|group| Upstream::JoinGroup {
+        group,
+        ack_id: None,
+        rewind: None,
+    })
 }
 
 fn add_all(set: usize) -> Action {
-    Action::Add { selection: Selection::unfiltered(Audience::All), groups: groups(set), rewind: None }
+    Action::Add {
+        selection: Selection::unfiltered(Audience::All),
+        groups: groups(set),
+        rewind: None,
+    }
 }
 
 fn expect_nothing_reserved(world: &World) {
@@ -37,7 +47,10 @@ fn expect_nothing_reserved(world: &World) {
 fn expect_full(world: &mut World) {
     world.commit_all();
     let bytes = world.budget.state_bytes();
-    assert!((BUDGET_BYTES * 3 / 4..=BUDGET_BYTES).contains(&bytes), "{bytes}");
+    assert!(
+        (BUDGET_BYTES * 3 / 4..=BUDGET_BYTES).contains(&bytes),
+        "{bytes}"
+    );
     assert_eq!(world.ended.len(), 0);
     expect_nothing_reserved(world);
 }
@@ -47,7 +60,9 @@ fn joins_reserve_memory_while_the_log_is_stalled() {
     let mut world = world();
     let clients: Vec<Client> = (0..40).map(|n| world.open(&format!("c{n}"))).collect();
     let late = world.open("late");
-    clients.iter().for_each(|client| world.send(client, joins(0)));
+    clients
+        .iter()
+        .for_each(|client| world.send(client, joins(0)));
     let name = "g".repeat(1_024);
     world.send(&late, [join(1, &name)]);
     assert_eq!(world.read_frames(&late), ["ack 1 InternalServerError"]);
@@ -59,9 +74,15 @@ fn joins_reserve_memory_while_the_log_is_stalled() {
 #[test]
 fn initial_groups_reserve_memory_while_the_log_is_stalled() {
     let mut world = world();
-    let new = |n| NewSession { groups: groups(n), ..new_session(&format!("c{n}")) };
+    let new = |n| NewSession {
+        groups: groups(n),
+        ..new_session(&format!("c{n}"))
+    };
     let opens: Vec<_> = (0..40).map(|n| world.request_open(new(n))).collect();
-    assert_eq!(world.open_results[&opens[39]].as_ref().unwrap_err(), &OpenError::AtCapacity);
+    assert_eq!(
+        world.open_results[&opens[39]].as_ref().unwrap_err(),
+        &OpenError::AtCapacity
+    );
     expect_full(&mut world);
 }
 
@@ -71,7 +92,10 @@ fn add_commands_reserve_memory_while_the_log_is_stalled() {
     world.open("alice");
     world.open("bob");
     let commands: Vec<_> = (0..10).map(|set| world.command(add_all(set))).collect();
-    assert_eq!(world.command_results[&commands[9]], Err(CommandError::Unavailable));
+    assert_eq!(
+        world.command_results[&commands[9]],
+        Err(CommandError::Unavailable)
+    );
     expect_full(&mut world);
 }
 
@@ -82,20 +106,35 @@ fn an_add_command_counts_sessions_that_are_being_opened() {
         world.request_open(new_session(&format!("c{n}")));
     }
     let command = world.command(add_all(0));
-    assert_eq!(world.command_results[&command], Err(CommandError::Unavailable));
+    assert_eq!(
+        world.command_results[&command],
+        Err(CommandError::Unavailable)
+    );
 }
 
 #[test]
 fn grants_stop_at_the_memory_budget_and_revocations_do_not() {
     let mut world = world();
     world.open_with(new_session_with_roles("alice", &[]));
-    let mut change =
-        |n: usize, allow| world.change_rule("alice", Permission::SendToGroup, &format!("{n:0>1000}"), allow);
+    let mut change = |n: usize, allow| {
+        world.change_rule(
+            "alice",
+            Permission::SendToGroup,
+            &format!("{n:0>1000}"),
+            allow,
+        )
+    };
     let grants: Vec<_> = (0..400).map(|n| change(n, true)).collect();
     let revocation = change(0, false);
     expect_full(&mut world);
-    assert_eq!(world.command_results[&grants[399]], Err(CommandError::Unavailable));
-    assert_eq!(world.command_results[&revocation], Ok(CommandOutcome::Executed));
+    assert_eq!(
+        world.command_results[&grants[399]],
+        Err(CommandError::Unavailable)
+    );
+    assert_eq!(
+        world.command_results[&revocation],
+        Ok(CommandOutcome::Executed)
+    );
 }
 
 #[test]
@@ -105,7 +144,10 @@ fn a_reservation_is_released_on_a_definite_failure_but_not_an_indefinite_one() {
         let alice = world.open("alice");
         world.send(&alice, joins(0));
         world.command(add_all(1));
-        world.request_open(NewSession { groups: groups(2), ..new_session("bob") });
+        world.request_open(NewSession {
+            groups: groups(2),
+            ..new_session("bob")
+        });
         for _ in 0..3 {
             world.fail(certainty);
         }

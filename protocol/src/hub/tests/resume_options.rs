@@ -5,20 +5,35 @@ use super::harness::*;
 use crate::hub::{GUARD_PING_INTERVAL_MS, OpenId, ResumeOptions};
 use crate::wire::Subprotocol;
 
-const GUARD_OFF: ResumeOptions =
-    ResumeOptions { acknowledged: None, received: None, is_guard_off: true, acknowledges_slowly: false };
+const GUARD_OFF: ResumeOptions = ResumeOptions {
+    acknowledged: None,
+    received: None,
+    is_guard_off: true,
+    acknowledges_slowly: false,
+};
 
 fn acknowledging(id: u64) -> ResumeOptions {
-    ResumeOptions { acknowledged: Some(id), ..ResumeOptions::default() }
+    ResumeOptions {
+        acknowledged: Some(id),
+        ..ResumeOptions::default()
+    }
 }
 
 fn request(world: &mut World, client: &Client, options: ResumeOptions) -> OpenId {
-    world.request_resume_with(client.id.as_str(), Subprotocol::JsonReliable, false, options)
+    world.request_resume_with(
+        client.id.as_str(),
+        Subprotocol::JsonReliable,
+        false,
+        options,
+    )
 }
 
 fn resume(world: &mut World, client: &Client, options: ResumeOptions) -> Client {
     let open = request(world, client, options);
-    Client { id: client.id.clone(), attachment: world.open_results.remove(&open).unwrap().unwrap() }
+    Client {
+        id: client.id.clone(),
+        attachment: world.open_results.remove(&open).unwrap().unwrap(),
+    }
 }
 
 fn move_to(cluster: &mut Cluster, node: usize, client: &Client, options: ResumeOptions) -> Client {
@@ -28,7 +43,9 @@ fn move_to(cluster: &mut Cluster, node: usize, client: &Client, options: ResumeO
 }
 
 fn send(world: &mut World, texts: &[&str]) {
-    texts.iter().for_each(|text| world.send_from_app(to_group("g"), text));
+    texts
+        .iter()
+        .for_each(|text| world.send_from_app(to_group("g"), text));
 }
 
 #[test]
@@ -38,14 +55,25 @@ fn acknowledged_messages_are_not_sent_again_and_new_ones_do_not_wait() {
     send(&mut world, &["a", "b", "c"]);
     world.restart();
     send(&mut world, &["d", "e"]);
-    let ann = resume(&mut world, &ann, ResumeOptions { received: Some(3), ..acknowledging(2) });
+    let ann = resume(
+        &mut world,
+        &ann,
+        ResumeOptions {
+            received: Some(3),
+            ..acknowledging(2)
+        },
+    );
     assert_eq!(world.read_frames(&ann), ["3 c", "4 d", "5 e"]);
     assert_eq!(world.shard.take_stats().redelivered, 3);
 
     world.handle(crate::hub::Input::FlushAckFloors);
     world.commit_all();
     world.restart();
-    assert_eq!(world.outbox_of("ann"), ["c", "d", "e"], "the ack is in the log");
+    assert_eq!(
+        world.outbox_of("ann"),
+        ["c", "d", "e"],
+        "the ack is in the log"
+    );
 }
 
 #[test]
@@ -56,12 +84,24 @@ fn an_id_that_was_never_assigned_ends_the_session() {
     let ann = resume(&mut world, &ann, acknowledging(2));
     assert_eq!(world.read_frames(&ann), ["close 1008"]);
     world.commit_all();
-    assert_eq!((world.shard.take_stats().ended_for_rollback, world.shard.session_count()), (1, 0));
+    assert_eq!(
+        (
+            world.shard.take_stats().ended_for_rollback,
+            world.shard.session_count()
+        ),
+        (1, 0)
+    );
 }
 
 #[test]
 fn a_rollback_is_noticed_although_the_log_has_reached_the_id_again() {
-    for options in [acknowledging(2), ResumeOptions { received: Some(2), ..acknowledging(1) }] {
+    for options in [
+        acknowledging(2),
+        ResumeOptions {
+            received: Some(2),
+            ..acknowledging(1)
+        },
+    ] {
         let mut world = World::new();
         let ann = world.open_in("ann", &["g"]);
         send(&mut world, &["a"]);
@@ -80,7 +120,9 @@ fn a_takeover_acknowledges_or_ends_the_session() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open(A, "ann");
     for text in ["a", "b"] {
-        cluster.execute(A, send_action(to_group("g"), text)).unwrap();
+        cluster
+            .execute(A, send_action(to_group("g"), text))
+            .unwrap();
     }
     let ann = move_to(&mut cluster, B, &ann, acknowledging(1));
     assert_eq!(cluster[B].read_frames(&ann), ["2 b"]);
@@ -114,7 +156,9 @@ fn a_holder_that_knows_the_id_does_not_wait_for_the_log() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open(A, "ann");
     for text in ["a", "b"] {
-        cluster.execute(B, send_action(to_group("g"), text)).unwrap();
+        cluster
+            .execute(B, send_action(to_group("g"), text))
+            .unwrap();
     }
     let ann = resume(&mut cluster[A], &ann, acknowledging(1));
     assert_eq!(cluster[A].read_frames(&ann), ["2 b"]);

@@ -12,8 +12,8 @@ use crate::hub::{
     PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart, ShardConfig,
 };
 use crate::log::{
-    Body, FailureCertainty, HistoryRule, LogEpoch, LogRetention, Offset, Position, Record, Rules, Selection,
-    Sent, Time,
+    Body, FailureCertainty, HistoryRule, LogEpoch, LogRetention, Offset, Position, Record, Rules,
+    Selection, Sent, Time,
 };
 use crate::wire::ConnectionId;
 
@@ -23,10 +23,17 @@ const ALL: PageStart = PageStart::Since(Time(0));
 
 /// Returns rules with log retention, and with a history buffer of `buffered` messages for the group `g`.
 fn rules(seconds: u32, bytes_max: usize, buffered: u32) -> Rules {
-    let history =
-        HistoryRule { groups: "g".into(), messages_max: buffered, seconds: 600, ..Default::default() };
+    let history = HistoryRule {
+        groups: "g".into(),
+        messages_max: buffered,
+        seconds: 600,
+        ..Default::default()
+    };
     Rules {
-        log_retention: (seconds > 0).then_some(LogRetention { seconds, bytes_max: bytes_max as u64 }),
+        log_retention: (seconds > 0).then_some(LogRetention {
+            seconds,
+            bytes_max: bytes_max as u64,
+        }),
         history: Vec::from_iter((buffered > 0).then_some(history)),
         history_bytes_max: if buffered > 0 { 64 << 20 } else { 0 },
         ..id_rules(300, 1_000)
@@ -51,7 +58,15 @@ fn cluster(rules: Rules) -> Cluster {
     for level in [LEVEL_EXACTLY_ONCE, LEVEL_HISTORY] {
         cluster.execute(A, Action::RaiseLevel(level)).unwrap();
     }
-    cluster.execute(A, Action::Configure { rules, previous: None }).unwrap();
+    cluster
+        .execute(
+            A,
+            Action::Configure {
+                rules,
+                previous: None,
+            },
+        )
+        .unwrap();
     cluster
 }
 
@@ -98,18 +113,27 @@ fn read(world: &World, start: PageStart, size: usize) -> Result<HistoryPage, Pag
 
 /// Returns the first word of each message.
 fn texts(page: &HistoryPage) -> Vec<String> {
-    let words = page.messages.iter().map(|(message, _)| message.payload.bytes.split(|byte| *byte == b' '));
-    words.map(|mut words| String::from_utf8_lossy(words.next().unwrap()).into_owned()).collect()
+    let words = page
+        .messages
+        .iter()
+        .map(|(message, _)| message.payload.bytes.split(|byte| *byte == b' '));
+    words
+        .map(|mut words| String::from_utf8_lossy(words.next().unwrap()).into_owned())
+        .collect()
 }
 
 /// Returns the start of the next page, after a round trip through its text.
 fn next_start(page: &HistoryPage) -> Option<PageStart> {
-    page.next.map(|cursor| PageStart::Continue(Cursor::parse(&cursor.to_string()).unwrap()))
+    page.next
+        .map(|cursor| PageStart::Continue(Cursor::parse(&cursor.to_string()).unwrap()))
 }
 
 fn pages(world: &World, start: PageStart, size: usize) -> Vec<HistoryPage> {
     let first = read(world, start, size).unwrap();
-    std::iter::successors(Some(first), |page| Some(read(world, next_start(page)?, size).unwrap())).collect()
+    std::iter::successors(Some(first), |page| {
+        Some(read(world, next_start(page)?, size).unwrap())
+    })
+    .collect()
 }
 
 fn list(world: &World, start: PageStart) -> Vec<String> {
@@ -117,12 +141,17 @@ fn list(world: &World, start: PageStart) -> Vec<String> {
 }
 
 fn log_start_count(log: &[Arc<Record>]) -> usize {
-    log.iter().filter(|record| matches!(record.body, Body::LogStart(_))).count()
+    log.iter()
+        .filter(|record| matches!(record.body, Body::LogStart(_)))
+        .count()
 }
 
 #[test]
 fn a_group_without_a_rule_or_retention_is_not_kept() {
-    assert_eq!(read(&world(rules(0, 0, 0)), ALL, 1).unwrap_err(), PageError::NotKept);
+    assert_eq!(
+        read(&world(rules(0, 0, 0)), ALL, 1).unwrap_err(),
+        PageError::NotKept
+    );
 }
 
 #[test]
@@ -130,14 +159,36 @@ fn the_log_serves_only_what_a_history_buffer_would_take() {
     let mut world = world(rules(600, MIB, 0));
     let client = world.open("alice");
     world.round_trip(&client, publish(1, "g", "published"));
-    world.round_trip(&client, transaction(2, &[("g", "first"), ("h", "other"), ("g", "third")], None));
-    let excluded = Selection { excluded: vec![ConnectionId::new("x")], ..to_group("g") };
-    let filtered = Selection { filter: crate::filter::Filter::parse("true").ok(), ..to_group("g") };
-    for selection in [excluded, filtered, Selection::unfiltered(crate::log::Audience::All)] {
-        world.execute(send_action(selection, "not for the whole group")).unwrap();
+    world.round_trip(
+        &client,
+        transaction(2, &[("g", "first"), ("h", "other"), ("g", "third")], None),
+    );
+    let excluded = Selection {
+        excluded: vec![ConnectionId::new("x")],
+        ..to_group("g")
+    };
+    let filtered = Selection {
+        filter: crate::filter::Filter::parse("true").ok(),
+        ..to_group("g")
+    };
+    for selection in [
+        excluded,
+        filtered,
+        Selection::unfiltered(crate::log::Audience::All),
+    ] {
+        world
+            .execute(send_action(selection, "not for the whole group"))
+            .unwrap();
     }
-    let Action::Send(sent) = send_action(to_group("g"), "brief") else { unreachable!() };
-    world.execute(Action::Send(Sent { ttl_seconds: 5, ..sent })).unwrap();
+    let Action::Send(sent) = send_action(to_group("g"), "brief") else {
+        unreachable!()
+    };
+    world
+        .execute(Action::Send(Sent {
+            ttl_seconds: 5,
+            ..sent
+        }))
+        .unwrap();
     assert_eq!(list(&world, ALL), ["published", "first", "third", "brief"]);
     wait_seconds(&mut world, 5);
     assert_eq!(list(&world, ALL), ["published", "first", "third"]);
@@ -150,13 +201,23 @@ fn a_gateway_with_a_slower_clock_does_not_add_an_expired_message_to_the_last_one
         let mut world = world(rules(600, MIB, buffered));
         send(&mut world, "g", "one");
         send(&mut world, "g", "two");
-        let Action::Send(sent) = send_action(to_group("g"), "brief") else { unreachable!() };
-        world.execute(Action::Send(Sent { ttl_seconds: 1, ..sent })).unwrap();
+        let Action::Send(sent) = send_action(to_group("g"), "brief") else {
+            unreachable!()
+        };
+        world
+            .execute(Action::Send(Sent {
+                ttl_seconds: 1,
+                ..sent
+            }))
+            .unwrap();
         let slower = world.now;
         world.now = slower.plus_seconds(1);
         let first = read(&world, PageStart::Last(2), 1).unwrap();
         world.now = slower;
-        assert_eq!([texts(&first), list(&world, next_start(&first).unwrap())], [["one"], ["two"]]);
+        assert_eq!(
+            [texts(&first), list(&world, next_start(&first).unwrap())],
+            [["one"], ["two"]]
+        );
     }
 }
 
@@ -178,7 +239,14 @@ fn pages_leave_out_duplicate_appends_duplicate_ids_and_records_of_a_gone_gateway
     cluster.store_next_append(B);
     cluster[A].send(&alice, [publish(3, "g", "last")]);
     cluster.commit_all();
-    assert_eq!(cluster.log.iter().filter(|record| record.body.published().is_some()).count(), 6);
+    assert_eq!(
+        cluster
+            .log
+            .iter()
+            .filter(|record| record.body.published().is_some())
+            .count(),
+        6
+    );
     assert_eq!(list(&cluster[A], ALL), ["retried", "raced", "last"]);
     assert_eq!(list(&cluster[A], PageStart::Last(2)), ["raced", "last"]);
 }
@@ -194,30 +262,59 @@ fn the_log_start_follows_the_age_limit_and_an_idle_hub_stops_writing() {
     assert_eq!(list(&world, PageStart::After(old)), ["between", "new"]);
     // The records count as gone before the leader's record is in the log.
     world.wait_ms(1_000);
-    assert_eq!(read(&world, PageStart::After(old), 1).unwrap_err(), PageError::Compacted(between));
+    assert_eq!(
+        read(&world, PageStart::After(old), 1).unwrap_err(),
+        PageError::Compacted(between)
+    );
     world.commit_all();
-    assert_eq!(world.shard.log_start(), Some(Offset(between.revision().0 + 1)));
+    assert_eq!(
+        world.shard.log_start(),
+        Some(Offset(between.revision().0 + 1))
+    );
     assert_eq!(list(&world, PageStart::After(between)), ["new"]);
     assert!(world.shard.has_lasting_state(world.now));
     (0..100).for_each(|_| wait_seconds(&mut world, 1));
-    assert_eq!((log_start_count(&world.log), world.shard.retained_bytes()), (2, 0));
-    assert_eq!((world.shard.poll_timeout(), world.budget.hub_state_bytes()), (None, 0));
+    assert_eq!(
+        (log_start_count(&world.log), world.shard.retained_bytes()),
+        (2, 0)
+    );
+    assert_eq!(
+        (world.shard.poll_timeout(), world.budget.hub_state_bytes()),
+        (None, 0)
+    );
     world.restart();
-    assert!(!world.shard.has_lasting_state(world.now), "a start record is no reason to keep a hub");
+    assert!(
+        !world.shard.has_lasting_state(world.now),
+        "a start record is no reason to keep a hub"
+    );
 }
 
 #[test]
 fn the_log_start_follows_the_size_limit() {
     for is_log_in_memory in [false, true] {
-        let mut world = world_with(ShardConfig { is_log_in_memory, ..settings() }, rules(600, MIB, 0));
+        let mut world = world_with(
+            ShardConfig {
+                is_log_in_memory,
+                ..settings()
+            },
+            rules(600, MIB, 0),
+        );
         let text = "x".repeat(400);
         for _ in 0..4_000 {
             send(&mut world, "g", &text);
         }
         let retained = &world.log[world.shard.log_start().unwrap().0 as usize..];
-        let overhead = if is_log_in_memory { size_of::<Record>() } else { 0 };
-        let messages = retained.iter().filter(|record| record.body.published().is_some());
-        let bytes: usize = messages.map(|record| record.encoded_bytes() + overhead).sum();
+        let overhead = if is_log_in_memory {
+            size_of::<Record>()
+        } else {
+            0
+        };
+        let messages = retained
+            .iter()
+            .filter(|record| record.body.published().is_some());
+        let bytes: usize = messages
+            .map(|record| record.encoded_bytes() + overhead)
+            .sum();
         assert!((MIB / 10 * 9..=MIB).contains(&bytes), "{bytes}");
     }
 }
@@ -225,15 +322,27 @@ fn the_log_start_follows_the_size_limit() {
 #[test]
 fn only_the_leader_raises_the_log_start_and_its_successor_continues() {
     let mut cluster = cluster(rules(10, MIB, 0));
-    cluster.execute(B, send_action(to_group("g"), "old")).unwrap();
+    cluster
+        .execute(B, send_action(to_group("g"), "old"))
+        .unwrap();
     let start = cluster[B].shard.log_start();
     cluster.wait_ms(10_000);
-    assert_eq!((cluster[A].pending_record_count(), cluster[B].pending_record_count()), (1, 0));
+    assert_eq!(
+        (
+            cluster[A].pending_record_count(),
+            cluster[B].pending_record_count()
+        ),
+        (1, 0)
+    );
     cluster.declare_gone(B, A);
     cluster.store_next_append(B);
     cluster.store_next_append(A);
     cluster.catch_up(B);
-    assert_eq!(cluster[B].shard.log_start(), start, "the former leader's record is ignored");
+    assert_eq!(
+        cluster[B].shard.log_start(),
+        start,
+        "the former leader's record is ignored"
+    );
     cluster.commit_all();
     assert!(cluster[B].shard.log_start() > start);
 }
@@ -246,7 +355,11 @@ fn one_log_start_record_is_in_flight_until_the_store_takes_it() {
     world.wait_ms(1_000);
     for _ in 0..3 {
         assert_eq!(world.pending_record_count(), 1);
-        assert!(world.fail(FailureCertainty::Definite).1[0].body.is_essential());
+        assert!(
+            world.fail(FailureCertainty::Definite).1[0]
+                .body
+                .is_essential()
+        );
         world.wait_ms(1_000);
     }
     world.commit_all();
@@ -260,13 +373,19 @@ fn rules_start_and_end_the_retained_log() {
     assert_eq!(world.shard.log_start(), None);
     world.configure(rules(600, MIB, 0));
     send(&mut world, "g", "retained");
-    assert!(matches!(read(&world, PageStart::After(early), 1), Err(PageError::Compacted(_))));
+    assert!(matches!(
+        read(&world, PageStart::After(early), 1),
+        Err(PageError::Compacted(_))
+    ));
     // The new buffer lacks the earlier message, so that must still come from the log.
     world.configure(rules(600, MIB, 10));
     send(&mut world, "g", "buffered");
     assert_eq!(list(&world, ALL), ["retained", "buffered"]);
     world.configure(rules(0, 0, 10));
-    assert_eq!((world.shard.log_start(), world.budget.hub_state_bytes()), (None, 0));
+    assert_eq!(
+        (world.shard.log_start(), world.budget.hub_state_bytes()),
+        (None, 0)
+    );
     world.configure(rules(600, MIB, 10));
     assert_eq!(list(&world, ALL), ["buffered"]);
 }
@@ -280,12 +399,23 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted() {
     let compacted = PageError::Compacted(page.first);
     assert_eq!(page.end, last);
     assert!(list(&world, PageStart::After(last)).is_empty());
-    let beyond = [last.revision().0 + 1, u64::MAX].map(|offset| Position::new(EPOCH, Offset(offset)));
-    for position in [Position::new(LogEpoch(0), last.revision()), beyond[0], beyond[1]] {
-        assert_eq!(read(&world, PageStart::After(position), 1).unwrap_err(), compacted);
+    let beyond =
+        [last.revision().0 + 1, u64::MAX].map(|offset| Position::new(EPOCH, Offset(offset)));
+    for position in [
+        Position::new(LogEpoch(0), last.revision()),
+        beyond[0],
+        beyond[1],
+    ] {
+        assert_eq!(
+            read(&world, PageStart::After(position), 1).unwrap_err(),
+            compacted
+        );
     }
     let foreign = Cursor::parse(&page.next.unwrap().to_string().replacen('7', "8", 1)).unwrap();
-    assert_eq!(read(&world, PageStart::Continue(foreign), 1).unwrap_err(), compacted);
+    assert_eq!(
+        read(&world, PageStart::Continue(foreign), 1).unwrap_err(),
+        compacted
+    );
 }
 
 #[test]
@@ -306,7 +436,9 @@ fn a_deletion_hides_the_older_log_of_its_group_until_the_log_start_has_passed() 
         let mut world = world(rules(10, MIB, buffered));
         let first = send(&mut world, "g", "one");
         send(&mut world, "g", "two");
-        world.execute(Action::DeleteHistory(group("other"))).unwrap();
+        world
+            .execute(Action::DeleteHistory(group("other")))
+            .unwrap();
         let cursor = next_start(&read(&world, ALL, 1).unwrap()).unwrap();
         world.execute(Action::DeleteHistory(group("g"))).unwrap();
         send(&mut world, "g", "three");
@@ -315,7 +447,10 @@ fn a_deletion_hides_the_older_log_of_its_group_until_the_log_start_has_passed() 
             assert_eq!(list(&world, start), ["three"]);
         }
         for start in [PageStart::After(first), cursor] {
-            assert!(matches!(read(&world, start, 1), Err(PageError::Compacted(_))));
+            assert!(matches!(
+                read(&world, start, 1),
+                Err(PageError::Compacted(_))
+            ));
         }
         wait_seconds(&mut world, 10);
         assert_eq!(world.budget.hub_state_bytes(), 0);
@@ -325,8 +460,13 @@ fn a_deletion_hides_the_older_log_of_its_group_until_the_log_start_has_passed() 
 #[test]
 fn a_deletion_is_refused_while_hub_state_has_no_memory() {
     let mut world = world(rules(10, MIB, 0));
-    world.budget.adjust_hub_state_bytes(world.budget.hub_state_bytes_max() as isize);
-    assert_eq!(world.execute(Action::DeleteHistory(group("g"))), Err(CommandError::Unavailable));
+    world
+        .budget
+        .adjust_hub_state_bytes(world.budget.hub_state_bytes_max() as isize);
+    assert_eq!(
+        world.execute(Action::DeleteHistory(group("g"))),
+        Err(CommandError::Unavailable)
+    );
 }
 
 #[test]
@@ -344,7 +484,11 @@ fn a_page_has_a_limited_size_and_scans_a_limited_part_of_the_log() {
     }
     let sizes = |start| {
         let pages = pages(&world, start, 100);
-        assert!(pages.iter().all(|page| page.scanned_bytes < PAGE_SCAN_BYTES_MAX + (8 << 20)));
+        assert!(
+            pages
+                .iter()
+                .all(|page| page.scanned_bytes < PAGE_SCAN_BYTES_MAX + (8 << 20))
+        );
         Vec::from_iter(pages.iter().map(|page| page.messages.len()))
     };
     assert_eq!(sizes(ALL), [1, 0, PAGE_BYTES_MAX / MIB, 1]);
@@ -363,7 +507,10 @@ fn the_newest_messages_and_those_since_a_time_need_no_scan_of_older_log() {
     }
     for start in [PageStart::Last(2), PageStart::Since(world.now)] {
         let page = read(&world, start, 10).unwrap();
-        assert_eq!((texts(&page), page.scanned_bytes), (vec!["one".to_owned(), "two".to_owned()], 0));
+        assert_eq!(
+            (texts(&page), page.scanned_bytes),
+            (vec!["one".to_owned(), "two".to_owned()], 0)
+        );
     }
 }
 
@@ -374,22 +521,40 @@ fn a_listing_of_the_last_messages_ends_where_the_log_ended_at_its_start() {
     let start = next_start(&read(&world, PageStart::Last(2), 1).unwrap()).unwrap();
     send(&mut world, "g", "four");
     let page = read(&world, start, 10).unwrap();
-    assert_eq!((texts(&page), page.end, page.next), (vec!["three".to_owned()], last, None));
+    assert_eq!(
+        (texts(&page), page.end, page.next),
+        (vec!["three".to_owned()], last, None)
+    );
 }
 
 #[test]
 fn a_full_skip_list_raises_the_log_start() {
     let mut world = world(rules(600, MIB, 0));
     send(&mut world, "g", "ignored");
-    let (record, rule) = (world.log.last().unwrap(), LogRetention { seconds: 600, bytes_max: u64::MAX });
+    let (record, rule) = (
+        world.log.last().unwrap(),
+        LogRetention {
+            seconds: 600,
+            bytes_max: u64::MAX,
+        },
+    );
     let mut log = RetainedLog::starting_after(Offset(0));
     for number in 1..=SKIPPED_RANGES_MAX as u64 {
         assert_eq!(log.start_within(u64::MAX, false), log.start());
-        log.add(Offset(2 * number), record, false, START, u64::from(rule.seconds) * 1_000);
+        log.add(
+            Offset(2 * number),
+            record,
+            false,
+            START,
+            u64::from(rule.seconds) * 1_000,
+        );
     }
     log.raise_start(log.start_within(u64::MAX, false));
     let kept = log.skipped_between(Offset(0), Offset(u64::MAX)).len();
-    assert!((SKIPPED_RANGES_MAX / 10 * 9..SKIPPED_RANGES_MAX).contains(&kept), "{kept}");
+    assert!(
+        (SKIPPED_RANGES_MAX / 10 * 9..SKIPPED_RANGES_MAX).contains(&kept),
+        "{kept}"
+    );
 }
 
 #[derive(Debug, Clone)]

@@ -6,7 +6,9 @@ use crate::session::{RETRIES_MAX, RETRY_WAIT_MS};
 use crate::wire::Upstream;
 
 /// Returns a world, a publisher whose requests have failed, and a subscriber.
-fn world_with_failed_requests(requests: impl IntoIterator<Item = Upstream>) -> (World, Client, Client) {
+fn world_with_failed_requests(
+    requests: impl IntoIterator<Item = Upstream>,
+) -> (World, Client, Client) {
     let mut world = World::new();
     let (ann, bob) = (world.open("ann"), world.open_in("bob", &["g"]));
     world.send(&ann, requests);
@@ -16,7 +18,8 @@ fn world_with_failed_requests(requests: impl IntoIterator<Item = Upstream>) -> (
 }
 
 fn is_refused(world: &mut World, client: &Client, ack_id: u64, text: &str) -> bool {
-    world.round_trip(client, publish(ack_id, "g", text)) == [format!("ack {ack_id} InternalServerError")]
+    world.round_trip(client, publish(ack_id, "g", text))
+        == [format!("ack {ack_id} InternalServerError")]
 }
 
 #[test]
@@ -34,7 +37,11 @@ fn failed_and_refused_publishes_must_be_retried_in_order_with_any_ack_id() {
         (6, "d", false),
         (8, "e", false),
     ] {
-        assert_eq!(is_refused(&mut world, &ann, ack_id, text), refused, "{ack_id} {text}");
+        assert_eq!(
+            is_refused(&mut world, &ann, ack_id, text),
+            refused,
+            "{ack_id} {text}"
+        );
     }
     assert_eq!(world.read_frames(&bob), ["1 a", "2 b", "3 c", "4 d", "5 e"]);
 }
@@ -42,11 +49,25 @@ fn failed_and_refused_publishes_must_be_retried_in_order_with_any_ack_id() {
 #[test]
 fn a_retry_that_fails_again_stays_first_and_equal_messages_each_keep_a_place() {
     let (mut world, ann, bob) = world_with_failed_requests([publish(1, "g", "a")]);
-    world.send(&ann, [publish(2, "g", "b"), publish(3, "g", "b"), publish(1, "g", "a")]);
+    world.send(
+        &ann,
+        [
+            publish(2, "g", "b"),
+            publish(3, "g", "b"),
+            publish(1, "g", "a"),
+        ],
+    );
     world.fail(Definite);
     world.read_frames(&ann);
     assert!(is_refused(&mut world, &ann, 2, "b"));
-    world.send(&ann, [publish(1, "g", "a"), publish(2, "g", "b"), publish(4, "g", "c")]);
+    world.send(
+        &ann,
+        [
+            publish(1, "g", "a"),
+            publish(2, "g", "b"),
+            publish(4, "g", "c"),
+        ],
+    );
     world.send(&ann, [publish(3, "g", "b"), publish(4, "g", "c")]);
     world.commit_all();
     assert_eq!(world.read_frames(&bob), ["1 a", "2 b", "3 b", "4 c"]);
@@ -80,8 +101,9 @@ fn a_client_that_never_retries_and_repeats_a_few_texts_does_not_stay_blocked() {
 fn a_client_that_keeps_retrying_under_new_ack_ids_keeps_its_order() {
     let (mut world, ann, bob) = world_with_failed_requests([publish(0, "g", "0")]);
     let mut ack_ids = 1..;
-    let mut is_refused =
-        |world: &mut World, text: u64| is_refused(world, &ann, ack_ids.next().unwrap(), &text.to_string());
+    let mut is_refused = |world: &mut World, text: u64| {
+        is_refused(world, &ann, ack_ids.next().unwrap(), &text.to_string())
+    };
     for text in 0..20 {
         // The first attempt, and as many retries as the official clients make.
         assert!((0..4).all(|_| is_refused(&mut world, text + 1)));
@@ -93,7 +115,8 @@ fn a_client_that_keeps_retrying_under_new_ack_ids_keeps_its_order() {
 
 #[test]
 fn the_timeout_restarts_when_a_slow_retry_is_stored() {
-    let (mut world, ann, bob) = world_with_failed_requests([publish(1, "g", "a"), publish(2, "g", "b")]);
+    let (mut world, ann, bob) =
+        world_with_failed_requests([publish(1, "g", "a"), publish(2, "g", "b")]);
     world.send(&ann, [publish(1, "g", "a")]);
     world.now = world.now.plus_ms(2 * RETRY_WAIT_MS);
     world.commit_all();
@@ -120,7 +143,10 @@ fn the_number_of_awaited_retries_is_limited() {
     let publishes = |count: usize| (0..count as u64).map(|n| publish(n, "g", &n.to_string()));
     let (mut world, ann, bob) = world_with_failed_requests(publishes(RETRIES_MAX + 1));
     assert!(is_refused(&mut world, &ann, 10_000, "beyond"));
-    world.send(&ann, publishes(RETRIES_MAX).chain([publish(10_001, "g", "new")]));
+    world.send(
+        &ann,
+        publishes(RETRIES_MAX).chain([publish(10_001, "g", "new")]),
+    );
     world.commit_all();
     assert_eq!(world.read_frames(&bob).len(), RETRIES_MAX + 1);
 }

@@ -35,7 +35,13 @@ fn the_ack_of_a_lost_id_ends_that_session_although_the_log_has_reached_the_id_ag
         let ann = early.unwrap_or_else(|| world.resume(&ann));
         assert_eq!(world.read_frames(&ann), ["1 x"]);
         assert_eq!(world.round_trip(&ann, acknowledge(20)), ["close 1008"]);
-        assert_eq!((world.shard.take_stats().ended_for_rollback, world.shard.session_count()), (1, 1));
+        assert_eq!(
+            (
+                world.shard.take_stats().ended_for_rollback,
+                world.shard.session_count()
+            ),
+            (1, 1)
+        );
         assert_eq!(world.round_trip(&bob, publish(1, "g", "on")), ["ack 1"]);
     }
 }
@@ -59,7 +65,10 @@ fn a_client_that_does_not_acknowledge_waits_once_and_is_still_checked() {
     let ann = world.resume(&ann);
     publish_many(&mut world, &bob, 3);
     assert_eq!(world.read_frames(&ann), ["1 x"]);
-    assert_eq!(ann.attachment.outbox.lock().withheld_until(), Some(world.now.plus_ms(FIRST_ACK_WAIT_MS)));
+    assert_eq!(
+        ann.attachment.outbox.lock().withheld_until(),
+        Some(world.now.plus_ms(FIRST_ACK_WAIT_MS))
+    );
     world.wait_ms(FIRST_ACK_WAIT_MS - 1);
     assert_eq!(world.read_frames(&ann), NO_FRAMES);
     world.wait_ms(1);
@@ -69,8 +78,17 @@ fn a_client_that_does_not_acknowledge_waits_once_and_is_still_checked() {
 
 #[test]
 fn the_wait_ends_when_the_outbox_is_half_full() {
-    let outbox = OutboxLimits { messages_max: 6, ..settings().outbox };
-    let mut world = World::with_config(ShardConfig { outbox, ..settings() }, usize::MAX);
+    let outbox = OutboxLimits {
+        messages_max: 6,
+        ..settings().outbox
+    };
+    let mut world = World::with_config(
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let ann = world.open_in("ann", &["g"]);
     world.restart();
     let ann = world.resume(&ann);
@@ -93,7 +111,10 @@ fn a_cluster_that_was_rolled_back_is_noticed_at_any_gateway() {
     cluster[B].send(&ann, [acknowledge(20)]);
     cluster.commit_all();
     assert_eq!(
-        (cluster[B].read_frames(&ann), cluster[A].shard.session_count()),
+        (
+            cluster[B].read_frames(&ann),
+            cluster[A].shard.session_count()
+        ),
         (vec!["close 1008".to_owned()], 1)
     );
 }
@@ -123,7 +144,13 @@ fn a_lagging_gateway_does_not_mistake_an_ack_from_another_gateway_for_a_rollback
     cluster.store_next_append(A);
     cluster.catch_up(A);
     let attachment = cluster[A].open_results.remove(&bob).unwrap().unwrap();
-    cluster[A].send(&Client { id: ann.id.clone(), attachment }, [publish(None, "g", "x")]);
+    cluster[A].send(
+        &Client {
+            id: ann.id.clone(),
+            attachment,
+        },
+        [publish(None, "g", "x")],
+    );
     cluster.store_next_append(A);
     cluster.catch_up(A);
     assert_eq!(cluster[A].read_frames(&ann), ["1 x"]);
@@ -135,5 +162,11 @@ fn a_lagging_gateway_does_not_mistake_an_ack_from_another_gateway_for_a_rollback
     let ann = cluster.move_to(B, &ann);
     cluster[B].send(&ann, [acknowledge(1)]);
     cluster.commit_all();
-    assert_eq!((cluster[B].shard.take_stats().ended_for_rollback, cluster[B].shard.session_count()), (0, 2));
+    assert_eq!(
+        (
+            cluster[B].shard.take_stats().ended_for_rollback,
+            cluster[B].shard.session_count()
+        ),
+        (0, 2)
+    );
 }

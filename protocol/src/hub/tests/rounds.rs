@@ -7,7 +7,9 @@ use bytes::Bytes;
 use super::harness::*;
 use crate::hub::CheckpointStep;
 use crate::hub::checkpoint::inventory::Inventory;
-use crate::hub::{CheckpointConfig, CheckpointLoader, Checkpointer, OpenError, ShardConfig, StoragePressure};
+use crate::hub::{
+    CheckpointConfig, CheckpointLoader, Checkpointer, OpenError, ShardConfig, StoragePressure,
+};
 use crate::log::{BootId, CheckpointChange, CheckpointKey, EndReason, Offset, Time};
 use crate::session::OutboxLimits;
 
@@ -63,7 +65,11 @@ fn a_round_starts_when_the_log_has_grown_and_trims_to_the_previous_round() {
     assert_eq!(run_round(&world, &mut checkpointer), (vec![], None));
     let missing = CONFIG.log_bytes_min - world.shard.applied_bytes();
     grow_log(&mut world, &alice, missing - 96);
-    assert_eq!(run_round(&world, &mut checkpointer), (vec![], None), "not yet");
+    assert_eq!(
+        run_round(&world, &mut checkpointer),
+        (vec![], None),
+        "not yet"
+    );
     grow_log(&mut world, &alice, 96);
     let first = world.shard.applied_offset().unwrap();
     assert_eq!(
@@ -103,7 +109,10 @@ fn a_large_state_makes_rounds_rarer() {
 fn an_idle_log_is_trimmed_completely() {
     let mut world = World::new();
     let alice = world.open("alice");
-    let config = CheckpointConfig { idle_log_bytes_min: IDLE_LOG_BYTES, ..CONFIG };
+    let config = CheckpointConfig {
+        idle_log_bytes_min: IDLE_LOG_BYTES,
+        ..CONFIG
+    };
     let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     assert_eq!(run_round(&world, &mut checkpointer).0.len(), 0);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
@@ -119,23 +128,36 @@ fn an_idle_log_is_trimmed_completely() {
         (vec![1, 1, 1], Some(Offset(applied.0 + 1))),
         "a round, and the next one at once"
     );
-    assert_eq!(checkpointer.poll_timeout(&world.shard), None, "there is nothing left to trim");
+    assert_eq!(
+        checkpointer.poll_timeout(&world.shard),
+        None,
+        "there is nothing left to trim"
+    );
 }
 
 #[test]
 fn idle_rounds_keep_their_delay_while_records_arrive() {
     let mut world = World::new();
     let alice = world.open("alice");
-    let config = CheckpointConfig { idle_log_bytes_min: IDLE_LOG_BYTES, ..CONFIG };
+    let config = CheckpointConfig {
+        idle_log_bytes_min: IDLE_LOG_BYTES,
+        ..CONFIG
+    };
     let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     run_round(&world, &mut checkpointer);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
     world.now = checkpointer.poll_timeout(&world.shard).unwrap();
-    while !matches!(checkpointer.step(world.now, &world.shard), CheckpointStep::Write(_)) {}
+    while !matches!(
+        checkpointer.step(world.now, &world.shard),
+        CheckpointStep::Write(_)
+    ) {}
     grow_log(&mut world, &alice, 96);
     checkpointer.on_write_done(world.now, 0, true);
     assert_eq!(run_round(&world, &mut checkpointer), (vec![1], None));
-    assert_eq!(checkpointer.poll_timeout(&world.shard), Some(world.now.plus_ms(CONFIG.idle_delay_ms)));
+    assert_eq!(
+        checkpointer.poll_timeout(&world.shard),
+        Some(world.now.plus_ms(CONFIG.idle_delay_ms))
+    );
 }
 
 #[test]
@@ -144,7 +166,10 @@ fn a_failed_round_is_retried_after_a_delay() {
     let alice = world.open("alice");
     let mut checkpointer = checkpointer();
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
-    while !matches!(checkpointer.step(world.now, &world.shard), CheckpointStep::Write(_)) {}
+    while !matches!(
+        checkpointer.step(world.now, &world.shard),
+        CheckpointStep::Write(_)
+    ) {}
     assert_eq!(
         checkpointer.step(world.now, &world.shard),
         CheckpointStep::Idle,
@@ -166,15 +191,23 @@ fn a_failed_round_is_retried_after_a_delay() {
 fn failed_rounds_are_retried_without_new_records_until_the_log_is_trimmed() {
     let mut world = World::new();
     let alice = world.open("alice");
-    let config = CheckpointConfig { idle_log_bytes_min: IDLE_LOG_BYTES, ..CONFIG };
+    let config = CheckpointConfig {
+        idle_log_bytes_min: IDLE_LOG_BYTES,
+        ..CONFIG
+    };
     let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     for _ in 0..5 {
         while checkpointer.step(world.now, &world.shard) == CheckpointStep::Continue {}
         checkpointer.on_write_done(world.now, 0, false);
-        world.now = checkpointer.poll_timeout(&world.shard).expect("a retry is scheduled");
+        world.now = checkpointer
+            .poll_timeout(&world.shard)
+            .expect("a retry is scheduled");
     }
-    assert_eq!(run_round(&world, &mut checkpointer).1, Some(Offset(world.log.len() as u64)));
+    assert_eq!(
+        run_round(&world, &mut checkpointer).1,
+        Some(Offset(world.log.len() as u64))
+    );
 }
 
 #[test]
@@ -187,7 +220,10 @@ fn full_storage_trims_even_a_short_log_and_then_stops() {
     assert_eq!(checkpointer.poll_timeout(&world.shard), None);
     checkpointer.set_pressure(StoragePressure::Full);
     world.now = world.now.plus_ms(1000);
-    assert_eq!(run_round(&world, &mut checkpointer).1, Some(Offset(world.log.len() as u64)));
+    assert_eq!(
+        run_round(&world, &mut checkpointer).1,
+        Some(Offset(world.log.len() as u64))
+    );
     assert_eq!(checkpointer.poll_timeout(&world.shard), None);
 }
 
@@ -211,7 +247,11 @@ fn steps_and_writes_stay_within_their_limits() {
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     let (writes, _) = run_round(&world, &mut checkpointer);
     // Each message copy takes just over 300 bytes, so the fourth takes a write past 1,000 bytes.
-    assert_eq!(writes, [4, 4, 4, 4, 4, 1], "20 messages, and the hub's part");
+    assert_eq!(
+        writes,
+        [4, 4, 4, 4, 4, 1],
+        "20 messages, and the hub's part"
+    );
     world.lose_socket(&bob);
     let bob = world.resume(&bob);
     world.read_frames(&bob);
@@ -226,8 +266,14 @@ fn steps_and_writes_stay_within_their_limits() {
 
 #[test]
 fn a_session_that_was_ending_ends_after_a_restore() {
-    let limits = OutboxLimits { messages_max: 2, bytes_max: 1000 };
-    let settings = ShardConfig { outbox: limits, ..settings() };
+    let limits = OutboxLimits {
+        messages_max: 2,
+        bytes_max: 1000,
+    };
+    let settings = ShardConfig {
+        outbox: limits,
+        ..settings()
+    };
     let mut world = World::with_config(settings.clone(), usize::MAX);
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
@@ -236,14 +282,29 @@ fn a_session_that_was_ending_ends_after_a_restore() {
         world.store();
         world.apply();
     }
-    assert_eq!(world.pending_record_count(), 1, "bob's end, which is not stored");
-    let config = CheckpointConfig { log_bytes_min: 0, log_bytes_per_state_byte: 0, ..CONFIG };
+    assert_eq!(
+        world.pending_record_count(),
+        1,
+        "bob's end, which is not stored"
+    );
+    let config = CheckpointConfig {
+        log_bytes_min: 0,
+        log_bytes_per_state_byte: 0,
+        ..CONFIG
+    };
     let checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     let mut stored: BTreeMap<CheckpointKey, (Offset, Bytes)> = BTreeMap::new();
     while !stored.contains_key(&CheckpointKey::Hub) {
         if let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.shard) {
             for change in changes {
-                let CheckpointChange::Save { key, covered_offset: covers, bytes } = change else { continue };
+                let CheckpointChange::Save {
+                    key,
+                    covered_offset: covers,
+                    bytes,
+                } = change
+                else {
+                    continue;
+                };
                 stored.insert(key, (covers, bytes));
             }
             checkpointer.on_write_done(world.now, 0, true);
@@ -255,13 +316,28 @@ fn a_session_that_was_ending_ends_after_a_restore() {
     }
     let end = Offset(world.log.len() as u64);
     world.start();
-    let resolver = loader.into_resolver(&settings, 1, BootId(2), &world.budget, end).unwrap();
-    assert_eq!(resolver.first_missing_offset(), None, "nothing is kept for a session that is ending");
+    let resolver = loader
+        .into_resolver(&settings, 1, BootId(2), &world.budget, end)
+        .unwrap();
+    assert_eq!(
+        resolver.first_missing_offset(),
+        None,
+        "nothing is kept for a session that is ending"
+    );
     world.shard = resolver.finish(CONFIG).unwrap().shards.remove(0);
     world.boot();
-    assert_eq!((world.shard.session_count(), world.resume_error(&bob)), (2, OpenError::Unavailable));
+    assert_eq!(
+        (world.shard.session_count(), world.resume_error(&bob)),
+        (2, OpenError::Unavailable)
+    );
     world.commit_all();
-    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
-    assert_eq!((world.shard.session_count(), world.resume_error(&bob)), (1, OpenError::Refused));
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        &ended_summary("bob", EndReason::OutboxFull)
+    );
+    assert_eq!(
+        (world.shard.session_count(), world.resume_error(&bob)),
+        (1, OpenError::Refused)
+    );
     world.resume(&alice);
 }

@@ -9,14 +9,22 @@ use crate::wire::GroupName;
 use crate::wire::Subprotocol;
 
 fn filtered(filter: &str) -> Selection {
-    Selection { filter: Some(Filter::parse(filter).unwrap()), ..Selection::unfiltered(Audience::All) }
+    Selection {
+        filter: Some(Filter::parse(filter).unwrap()),
+        ..Selection::unfiltered(Audience::All)
+    }
 }
 
 /// Passes the stored records to the shard, but lets it run only one batch.
 fn feed_first_batch(world: &mut World) {
-    let from = world.shard.applied_offset().map_or(0, |applied| applied.0 as usize + 1);
+    let from = world
+        .shard
+        .applied_offset()
+        .map_or(0, |applied| applied.0 as usize + 1);
     let records = world.log.iter().enumerate().skip(from);
-    let records = records.map(|(offset, record)| (Offset(offset as u64), Arc::clone(record))).collect();
+    let records = records
+        .map(|(offset, record)| (Offset(offset as u64), Arc::clone(record)))
+        .collect();
     world.shard.handle(world.now, Input::Records(records));
 }
 
@@ -60,7 +68,10 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
 
     // One client resumes and another publishes while the filter is being evaluated.
     world.shard.handle(world.now, Input::Continue);
-    let lost = Input::SocketClosed { session: clients[3].attachment.session, end: SocketEnd::Lost };
+    let lost = Input::SocketClosed {
+        session: clients[3].attachment.session,
+        end: SocketEnd::Lost,
+    };
     world.shard.handle(world.now, lost);
     let request = ResumeRequest {
         options: crate::hub::ResumeOptions::default(),
@@ -72,8 +83,17 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
     };
     world.shard.handle(world.now, Input::Resume(request));
     let outputs: Vec<Output> = std::iter::from_fn(|| world.shard.poll_output()).collect();
-    assert!(matches!(&*outputs, [Output::Opened { outcome: Ok(_), .. }]), "{outputs:?}");
-    assert_eq!((world.shard.applied_offset(), world.shard.has_pending_records()), (applied, true));
+    assert!(
+        matches!(&*outputs, [Output::Opened { outcome: Ok(_), .. }]),
+        "{outputs:?}"
+    );
+    assert_eq!(
+        (
+            world.shard.applied_offset(),
+            world.shard.has_pending_records()
+        ),
+        (applied, true)
+    );
     assert!(
         world.read_frames(&clients[7]).is_empty(),
         "nothing is delivered until the selection is complete"
@@ -81,7 +101,11 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
 
     assert_eq!(run_remaining_batches(&mut world), 4);
     for (n, client) in clients.iter().enumerate().filter(|(n, _)| *n != 3) {
-        let mut expected = if n % 10 == 7 { vec!["1 to some"] } else { vec![] };
+        let mut expected = if n % 10 == 7 {
+            vec!["1 to some"]
+        } else {
+            vec![]
+        };
         expected.extend((n == 7).then_some("ack 1"));
         assert_eq!(world.read_frames(client), expected, "{n}");
     }
@@ -99,8 +123,14 @@ fn a_record_selects_its_sessions_before_the_next_record_is_applied() {
     };
     world.command(add("userId ne 'u5'", "g"));
     world.command(add("not ('g' in groups)", "h"));
-    world.command(send_action(filtered("'g' in groups and length(groups) eq 1 or 'h' in groups"), "all"));
-    world.command(Action::Close { selection: filtered("'h' in groups"), reason: String::new() });
+    world.command(send_action(
+        filtered("'g' in groups and length(groups) eq 1 or 'h' in groups"),
+        "all",
+    ));
+    world.command(Action::Close {
+        selection: filtered("'h' in groups"),
+        reason: String::new(),
+    });
     world.command(send_action(filtered("true"), "left"));
     while !world.appends.is_empty() {
         world.store();
@@ -109,19 +139,32 @@ fn a_record_selects_its_sessions_before_the_next_record_is_applied() {
     run_remaining_batches(&mut world);
     assert_eq!(world.shard.session_count(), 129);
     for (n, client) in clients.iter().enumerate() {
-        let expected: &[&str] = if n == 5 { &["1 all"] } else { &["1 all", "2 left"] };
-        assert_eq!(&world.read_frames(client)[..expected.len()], expected, "{n}");
+        let expected: &[&str] = if n == 5 {
+            &["1 all"]
+        } else {
+            &["1 all", "2 left"]
+        };
+        assert_eq!(
+            &world.read_frames(client)[..expected.len()],
+            expected,
+            "{n}"
+        );
     }
 }
 
 #[test]
 fn a_stored_filter_over_the_current_limit_selects_the_same_sessions() {
     let clauses = |count: usize| {
-        let clauses: Vec<String> = (0..count).map(|n| format!("endswith(userId,'u{n}')")).collect();
+        let clauses: Vec<String> = (0..count)
+            .map(|n| format!("endswith(userId,'u{n}')"))
+            .collect();
         clauses.join(" or ")
     };
     let filter = clauses(FILTER_COST_MAX + 1);
-    assert!(Filter::parse(&filter).is_err(), "new filters of this cost are rejected");
+    assert!(
+        Filter::parse(&filter).is_err(),
+        "new filters of this cost are rejected"
+    );
     let mut world = World::new();
     let clients = open_clients(&mut world, FILTER_COST_MAX + 2);
     let selection = Selection {
@@ -134,9 +177,18 @@ fn a_stored_filter_over_the_current_limit_selects_the_same_sessions() {
     let last = world.log.len() - 1;
     world.log[last] = Arc::new(Record::decode(&stored[0]).unwrap());
     world.apply();
-    let received: Vec<bool> = clients.iter().map(|client| world.read_frames(client) == ["1 m"]).collect();
-    assert_eq!(received.iter().filter(|has| **has).count(), FILTER_COST_MAX + 1);
-    assert!(!received[FILTER_COST_MAX + 1], "nobody asked for the last one");
+    let received: Vec<bool> = clients
+        .iter()
+        .map(|client| world.read_frames(client) == ["1 m"])
+        .collect();
+    assert_eq!(
+        received.iter().filter(|has| **has).count(),
+        FILTER_COST_MAX + 1
+    );
+    assert!(
+        !received[FILTER_COST_MAX + 1],
+        "nobody asked for the last one"
+    );
 }
 
 #[test]
@@ -156,9 +208,22 @@ fn a_burst_of_fan_outs_is_applied_in_batches() {
     // Enough steps for the deliveries of one record.
     world.shard.set_fold_steps_max(400);
     feed_first_batch(&mut world);
-    assert_eq!(run_remaining_batches(&mut world), 19, "others are served after each");
-    let messages = clients.iter().map(|client| world.read_frames(client).len()).collect::<Vec<_>>();
-    assert!(messages.iter().zip(0..).all(|(read, n)| *read == if n < 10 { 21 } else { 20 }), "{messages:?}");
+    assert_eq!(
+        run_remaining_batches(&mut world),
+        19,
+        "others are served after each"
+    );
+    let messages = clients
+        .iter()
+        .map(|client| world.read_frames(client).len())
+        .collect::<Vec<_>>();
+    assert!(
+        messages
+            .iter()
+            .zip(0..)
+            .all(|(read, n)| *read == if n < 10 { 21 } else { 20 }),
+        "{messages:?}"
+    );
 }
 
 /// The approximate duration of a batch of [`FOLD_STEPS_MAX`] steps, in milliseconds.
@@ -166,11 +231,19 @@ const BATCH_MS: usize = 8;
 
 #[test]
 fn a_15_kb_filter_over_ten_thousand_sessions_takes_few_batches() {
-    let mut world =
-        World::with_config(ShardConfig { groups_per_session_max: 10_000, ..settings() }, usize::MAX);
+    let mut world = World::with_config(
+        ShardConfig {
+            groups_per_session_max: 10_000,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let clients = open_clients(&mut world, 9_999);
     let names: Vec<String> = (0..10_000).map(|n| format!("g{n}")).collect();
-    world.open_in("in many groups", &names.iter().map(String::as_str).collect::<Vec<_>>());
+    world.open_in(
+        "in many groups",
+        &names.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
     let join_clauses = |operator: &str, count: usize, clause: &dyn Fn(usize) -> String| {
         (0..count).map(clause).collect::<Vec<_>>().join(operator)
     };
@@ -178,7 +251,9 @@ fn a_15_kb_filter_over_ten_thousand_sessions_takes_few_batches() {
         join_clauses(" or ", 700, &|n| format!("userId eq 'x{n}'")),
         join_clauses(" and ", 700, &|n| format!("userId ne 'x{n}'")),
         join_clauses(" and ", 600, &|n| format!("not('g{n}' in groups)")),
-        join_clauses(" or ", 330, &|n| format!("('g{n}' in groups and not (userId eq 'u{n}'))")),
+        join_clauses(" or ", 330, &|n| {
+            format!("('g{n}' in groups and not (userId eq 'u{n}'))")
+        }),
         join_clauses(" or ", 100, &|n| format!("contains(userId,'x{n}')")),
         join_clauses(" or ", 84, &|n| format!("contains(toupper(userId),'x{n}')")),
         join_clauses(" or ", 25, &|n| format!("concat(userId,'x{n}') in groups")),
@@ -199,27 +274,42 @@ fn filters_by_name_use_the_indexes_instead_of_a_scan() {
     let clients = open_clients(&mut world, 2_000);
     world.round_trip(&clients[1_000], join(1, "g"));
     world.shard.set_fold_steps_max(200);
-    for filter in
-        ["userId eq 'u1000'", "connectionId eq 'c01000'", "'g' in groups", "'g' in groups or userId eq 'u'"]
-    {
+    for filter in [
+        "userId eq 'u1000'",
+        "connectionId eq 'c01000'",
+        "'g' in groups",
+        "'g' in groups or userId eq 'u'",
+    ] {
         world.command(send_action(filtered(filter), "m"));
         world.store();
         feed_first_batch(&mut world);
         assert!(!world.shard.has_pending_records(), "{filter}");
         while world.shard.poll_output().is_some() {}
     }
-    assert_eq!(world.read_frames(&clients[1_000]), ["1 m", "2 m", "3 m", "4 m"]);
+    assert_eq!(
+        world.read_frames(&clients[1_000]),
+        ["1 m", "2 m", "3 m", "4 m"]
+    );
 }
 
 #[test]
 fn sessions_in_many_groups_are_removed_in_batches() {
     const GROUPS: usize = 10_000;
-    let mut world =
-        World::with_config(ShardConfig { groups_per_session_max: GROUPS, ..settings() }, usize::MAX);
+    let mut world = World::with_config(
+        ShardConfig {
+            groups_per_session_max: GROUPS,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let names: Vec<String> = (0..GROUPS).map(|n| format!("g{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let clients: Vec<Client> = (0..12).map(|n| world.open_in(&format!("c{n}"), &names)).collect();
-    clients.iter().for_each(|client| world.close(client, SocketEnd::ClosedNormally));
+    let clients: Vec<Client> = (0..12)
+        .map(|n| world.open_in(&format!("c{n}"), &names))
+        .collect();
+    clients
+        .iter()
+        .for_each(|client| world.close(client, SocketEnd::ClosedNormally));
     while !world.appends.is_empty() {
         world.store();
     }
@@ -229,7 +319,11 @@ fn sessions_in_many_groups_are_removed_in_batches() {
         world.shard.handle(world.now, Input::Continue);
         remaining.push(world.shard.session_count());
     }
-    assert_eq!(remaining, [11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0], "others are served after each");
+    assert_eq!(
+        remaining,
+        [11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0],
+        "others are served after each"
+    );
     const { assert!(GROUPS * 50 > FOLD_STEPS_MAX) };
 }
 
@@ -237,14 +331,41 @@ fn sessions_in_many_groups_are_removed_in_batches() {
 fn a_bulk_request_is_applied_in_batches() {
     let names: Vec<String> = (0..3_000).map(|n| format!("g{n:0>5}")).collect();
     let groups: Vec<GroupName> = names.iter().map(|name| group(name)).collect();
-    let mut world =
-        World::with_config(ShardConfig { groups_per_session_max: 10_000, ..settings() }, usize::MAX);
+    let mut world = World::with_config(
+        ShardConfig {
+            groups_per_session_max: 10_000,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let clients = open_clients(&mut world, 20);
     let everybody = || Selection::unfiltered(Audience::All);
     for (action, memberships, sessions) in [
-        (Action::Add { selection: everybody(), groups: groups.clone(), rewind: None }, 60_000, 20),
-        (Action::Remove { selection: everybody(), groups: groups[..2_000].to_vec() }, 20_000, 20),
-        (Action::Close { selection: everybody(), reason: String::new() }, 0, 0),
+        (
+            Action::Add {
+                selection: everybody(),
+                groups: groups.clone(),
+                rewind: None,
+            },
+            60_000,
+            20,
+        ),
+        (
+            Action::Remove {
+                selection: everybody(),
+                groups: groups[..2_000].to_vec(),
+            },
+            20_000,
+            20,
+        ),
+        (
+            Action::Close {
+                selection: everybody(),
+                reason: String::new(),
+            },
+            0,
+            0,
+        ),
     ] {
         let before = world.shard.applied_offset();
         let changes = all_memberships(&world).abs_diff(memberships);
@@ -253,7 +374,11 @@ fn a_bulk_request_is_applied_in_batches() {
         feed_first_batch(&mut world);
         let mut batches = 1;
         while world.shard.has_pending_records() {
-            assert_eq!(world.shard.applied_offset(), before, "a partly applied record does not count");
+            assert_eq!(
+                world.shard.applied_offset(),
+                before,
+                "a partly applied record does not count"
+            );
             assert!(
                 !world
                     .shard
@@ -265,13 +390,24 @@ fn a_bulk_request_is_applied_in_batches() {
             world.shard.handle(world.now, Input::Continue);
             batches += 1;
         }
-        assert!(batches > changes * 50 / FOLD_STEPS_MAX, "{batches} for {changes} memberships");
-        assert_eq!((all_memberships(&world), world.shard.session_count()), (memberships, sessions));
-        let is_own_result =
-            |output: &Output| matches!(output, Output::CommandDone { command: done, .. } if *done == command);
-        assert!(std::iter::from_fn(|| world.shard.poll_output()).any(|output| is_own_result(&output)));
+        assert!(
+            batches > changes * 50 / FOLD_STEPS_MAX,
+            "{batches} for {changes} memberships"
+        );
+        assert_eq!(
+            (all_memberships(&world), world.shard.session_count()),
+            (memberships, sessions)
+        );
+        let is_own_result = |output: &Output| matches!(output, Output::CommandDone { command: done, .. } if *done == command);
+        assert!(
+            std::iter::from_fn(|| world.shard.poll_output()).any(|output| is_own_result(&output))
+        );
     }
-    assert!(clients.iter().all(|client| world.read_frames(client).last().unwrap() == "close 1000"));
+    assert!(
+        clients
+            .iter()
+            .all(|client| world.read_frames(client).last().unwrap() == "close 1000")
+    );
 }
 
 #[test]
@@ -279,28 +415,48 @@ fn removing_sessions_from_many_empty_groups_takes_one_batch() {
     let mut world = World::new();
     open_clients(&mut world, 500);
     let groups = (0..60_000).map(|n| group(&format!("g{n}"))).collect();
-    world.command(Action::Remove { selection: Selection::unfiltered(Audience::All), groups });
+    world.command(Action::Remove {
+        selection: Selection::unfiltered(Audience::All),
+        groups,
+    });
     world.store();
     feed_first_batch(&mut world);
     assert!(!world.shard.has_pending_records(), "one batch is enough");
 }
 
 fn all_memberships(world: &World) -> usize {
-    world.shard.sessions.groups().values().map(|members| members.len()).sum()
+    world
+        .shard
+        .sessions
+        .groups()
+        .values()
+        .map(|members| members.len())
+        .sum()
 }
 
 #[test]
 fn the_cost_of_a_join_does_not_grow_with_the_sessions_groups() {
-    let mut world =
-        World::with_config(ShardConfig { groups_per_session_max: 20_000, ..settings() }, usize::MAX);
+    let mut world = World::with_config(
+        ShardConfig {
+            groups_per_session_max: 20_000,
+            ..settings()
+        },
+        usize::MAX,
+    );
     let mut names_read = Vec::new();
     for count in [1, 100, 10_000] {
         let names: Vec<String> = (0..count).map(|n| format!("g{n}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let client = world.open_in(&format!("in {count}"), &names);
         let before = crate::wire::name_read_count();
-        for (ack_id, request) in [join(1, "another"), leave(2, "another")].into_iter().enumerate() {
-            assert_eq!(world.round_trip(&client, request), [format!("ack {}", ack_id + 1)]);
+        for (ack_id, request) in [join(1, "another"), leave(2, "another")]
+            .into_iter()
+            .enumerate()
+        {
+            assert_eq!(
+                world.round_trip(&client, request),
+                [format!("ack {}", ack_id + 1)]
+            );
         }
         names_read.push(crate::wire::name_read_count() - before);
     }

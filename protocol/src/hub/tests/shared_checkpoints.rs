@@ -15,11 +15,17 @@ const PAUSE_MS: u64 = 5_000;
 type CheckpointSet = BTreeMap<String, (Offset, Bytes)>;
 
 fn checkpointer() -> Checkpointer {
-    let eager_config =
-        CheckpointConfig { log_bytes_min: 0, log_bytes_per_state_byte: 0, ..CheckpointConfig::default() };
+    let eager_config = CheckpointConfig {
+        log_bytes_min: 0,
+        log_bytes_per_state_byte: 0,
+        ..CheckpointConfig::default()
+    };
     Checkpointer::new(
         1,
-        CheckpointConfig { shared_pause_ms: PAUSE_MS, ..eager_config },
+        CheckpointConfig {
+            shared_pause_ms: PAUSE_MS,
+            ..eager_config
+        },
         None,
         Inventory::default(),
     )
@@ -33,7 +39,10 @@ fn run_steps_after(
     checkpoints: &Checkpointer,
     set: &mut CheckpointSet,
 ) -> Option<Offset> {
-    assert_eq!(checkpoints.step(node.now, &node.shard), CheckpointStep::Idle);
+    assert_eq!(
+        checkpoints.step(node.now, &node.shard),
+        CheckpointStep::Idle
+    );
     node.wait_ms(ms);
     let mut trim = None;
     loop {
@@ -43,9 +52,11 @@ fn run_steps_after(
             CheckpointStep::Write(changes) => {
                 for change in changes {
                     match change.with_string_key() {
-                        CheckpointChange::Save { key, covered_offset: covers, bytes } => {
-                            set.insert(key, (covers, bytes))
-                        }
+                        CheckpointChange::Save {
+                            key,
+                            covered_offset: covers,
+                            bytes,
+                        } => set.insert(key, (covers, bytes)),
                         CheckpointChange::Delete { key } => set.remove(&key),
                     };
                 }
@@ -58,7 +69,8 @@ fn run_steps_after(
 /// Returns the offset of the first record that is needed to restore the messages of this set.
 fn first_needed(node: &World, set: &CheckpointSet) -> Result<Option<Offset>, CheckpointError> {
     let mut loader = CheckpointLoader::default();
-    set.iter().try_for_each(|(key, (covers, bytes))| loader.load(key, *covers, bytes.clone()))?;
+    set.iter()
+        .try_for_each(|(key, (covers, bytes))| loader.load(key, *covers, bytes.clone()))?;
     Ok(loader
         .into_resolver(&settings(), 1, BootId(99), &node.budget, Offset(u64::MAX))?
         .first_missing_offset())
@@ -66,7 +78,8 @@ fn first_needed(node: &World, set: &CheckpointSet) -> Result<Option<Offset>, Che
 
 #[test]
 fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim() {
-    let (mut cluster, checkpoints, mut set) = (Cluster::new(2), checkpointer(), CheckpointSet::new());
+    let (mut cluster, checkpoints, mut set) =
+        (Cluster::new(2), checkpointer(), CheckpointSet::new());
     let alice = cluster.open(B, "alice");
     cluster[B].send(&alice, [publish(1, "g", "unacknowledged")]);
     cluster.commit_all();
@@ -75,7 +88,10 @@ fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim(
     cluster.declare_gone(B, A);
     cluster.commit_all();
     assert!(cluster[B].shard.term() > cluster[A].shard.term());
-    assert_eq!(run_steps_after(PAUSE_MS - 1, &mut cluster[B], &checkpoints, &mut set), None);
+    assert_eq!(
+        run_steps_after(PAUSE_MS - 1, &mut cluster[B], &checkpoints, &mut set),
+        None
+    );
     let trim = run_steps_after(1, &mut cluster[B], &checkpoints, &mut set);
     assert_eq!(trim, Some(Offset(cluster[B].shard.term().0 + 1)));
     assert_eq!(first_needed(&cluster[B], &set), Ok(None));
@@ -83,7 +99,8 @@ fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim(
 
 #[test]
 fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_accepted() {
-    let (mut cluster, checkpoints, mut newer) = (Cluster::new(1), checkpointer(), CheckpointSet::new());
+    let (mut cluster, checkpoints, mut newer) =
+        (Cluster::new(1), checkpointer(), CheckpointSet::new());
     let alice = cluster.open(A, "alice");
     run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut newer);
     let mut older = newer.clone();
@@ -91,18 +108,30 @@ fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_
     cluster.commit_all();
     run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut newer);
     let chunk = CheckpointKey::Chunk(chunk_of(&alice.id)).to_string();
-    std::mem::swap(older.get_mut(&chunk).unwrap(), newer.get_mut(&chunk).unwrap());
+    std::mem::swap(
+        older.get_mut(&chunk).unwrap(),
+        newer.get_mut(&chunk).unwrap(),
+    );
     assert_eq!(first_needed(&cluster[A], &older), Ok(None));
-    assert_eq!(first_needed(&cluster[A], &newer), Err(CheckpointError::StaleChunk));
+    assert_eq!(
+        first_needed(&cluster[A], &newer),
+        Err(CheckpointError::StaleChunk)
+    );
     newer.remove(&chunk);
-    assert_eq!(first_needed(&cluster[A], &newer), Err(CheckpointError::StaleChunk));
+    assert_eq!(
+        first_needed(&cluster[A], &newer),
+        Err(CheckpointError::StaleChunk)
+    );
 }
 
 #[test]
 fn a_log_with_a_small_limit_is_checkpointed_before_it_fills() {
     let (mut cluster, mut set) = (Cluster::new(1), CheckpointSet::new());
-    let config =
-        CheckpointConfig { log_bytes_max: 4_000, shared_pause_ms: PAUSE_MS, ..CheckpointConfig::default() };
+    let config = CheckpointConfig {
+        log_bytes_max: 4_000,
+        shared_pause_ms: PAUSE_MS,
+        ..CheckpointConfig::default()
+    };
     let checkpoints = Checkpointer::new(1, config, None, Inventory::default());
     let alice = cluster.open(A, "alice");
     cluster[A].send(&alice, [publish(1, "nobody", &"x".repeat(1_000))]);

@@ -3,19 +3,30 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
-use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, Input, ShardConfig, SocketEnd};
-use crate::log::{Audience, Body, EndReason, FailureCertainty, IdempotencyKey, RequestDigest, Selection};
+use crate::hub::{
+    Action, CommandError, CommandOutcome, HolderCounts, Input, ShardConfig, SocketEnd,
+};
+use crate::log::{
+    Audience, Body, EndReason, FailureCertainty, IdempotencyKey, RequestDigest, Selection,
+};
 use crate::session::{OutboxLimits, RETRY_WAIT_MS};
 use crate::wire::Close;
 
 fn cluster_with_handlers(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new(nodes);
-    cluster.nodes.iter_mut().for_each(|node| node.handle(Input::SetNotifyDisconnected(true)));
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.handle(Input::SetNotifyDisconnected(true)));
     cluster
 }
 
 fn disconnected_counts(cluster: &Cluster) -> Vec<usize> {
-    cluster.nodes.iter().map(|node| node.disconnected.len()).collect()
+    cluster
+        .nodes
+        .iter()
+        .map(|node| node.disconnected.len())
+        .collect()
 }
 
 /// Resumes a session on B without letting A read the record.
@@ -37,14 +48,19 @@ fn a_resume_at_a_lagging_gateway_drops_the_older_sockets_request() {
     cluster.commit_all();
     assert_eq!(cluster[B].read_frames(&at_b), ["cut"]);
     assert_eq!(cluster[A].read_frames(&returned), ["1 second", "ack 2"]);
-    assert_eq!(cluster[B].read_frames(&bob), ["1 second"], "the request of the older socket is not executed");
+    assert_eq!(
+        cluster[B].read_frames(&bob),
+        ["1 second"],
+        "the request of the older socket is not executed"
+    );
 }
 
 #[test]
 fn simultaneous_resumes_leave_exactly_one_socket_in_any_order() {
     const RESUMES: usize = 4;
     for seed in 0..2_000 {
-        let mut rolls = (0_u64..).map(|n| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_le_bytes(), seed));
+        let mut rolls =
+            (0_u64..).map(|n| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_le_bytes(), seed));
         let mut random_below = |bound: u64| (rolls.next().unwrap() % bound) as usize;
         let mut cluster = Cluster::new(3);
         let alice = cluster.open(A, "alice");
@@ -61,13 +77,22 @@ fn simultaneous_resumes_leave_exactly_one_socket_in_any_order() {
         cluster.commit_all();
         let mut alive = 0;
         for (node, open) in opens {
-            let Ok(attachment) = cluster[node].open_results.remove(&open).unwrap() else { continue };
-            let socket = Client { id: alice.id.clone(), attachment };
+            let Ok(attachment) = cluster[node].open_results.remove(&open).unwrap() else {
+                continue;
+            };
+            let socket = Client {
+                id: alice.id.clone(),
+                attachment,
+            };
             if cluster[node].read_frames(&socket) != ["cut"] {
                 alive += 1;
                 cluster[node].send(&socket, [publish(1, "g", "alive")]);
                 cluster.commit_all();
-                assert_eq!(cluster[node].read_frames(&socket), ["1 alive", "ack 1"], "seed {seed}");
+                assert_eq!(
+                    cluster[node].read_frames(&socket),
+                    ["1 alive", "ack 1"],
+                    "seed {seed}"
+                );
             }
         }
         assert_eq!(alive, 1, "seed {seed}");
@@ -145,14 +170,23 @@ fn the_holder_sends_disconnected_for_a_session_closed_before_its_release() {
     move_unnoticed(&mut cluster, &alice);
     assert_eq!(
         cluster[B].shard.holder_counts(),
-        HolderCounts { local: 1, awaiting_release: 1, ..HolderCounts::default() }
+        HolderCounts {
+            local: 1,
+            awaiting_release: 1,
+            ..HolderCounts::default()
+        }
     );
     assert_eq!(
-        cluster[B].shard.oldest_awaited_release().map(|(boot, _)| boot),
+        cluster[B]
+            .shard
+            .oldest_awaited_release()
+            .map(|(boot, _)| boot),
         Some(cluster[A].shard_boot())
     );
-    cluster[B]
-        .command(Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() });
+    cluster[B].command(Action::Close {
+        selection: Selection::unfiltered(Audience::All),
+        reason: String::new(),
+    });
     cluster.store_next_append(B);
     cluster.commit_all();
     assert_eq!(disconnected_counts(&cluster), [0, 1]);
@@ -198,8 +232,17 @@ fn an_orphans_retention_starts_when_the_node_gone_record_is_applied() {
 
 #[test]
 fn an_outbox_that_overflows_before_the_release_still_ends_its_session() {
-    let outbox = OutboxLimits { messages_max: 1, bytes_max: 1 << 20 };
-    let mut cluster = Cluster::with_config(2, ShardConfig { outbox, ..settings() });
+    let outbox = OutboxLimits {
+        messages_max: 1,
+        bytes_max: 1 << 20,
+    };
+    let mut cluster = Cluster::with_config(
+        2,
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+    );
     let alice = cluster.open(A, "alice");
     move_unnoticed(&mut cluster, &alice);
     for _ in 0..3 {
@@ -215,11 +258,22 @@ fn an_outbox_that_overflows_before_the_release_still_ends_its_session() {
 
 #[test]
 fn a_lagging_gateway_cannot_end_a_session_that_has_moved() {
-    for (messages_max, budget, reason) in
-        [(2, usize::MAX, EndReason::OutboxFull), (9, 25_000, EndReason::Evicted)]
-    {
-        let outbox = OutboxLimits { messages_max, bytes_max: 1 << 20 };
-        let mut cluster = Cluster::with_budget(2, ShardConfig { outbox, ..settings() }, budget);
+    for (messages_max, budget, reason) in [
+        (2, usize::MAX, EndReason::OutboxFull),
+        (9, 25_000, EndReason::Evicted),
+    ] {
+        let outbox = OutboxLimits {
+            messages_max,
+            bytes_max: 1 << 20,
+        };
+        let mut cluster = Cluster::with_budget(
+            2,
+            ShardConfig {
+                outbox,
+                ..settings()
+            },
+            budget,
+        );
         let alice = cluster.open(A, "alice");
         for _ in 0..3 {
             cluster[B].command(to_all(&"x".repeat(10_000)));
@@ -229,7 +283,10 @@ fn a_lagging_gateway_cannot_end_a_session_that_has_moved() {
         let moved = move_unnoticed(&mut cluster, &alice);
         assert_eq!(cluster[B].read_frames(&moved).len(), 3);
         cluster[B].send(&moved, [acknowledge(3)]);
-        assert_eq!(cluster.store_next_append(A), [ended_summary("alice", reason)]);
+        assert_eq!(
+            cluster.store_next_append(A),
+            [ended_summary("alice", reason)]
+        );
         cluster[B].send(&moved, [publish(1, "g", "well")]);
         cluster.commit_all();
         assert_eq!(cluster[B].read_frames(&moved), ["4 well", "ack 1"]);
@@ -241,8 +298,17 @@ fn a_lagging_gateway_cannot_end_a_session_that_has_moved() {
 /// Returns a cluster in which a session has survived an overflow, because its own `Attached` record was stored
 /// before its `Ended` record. Its last publish has failed, and its socket ended with `end` while it was ending.
 fn cluster_with_cancelled_end(end: SocketEnd) -> (Cluster, Client) {
-    let outbox = OutboxLimits { messages_max: 2, bytes_max: 1 << 20 };
-    let mut cluster = Cluster::with_config(2, ShardConfig { outbox, ..settings() });
+    let outbox = OutboxLimits {
+        messages_max: 2,
+        bytes_max: 1 << 20,
+    };
+    let mut cluster = Cluster::with_config(
+        2,
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+    );
     let alice = cluster.open(A, "alice");
     cluster[A].send(&alice, [publish(1, "h", "first")]);
     cluster[A].fail(FailureCertainty::Definite);
@@ -256,7 +322,11 @@ fn cluster_with_cancelled_end(end: SocketEnd) -> (Cluster, Client) {
     cluster[A].send(&alice, [acknowledge(2)]);
     cluster[A].close(&alice, end);
     cluster.commit_all();
-    assert!(cluster.record_summaries_since(0).contains(&ended_summary("alice", EndReason::OutboxFull)));
+    assert!(
+        cluster
+            .record_summaries_since(0)
+            .contains(&ended_summary("alice", EndReason::OutboxFull))
+    );
     assert_eq!(cluster[A].shard.session_count(), 1);
     (cluster, alice)
 }
@@ -278,13 +348,25 @@ fn the_wait_for_a_retry_pauses_after_a_cancelled_end() {
     let resumed = cluster.move_to(A, &alice);
     cluster[A].send(&resumed, [publish(2, "h", "second")]);
     cluster.commit_all();
-    assert_eq!(cluster[A].read_frames(&resumed), ["3 more", "ack 2 InternalServerError"]);
+    assert_eq!(
+        cluster[A].read_frames(&resumed),
+        ["3 more", "ack 2 InternalServerError"]
+    );
 }
 
 #[test]
 fn a_client_cannot_escape_its_outbox_limit_by_moving_repeatedly() {
-    let outbox = OutboxLimits { messages_max: 1, bytes_max: 1 << 20 };
-    let mut cluster = Cluster::with_config(2, ShardConfig { outbox, ..settings() });
+    let outbox = OutboxLimits {
+        messages_max: 1,
+        bytes_max: 1 << 20,
+    };
+    let mut cluster = Cluster::with_config(
+        2,
+        ShardConfig {
+            outbox,
+            ..settings()
+        },
+    );
     let alice = cluster.open(A, "alice");
     cluster[A].lose_socket(&alice);
     for _ in 0..3 {
@@ -308,14 +390,19 @@ fn a_client_cannot_escape_its_outbox_limit_by_moving_repeatedly() {
 fn sessions_do_not_expire_while_the_gateway_is_isolated() {
     for isolated_ms in [RETENTION_MS - 1, 3 * RETENTION_MS] {
         let mut cluster = Cluster::new(2);
-        let (away, _stays, _orphan) =
-            (cluster.open(A, "away"), cluster.open(A, "stays"), cluster.open(B, "orphan"));
+        let (away, _stays, _orphan) = (
+            cluster.open(A, "away"),
+            cluster.open(A, "stays"),
+            cluster.open(B, "orphan"),
+        );
         cluster.declare_gone(A, B);
         cluster.commit_all();
         cluster[A].lose_socket(&away);
-        for (is_isolated, ms, remaining) in
-            [(true, isolated_ms, 3), (false, RETENTION_MS - 1, 3), (false, 1, 1)]
-        {
+        for (is_isolated, ms, remaining) in [
+            (true, isolated_ms, 3),
+            (false, RETENTION_MS - 1, 3),
+            (false, 1, 1),
+        ] {
             cluster[A].handle(Input::SetIsolated(is_isolated));
             cluster[A].wait_ms(ms);
             cluster.commit_all();
@@ -327,7 +414,9 @@ fn sessions_do_not_expire_while_the_gateway_is_isolated() {
 #[test]
 fn many_sessions_are_released_in_records_of_bounded_size() {
     let mut cluster = Cluster::new(2);
-    let names: Vec<_> = (0..=RELEASES_PER_RECORD_MAX).map(|n| format!("c{n}")).collect();
+    let names: Vec<_> = (0..=RELEASES_PER_RECORD_MAX)
+        .map(|n| format!("c{n}"))
+        .collect();
     for name in &names {
         cluster[A].request_open(new_session(name));
         cluster.store_next_append(A);
@@ -345,7 +434,10 @@ fn many_sessions_are_released_in_records_of_bounded_size() {
     assert_eq!(sizes.collect::<Vec<_>>(), [RELEASES_PER_RECORD_MAX, 1]);
     assert_eq!(
         cluster[B].shard.holder_counts(),
-        HolderCounts { local: names.len(), ..HolderCounts::default() }
+        HolderCounts {
+            local: names.len(),
+            ..HolderCounts::default()
+        }
     );
 }
 
@@ -366,16 +458,20 @@ fn to_all(text: &str) -> Action {
 
 #[test]
 fn of_two_requests_under_one_strict_id_at_two_gateways_the_first_in_the_log_is_executed() {
-    for (is_strict, outcome, received) in
-        [(true, Err(CommandError::IdConflict), 1), (false, Ok(CommandOutcome::Executed), 2)]
-    {
+    for (is_strict, outcome, received) in [
+        (true, Err(CommandError::IdConflict), 1),
+        (false, Ok(CommandOutcome::Executed), 2),
+    ] {
         let mut cluster = Cluster::new(2);
         let alice = cluster.open(A, "alice");
         cluster[A].request(to_all("one"), key(7, 1, None), is_strict);
         let other = cluster[B].request(to_all("other"), key(7, 2, None), is_strict);
         cluster.commit_all();
         assert_eq!(
-            (cluster[B].command_results[&other], cluster[A].read_frames(&alice).len()),
+            (
+                cluster[B].command_results[&other],
+                cluster[A].read_frames(&alice).len()
+            ),
             (outcome, received)
         );
     }
@@ -389,7 +485,10 @@ fn a_repeatable_request_stored_after_its_original_was_evicted_is_not_executed_ag
     cluster[A].request(to_all("once"), key(7, 1, Some(5)), true);
     cluster[A].request(to_all("next"), key(8, 1, Some(6)), true);
     cluster.commit_all();
-    assert_eq!(cluster[B].command_results[&late], Err(CommandError::OutcomeUnknown));
+    assert_eq!(
+        cluster[B].command_results[&late],
+        Err(CommandError::OutcomeUnknown)
+    );
     assert_eq!(cluster[A].read_frames(&alice), ["1 once", "2 next"]);
 }
 
@@ -397,8 +496,18 @@ fn a_repeatable_request_stored_after_its_original_was_evicted_is_not_executed_ag
 fn a_small_session_is_spared_for_a_large_remote_one_until_far_over_budget() {
     // The small session survives up to 1.5 times the budget while the large one's gateway does not evict it.
     for (messages, remaining) in [(7, 1), (12, 0)] {
-        let outbox = OutboxLimits { messages_max: 100, bytes_max: 1 << 20 };
-        let mut cluster = Cluster::with_budget(2, ShardConfig { outbox, ..settings() }, 100_000);
+        let outbox = OutboxLimits {
+            messages_max: 100,
+            bytes_max: 1 << 20,
+        };
+        let mut cluster = Cluster::with_budget(
+            2,
+            ShardConfig {
+                outbox,
+                ..settings()
+            },
+            100_000,
+        );
         let (small, large) = (cluster.open(A, "small"), cluster.open(B, "large"));
         for (client, messages) in [(small, 5), (large, messages)] {
             for _ in 0..messages {
@@ -412,7 +521,10 @@ fn a_small_session_is_spared_for_a_large_remote_one_until_far_over_budget() {
         cluster.commit_all();
         assert_eq!(
             cluster[A].shard.holder_counts(),
-            HolderCounts { local: remaining, ..HolderCounts::default() }
+            HolderCounts {
+                local: remaining,
+                ..HolderCounts::default()
+            }
         );
     }
 }

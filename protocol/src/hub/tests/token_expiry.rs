@@ -9,15 +9,23 @@ use crate::log::EndReason;
 const LIFETIME_MS: u64 = 5000;
 
 fn expiring(id: &str) -> NewSession {
-    NewSession { token_lifetime_ms: Some(LIFETIME_MS), ..new_session(id) }
+    NewSession {
+        token_lifetime_ms: Some(LIFETIME_MS),
+        ..new_session(id)
+    }
 }
 
 fn has_ended(world: &World) -> bool {
-    world.record_summaries().contains(&ended_summary("alice", EndReason::Expired))
+    world
+        .record_summaries()
+        .contains(&ended_summary("alice", EndReason::Expired))
 }
 
 fn is_closed_with_1008(world: &World, client: &Client) -> bool {
-    world.read_frames(client).last().is_some_and(|frame| frame.contains("1008"))
+    world
+        .read_frames(client)
+        .last()
+        .is_some_and(|frame| frame.contains("1008"))
 }
 
 #[test]
@@ -29,7 +37,11 @@ fn a_session_ends_when_its_token_expires_even_if_it_has_resumed() {
     assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1"]);
     world.wait_ms(1);
     assert!(is_closed_with_1008(&world, &alice));
-    assert_eq!(world.resume_error(&alice), OpenError::Refused, "even before the end is stored");
+    assert_eq!(
+        world.resume_error(&alice),
+        OpenError::Refused,
+        "even before the end is stored"
+    );
     world.commit_all();
     assert!(has_ended(&world));
     assert_eq!(world.round_trip(&bob, join(1, "g")), ["ack 1"]);
@@ -37,7 +49,8 @@ fn a_session_ends_when_its_token_expires_even_if_it_has_resumed() {
 
 #[test]
 fn a_session_without_a_socket_ends_on_time_also_after_a_restart() {
-    let interruptions: [fn(&mut World); 3] = [|_| {}, World::restart, World::restart_from_checkpoint];
+    let interruptions: [fn(&mut World); 3] =
+        [|_| {}, World::restart, World::restart_from_checkpoint];
     for interrupt in interruptions {
         let mut world = World::new();
         let alice = world.open_with(expiring("alice"));
@@ -78,7 +91,12 @@ fn a_session_that_is_moving_loses_its_socket_at_once_and_ends_after_the_move() {
     cluster.wait_ms(1000);
     cluster.commit_all();
     assert!(cluster[B].shard.sessions.keys_where(|_| true).is_empty());
-    assert!(!cluster.record_summaries_since(0).iter().any(|record| record.contains("late")));
+    assert!(
+        !cluster
+            .record_summaries_since(0)
+            .iter()
+            .any(|record| record.contains("late"))
+    );
 }
 
 #[test]
@@ -89,5 +107,8 @@ fn the_leader_ends_a_session_whose_gateway_is_declared_gone_after_the_expiry() {
     cluster.declare_gone(A, B);
     cluster.commit_all();
     cluster[A].wait_ms(1000);
-    assert_eq!(cluster.store_next_append(A), [ended_summary("alice", EndReason::Expired)]);
+    assert_eq!(
+        cluster.store_next_append(A),
+        [ended_summary("alice", EndReason::Expired)]
+    );
 }

@@ -16,8 +16,13 @@ use crate::wire::{ConnectionId, Metadata, Subprotocol, Upstream, UserId};
 fn world_with(worker: NewSession) -> (World, Client) {
     let mut world = World::with_rules(Rules::default());
     world.open_in("bob", &["g", "h"]);
-    let worker = world.open_with(NewSession { groups: vec![group("in")], ..worker });
-    ["x", "y"].iter().for_each(|input| world.send_from_app(to_group("in"), input));
+    let worker = world.open_with(NewSession {
+        groups: vec![group("in")],
+        ..worker
+    });
+    ["x", "y"]
+        .iter()
+        .for_each(|input| world.send_from_app(to_group("in"), input));
     world.read_frames(&worker);
     (world, worker)
 }
@@ -34,7 +39,14 @@ fn assert_nothing_happened(world: &World) {
 #[test]
 fn the_outputs_and_the_acknowledgement_take_effect_together_in_one_record() {
     let (mut world, worker) = world();
-    world.send(&worker, [transaction(1, &[("g", "a"), ("h", "b"), ("g", "c")], Some(1))]);
+    world.send(
+        &worker,
+        [transaction(
+            1,
+            &[("g", "a"), ("h", "b"), ("g", "c")],
+            Some(1),
+        )],
+    );
     assert_eq!(world.pending_record_count(), 1);
     assert_nothing_happened(&world);
     world.store();
@@ -49,7 +61,15 @@ fn the_outputs_and_the_acknowledgement_take_effect_together_in_one_record() {
 fn a_second_attempt_is_a_duplicate_or_a_mismatch_and_publishes_nothing() {
     let (mut world, worker) = world();
     let attempt = |output, input| transaction(1 << 52, &[("g", output)], Some(input));
-    world.send(&worker, [attempt("a", 1), attempt("a", 1), attempt("b", 1), attempt("a", 2)]);
+    world.send(
+        &worker,
+        [
+            attempt("a", 1),
+            attempt("a", 1),
+            attempt("b", 1),
+            attempt("a", 2),
+        ],
+    );
     world.commit_all();
     let answers = ["", " Duplicate", " PayloadMismatch", " PayloadMismatch"]
         .map(|error| format!("ack {}{error}", 1_u64 << 52));
@@ -74,7 +94,10 @@ fn a_worker_that_moves_during_its_transaction_produces_one_output() {
     assert_eq!(cluster[B].read_frames(&worker), ["1 x"]);
     cluster[B].send(&worker, [transaction(1, &[("g", "a")], Some(1))]);
     cluster.commit_all();
-    assert_eq!(cluster[B].read_frames(&worker), ["2 a", "ack 1", "ack 1 Duplicate"]);
+    assert_eq!(
+        cluster[B].read_frames(&worker),
+        ["2 a", "ack 1", "ack 1 Duplicate"]
+    );
     assert_eq!(cluster[A].outbox_of("worker"), ["a"]);
 }
 
@@ -91,50 +114,88 @@ fn no_echo_applies_to_each_item_and_the_ack_follows_the_messages() {
 #[test]
 fn in_small_batches_the_messages_stay_contiguous_and_the_input_is_acknowledged_last() {
     let (mut world, worker) = world();
-    world.send(&worker, [transaction(1, &[("g", "a"), ("h", "b"), ("g", "c")], Some(1))]);
+    world.send(
+        &worker,
+        [transaction(
+            1,
+            &[("g", "a"), ("h", "b"), ("g", "c")],
+            Some(1),
+        )],
+    );
     world.command(send_action(to_group("g"), "later"));
     let first = world.log.len() as u64;
-    let records = [world.store(), world.store()].into_iter().flat_map(|(_, records)| records);
+    let records = [world.store(), world.store()]
+        .into_iter()
+        .flat_map(|(_, records)| records);
     let records: Vec<(_, Arc<_>)> = (first..).map(Offset).zip(records).collect();
     world.shard.set_fold_steps_max(1);
     world.shard.handle(world.now, Input::Records(records));
     for delivered in 0..3 {
-        assert_eq!((world.outbox_of("bob").len(), world.outbox_of("worker").len()), (delivered, 2));
         assert_eq!(
-            (world.shard.applied_offset(), world.read_frames(&worker).len()),
+            (
+                world.outbox_of("bob").len(),
+                world.outbox_of("worker").len()
+            ),
+            (delivered, 2)
+        );
+        assert_eq!(
+            (
+                world.shard.applied_offset(),
+                world.read_frames(&worker).len()
+            ),
             (Some(Offset(first - 1)), 0)
         );
-        assert!(world.shard.comparable_state(world.shard_id).is_none(), "no checkpoint may be taken");
+        assert!(
+            world.shard.comparable_state(world.shard_id).is_none(),
+            "no checkpoint may be taken"
+        );
         assert_eq!(audit_of([&world.shard]).imbalance, 0);
         world.shard.handle(world.now, Input::Continue);
     }
     world.handle(Input::Continue);
     assert_eq!(world.outbox_of("bob"), ["a", "b", "c", "later"]);
-    assert_eq!((world.read_frames(&worker), world.outbox_of("worker").len()), (vec!["ack 1".to_owned()], 1));
+    assert_eq!(
+        (world.read_frames(&worker), world.outbox_of("worker").len()),
+        (vec!["ack 1".to_owned()], 1)
+    );
 }
 
 #[test]
 fn a_failed_transaction_acknowledges_nothing_and_no_later_one_covers_its_input() {
     let (mut world, worker) = world();
-    let requests = [transaction(1, &[("g", "a")], Some(1)), transaction(2, &[], Some(2))];
+    let requests = [
+        transaction(1, &[("g", "a")], Some(1)),
+        transaction(2, &[], Some(2)),
+    ];
     world.send(&worker, [requests[0].clone()]);
     world.send(&worker, [requests[1].clone()]);
     world.fail(FailureCertainty::Definite);
     world.handle(Input::Wakeup);
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     world.commit_all();
-    assert_eq!(world.read_frames(&worker), ["ack 1 InternalServerError", "ack 2 InternalServerError"]);
+    assert_eq!(
+        world.read_frames(&worker),
+        ["ack 1 InternalServerError", "ack 2 InternalServerError"]
+    );
     assert_nothing_happened(&world);
     world.send(&worker, requests);
     world.commit_all();
-    assert_eq!((world.outbox_of("bob"), world.outbox_of("worker")), (vec!["a".to_owned()], vec![]));
+    assert_eq!(
+        (world.outbox_of("bob"), world.outbox_of("worker")),
+        (vec!["a".to_owned()], vec![])
+    );
 }
 
 #[test]
 fn an_ignored_transaction_has_its_carried_ack_floor_logged_again_but_not_its_own() {
-    let (mut world, worker) =
-        world_with(NewSession { producer: Some(ProducerEpoch::FENCED), ..new_session("worker") });
-    world.send(&worker, [acknowledge(1), transaction(1, &[("g", "a")], Some(2))]);
+    let (mut world, worker) = world_with(NewSession {
+        producer: Some(ProducerEpoch::FENCED),
+        ..new_session("worker")
+    });
+    world.send(
+        &worker,
+        [acknowledge(1), transaction(1, &[("g", "a")], Some(2))],
+    );
     assert_eq!(world.appends[0].1[0].sequence_ack, Some(1));
     world.commit_all();
     assert_eq!(world.read_frames(&worker), ["ack 1 Stale"]);
@@ -142,13 +203,19 @@ fn an_ignored_transaction_has_its_carried_ack_floor_logged_again_but_not_its_own
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     world.commit_all();
     world.restart();
-    assert_eq!((world.outbox_of("bob"), world.outbox_of("worker")), (vec![], vec!["y".to_owned()]));
+    assert_eq!(
+        (world.outbox_of("bob"), world.outbox_of("worker")),
+        (vec![], vec!["y".to_owned()])
+    );
 }
 
 #[test]
 fn a_transaction_logs_the_ack_floor_that_it_carries() {
     let (mut world, worker) = world();
-    world.send(&worker, [acknowledge(1), transaction(1, &[("g", "a")], None)]);
+    world.send(
+        &worker,
+        [acknowledge(1), transaction(1, &[("g", "a")], None)],
+    );
     world.store();
     world.restart();
     assert_eq!(world.outbox_of("worker"), ["y"]);
@@ -156,7 +223,10 @@ fn a_transaction_logs_the_ack_floor_that_it_carries() {
 
 #[test]
 fn one_missing_permission_refuses_everything() {
-    let (mut world, worker) = world_with(new_session_with_roles("worker", &["webpubsub.sendToGroup.g"]));
+    let (mut world, worker) = world_with(new_session_with_roles(
+        "worker",
+        &["webpubsub.sendToGroup.g"],
+    ));
     assert_eq!(
         world.round_trip(&worker, transaction(1, &[("g", "a"), ("h", "b")], Some(1))),
         ["ack 1 Forbidden"]
@@ -171,7 +241,12 @@ fn a_malformed_transaction_is_a_bad_request_and_leaves_its_ack_id_unused() {
     if let Upstream::Transaction { settlements, .. } = &mut settling {
         let (subscription, delivery) = ("s".to_owned(), "not a delivery id".to_owned());
         let outcome = crate::wire::Outcome::Complete;
-        settlements.push(crate::wire::Settle { subscription, delivery, outcome, delay_seconds: None });
+        settlements.push(crate::wire::Settle {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds: None,
+        });
     }
     for request in [
         transaction(1, &[], None),
@@ -188,7 +263,10 @@ fn a_malformed_transaction_is_a_bad_request_and_leaves_its_ack_id_unused() {
     );
     assert_nothing_happened(&world);
     assert_eq!(
-        world.round_trip(&worker, transaction(1, &[("g", "a"); TRANSACTION_MESSAGES_MAX], Some(2))),
+        world.round_trip(
+            &worker,
+            transaction(1, &[("g", "a"); TRANSACTION_MESSAGES_MAX], Some(2))
+        ),
         ["ack 1"]
     );
     assert_eq!(world.outbox_of("bob").len(), TRANSACTION_MESSAGES_MAX);
@@ -209,19 +287,35 @@ fn r12_after_a_restart_a_transaction_may_not_acknowledge_what_the_client_cannot_
 #[test]
 fn each_item_counts_as_a_message_and_an_empty_transaction_as_one() {
     let (mut world, worker) = world();
-    let session = RatesPerSecond { messages: 1, ..RatesPerSecond::default() };
+    let session = RatesPerSecond {
+        messages: 1,
+        ..RatesPerSecond::default()
+    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
         session,
         burst_seconds: 4,
         ..RateLimits::default()
     })));
-    world.send(&worker, [transaction(1, &[("g", "a"); 3], None), transaction(2, &[], Some(1))]);
-    assert_eq!(world.round_trip(&worker, publish(3, "g", "b")), ["ack 1", "ack 2"]);
+    world.send(
+        &worker,
+        [
+            transaction(1, &[("g", "a"); 3], None),
+            transaction(2, &[], Some(1)),
+        ],
+    );
+    assert_eq!(
+        world.round_trip(&worker, publish(3, "g", "b")),
+        ["ack 1", "ack 2"]
+    );
 }
 
 #[test]
 fn the_application_reaches_every_kind_of_audience_once() {
-    let (mut world, _) = world_with(new_session_with_user("worker", Subprotocol::JsonReliable, "u"));
+    let (mut world, _) = world_with(new_session_with_user(
+        "worker",
+        Subprotocol::JsonReliable,
+        "u",
+    ));
     let audiences = [
         ("all", Audience::All),
         ("group", Audience::Group(group("g"))),
@@ -232,14 +326,22 @@ fn the_application_reaches_every_kind_of_audience_once() {
     let items = audiences.map(|(text, audience)| {
         let (selection, payload) = (Selection::unfiltered(audience), text_payload(text));
         TransactionItem {
-            message: Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() },
+            message: Sent {
+                selection,
+                ttl_seconds: 0,
+                payload,
+                metadata: Metadata::default(),
+            },
             no_echo: false,
         }
     });
     for outcome in [CommandOutcome::Executed, CommandOutcome::Duplicate] {
         assert_eq!(
             world.execute_with(
-                Action::Transact { items: items.to_vec(), settlements: Vec::new() },
+                Action::Transact {
+                    items: items.to_vec(),
+                    settlements: Vec::new()
+                },
                 request_key(1),
                 None
             ),

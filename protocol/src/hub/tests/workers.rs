@@ -15,9 +15,16 @@ fn jobs() -> SubscriptionName {
 
 /// Returns the action that creates or changes the subscription `jobs` over the group `in`.
 pub(super) fn put(settings: SubscriptionSettings) -> Action {
-    let settings =
-        SubscriptionSettings { groups: vec!["in".to_owned()], backoff_seconds: Vec::new(), ..settings };
-    Action::PutSubscription { name: jobs(), settings: Box::new(settings), start: SubscriptionStart::New }
+    let settings = SubscriptionSettings {
+        groups: vec!["in".to_owned()],
+        backoff_seconds: Vec::new(),
+        ..settings
+    };
+    Action::PutSubscription {
+        name: jobs(),
+        settings: Box::new(settings),
+        start: SubscriptionStart::New,
+    }
 }
 
 pub(super) fn worker_session(id: &str) -> NewSession {
@@ -28,7 +35,8 @@ pub(super) fn worker_session(id: &str) -> NewSession {
 pub(super) fn world_with(config: ShardConfig, settings: SubscriptionSettings) -> (World, Client) {
     let mut world = World::with_config(config, usize::MAX);
     world.raise_level();
-    (4..=LEVEL_SUBSCRIPTIONS).for_each(|level| _ = world.execute(Action::RaiseLevel(level)).unwrap());
+    (4..=LEVEL_SUBSCRIPTIONS)
+        .for_each(|level| _ = world.execute(Action::RaiseLevel(level)).unwrap());
     world.execute(put(settings)).unwrap();
     let worker = world.open_with(worker_session("worker"));
     world.read_frames(&worker);
@@ -42,8 +50,11 @@ fn world() -> (World, Client) {
 /// Returns a cluster whose leader is `A`, and a session at `B` that has subscribed with a credit of 1.
 fn cluster() -> (Cluster, Client) {
     let mut cluster = Cluster::new(3);
-    (3..=LEVEL_SUBSCRIPTIONS).for_each(|level| _ = cluster.execute(A, Action::RaiseLevel(level)).unwrap());
-    cluster.execute(A, put(SubscriptionSettings::default())).unwrap();
+    (3..=LEVEL_SUBSCRIPTIONS)
+        .for_each(|level| _ = cluster.execute(A, Action::RaiseLevel(level)).unwrap());
+    cluster
+        .execute(A, put(SubscriptionSettings::default()))
+        .unwrap();
     let worker = cluster.open_with(B, worker_session("worker"));
     cluster[B].send(&worker, [subscribe(1, 1)]);
     cluster.commit_all();
@@ -56,18 +67,32 @@ pub(super) fn status(world: &World) -> SubscriptionStatus {
 }
 
 pub(super) fn subscribe(ack_id: u64, credit: u32) -> Upstream {
-    Upstream::Subscribe { subscription: "jobs".to_owned(), credit, ack_id: Some(ack_id) }
+    Upstream::Subscribe {
+        subscription: "jobs".to_owned(),
+        credit,
+        ack_id: Some(ack_id),
+    }
 }
 
 /// Returns the settlement of the subscription's oldest open message.
 fn settlement(world: &World, outcome: Outcome) -> Settle {
-    let delivery = world.shard.subscription_details(&jobs()).unwrap().open[0].delivery.to_string();
-    Settle { subscription: "jobs".to_owned(), delivery, outcome, delay_seconds: None }
+    let delivery = world.shard.subscription_details(&jobs()).unwrap().open[0]
+        .delivery
+        .to_string();
+    Settle {
+        subscription: "jobs".to_owned(),
+        delivery,
+        outcome,
+        delay_seconds: None,
+    }
 }
 
 /// Returns a request that settles the oldest open message.
 pub(super) fn settle(world: &World, ack_id: u64, outcome: Outcome) -> Upstream {
-    Upstream::Settle { settle: settlement(world, outcome), ack_id: Some(ack_id) }
+    Upstream::Settle {
+        settle: settlement(world, outcome),
+        ack_id: Some(ack_id),
+    }
 }
 
 /// Returns `transaction`, extended to settle the oldest open message.
@@ -79,28 +104,49 @@ pub(super) fn settling(world: &World, mut transaction: Upstream, outcome: Outcom
 }
 
 fn send(world: &mut World, texts: &[&str]) {
-    texts.iter().for_each(|text| _ = world.execute(send_action(to_group("in"), text)).unwrap());
+    texts
+        .iter()
+        .for_each(|text| _ = world.execute(send_action(to_group("in"), text)).unwrap());
 }
 
 #[test]
 fn credit_limits_the_leases_and_outlasts_a_resume() {
     let (mut world, worker) = world();
     send(&mut world, &["a", "b", "c", "d"]);
-    assert_eq!(world.round_trip(&worker, subscribe(1, 2)), ["ack 1", "1 jobs/1 a@6", "2 jobs/1 b@7"]);
+    assert_eq!(
+        world.round_trip(&worker, subscribe(1, 2)),
+        ["ack 1", "1 jobs/1 a@6", "2 jobs/1 b@7"]
+    );
     world.send(&worker, [acknowledge(2)]);
     let worker = world.resume(&worker);
     assert_eq!(world.round_trip(&worker, subscribe(2, 2)), ["ack 2"]);
-    assert_eq!(world.round_trip(&worker, settle(&world, 3, Outcome::Complete)).len(), 2);
+    assert_eq!(
+        world
+            .round_trip(&worker, settle(&world, 3, Outcome::Complete))
+            .len(),
+        2
+    );
     assert_eq!((status(&world).leased, status(&world).waiting), (2, 1));
 }
 
 #[test]
 fn leases_take_at_most_half_of_the_outbox_but_the_first_always_fits() {
-    for (messages_max, bytes_max, leases) in [(6, 1_000, 3), (1, 1_000, 1), (100, 16, 2), (100, 4, 1)] {
-        let config = ShardConfig { outbox: OutboxLimits { messages_max, bytes_max }, ..settings() };
+    for (messages_max, bytes_max, leases) in
+        [(6, 1_000, 3), (1, 1_000, 1), (100, 16, 2), (100, 4, 1)]
+    {
+        let config = ShardConfig {
+            outbox: OutboxLimits {
+                messages_max,
+                bytes_max,
+            },
+            ..settings()
+        };
         let (mut world, worker) = world_with(config, SubscriptionSettings::default());
         send(&mut world, &["four"; 8]);
-        assert_eq!(world.round_trip(&worker, subscribe(1, u32::MAX)).len(), 1 + leases);
+        assert_eq!(
+            world.round_trip(&worker, subscribe(1, u32::MAX)).len(),
+            1 + leases
+        );
     }
 }
 
@@ -113,7 +159,10 @@ fn a_worker_leaves_however_its_socket_or_session_ends() {
         |world, _| world.handle(Input::EndAllSessions),
         |world, _| {
             let selection = crate::log::Selection::unfiltered(crate::log::Audience::All);
-            world.command(Action::Close { selection, reason: String::new() });
+            world.command(Action::Close {
+                selection,
+                reason: String::new(),
+            });
         },
         |world, _| world.restart(),
     ];
@@ -129,7 +178,11 @@ fn a_worker_leaves_however_its_socket_or_session_ends() {
             // The record that ends the session overtakes the one that subscribes.
             world.appends.make_contiguous().reverse();
             world.commit_all();
-            assert_eq!(status(&world).workers, 0, "end {index}, in flight: {is_in_flight}");
+            assert_eq!(
+                status(&world).workers,
+                0,
+                "end {index}, in flight: {is_in_flight}"
+            );
         }
     }
 }
@@ -154,10 +207,19 @@ fn a_retried_settlement_is_a_duplicate_and_a_new_one_is_stale_also_after_a_resta
     world.round_trip(&worker, subscribe(1, 1));
     let [first, again] = [2, 3].map(|ack_id| settle(&world, ack_id, Outcome::Complete));
     let other = settle(&world, 2, Outcome::Abandon);
-    world.send(&worker, [first.clone(), first.clone(), again.clone(), again.clone()]);
+    world.send(
+        &worker,
+        [first.clone(), first.clone(), again.clone(), again.clone()],
+    );
     world.commit_all();
-    let acks = world.read_frames(&worker).into_iter().filter(|frame| frame.starts_with("ack"));
-    assert_eq!(Vec::from_iter(acks), ["ack 2", "ack 2 Duplicate", "ack 3 Stale", "ack 3 Stale"]);
+    let acks = world
+        .read_frames(&worker)
+        .into_iter()
+        .filter(|frame| frame.starts_with("ack"));
+    assert_eq!(
+        Vec::from_iter(acks),
+        ["ack 2", "ack 2 Duplicate", "ack 3 Stale", "ack 3 Stale"]
+    );
 
     let unacknowledged = ["1 jobs/1 a@6", "2 jobs/1 b@7"];
     world.restart_from_checkpoint();
@@ -166,7 +228,10 @@ fn a_retried_settlement_is_a_duplicate_and_a_new_one_is_stale_also_after_a_resta
     assert_eq!(world.round_trip(&worker, first), ["ack 2 Duplicate"]);
     assert_eq!(world.round_trip(&worker, other), ["ack 2 PayloadMismatch"]);
     assert_eq!(world.round_trip(&worker, again), ["ack 3 Stale"]);
-    assert_eq!(world.round_trip(&worker, settle(&world, 3, Outcome::Complete)), ["ack 3"]);
+    assert_eq!(
+        world.round_trip(&worker, settle(&world, 3, Outcome::Complete)),
+        ["ack 3"]
+    );
 }
 
 #[test]
@@ -175,14 +240,31 @@ fn a_stale_transaction_publishes_and_acknowledges_nothing() {
     world.open_in("reader", &["out"]);
     send(&mut world, &["a"]);
     world.round_trip(&worker, subscribe(1, 1));
-    let stale = settling(&world, transaction(3, &[("out", "stale")], Some(1)), Outcome::Complete);
+    let stale = settling(
+        &world,
+        transaction(3, &[("out", "stale")], Some(1)),
+        Outcome::Complete,
+    );
     world.round_trip(&worker, settle(&world, 2, Outcome::Abandon));
     assert_eq!(world.round_trip(&worker, stale), ["ack 3 Stale"]);
-    assert_eq!((world.outbox_of("worker").len(), world.outbox_of("reader").len()), (2, 0));
+    assert_eq!(
+        (
+            world.outbox_of("worker").len(),
+            world.outbox_of("reader").len()
+        ),
+        (2, 0)
+    );
 
-    let current = settling(&world, transaction(3, &[("out", "result")], Some(2)), Outcome::Complete);
+    let current = settling(
+        &world,
+        transaction(3, &[("out", "result")], Some(2)),
+        Outcome::Complete,
+    );
     assert_eq!(world.round_trip(&worker, current), ["ack 3"]);
-    assert_eq!((world.outbox_of("worker").len(), world.outbox_of("reader")), (0, vec!["result".to_owned()]));
+    assert_eq!(
+        (world.outbox_of("worker").len(), world.outbox_of("reader")),
+        (0, vec!["result".to_owned()])
+    );
 }
 
 #[test]
@@ -192,16 +274,25 @@ fn the_retry_guard_does_not_take_a_renewal_for_a_retry() {
     send(&mut world, &["a"]);
     world.round_trip(&worker, subscribe(1, 1));
     world.send(&worker, [acknowledge(1)]);
-    assert_eq!(world.round_trip(&worker, settle(&world, 2, Outcome::Renew)), ["ack 2"]);
+    assert_eq!(
+        world.round_trip(&worker, settle(&world, 2, Outcome::Renew)),
+        ["ack 2"]
+    );
     let worker = world.resume(&worker);
-    assert_eq!(world.round_trip(&worker, settle(&world, 3, Outcome::Renew)), ["ack 3"]);
+    assert_eq!(
+        world.round_trip(&worker, settle(&world, 3, Outcome::Renew)),
+        ["ack 3"]
+    );
 }
 
 #[test]
 fn a_worker_is_refused_below_the_feature_level() {
     let mut world = World::with_rules(guard_rules(0));
     let worker = world.open_with(worker_session("worker"));
-    assert_eq!(world.round_trip(&worker, subscribe(1, 1)), ["connected", "ack 1 BadRequest"]);
+    assert_eq!(
+        world.round_trip(&worker, subscribe(1, 1)),
+        ["connected", "ack 1 BadRequest"]
+    );
 }
 
 #[test]
@@ -210,18 +301,31 @@ fn subscribing_counts_as_a_join_and_settling_as_a_message() {
         let (mut world, worker) = world();
         send(&mut world, &["a"]);
         world.round_trip(&worker, subscribe(1, 1));
-        let session = RatesPerSecond { messages, joins, ..RatesPerSecond::default() };
+        let session = RatesPerSecond {
+            messages,
+            joins,
+            ..RatesPerSecond::default()
+        };
         world.handle(Input::SetRateLimits(Box::new(RateLimits {
             session,
             burst_seconds: 1,
             ..RateLimits::default()
         })));
         for (first_ack_id, settles) in [(100, !is_settling), (200, is_settling)] {
-            let request = |id| if settles { settle(&world, id, Outcome::Renew) } else { subscribe(id, 1) };
+            let request = |id| {
+                if settles {
+                    settle(&world, id, Outcome::Renew)
+                } else {
+                    subscribe(id, 1)
+                }
+            };
             let requests = Vec::from_iter((first_ack_id..first_ack_id + 10).map(request));
             world.send(&worker, requests);
             world.commit_all();
-            assert_eq!(world.read_frames(&worker).len() < 10, settles == is_settling);
+            assert_eq!(
+                world.read_frames(&worker).len() < 10,
+                settles == is_settling
+            );
         }
     }
 }
@@ -230,10 +334,18 @@ fn subscribing_counts_as_a_join_and_settling_as_a_message() {
 fn a_takeover_ends_the_worker_and_keeps_its_lease() {
     let (mut cluster, worker) = cluster();
     for text in ["a", "b"] {
-        cluster.execute(A, send_action(to_group("in"), text)).unwrap();
+        cluster
+            .execute(A, send_action(to_group("in"), text))
+            .unwrap();
     }
     let worker = cluster.move_to(C, &worker);
-    assert_eq!((cluster[C].read_frames(&worker).len(), status(&cluster[C]).workers), (1, 0));
+    assert_eq!(
+        (
+            cluster[C].read_frames(&worker).len(),
+            status(&cluster[C]).workers
+        ),
+        (1, 0)
+    );
     let complete = settle(&cluster[C], 2, Outcome::Complete);
     cluster[C].send(&worker, [complete]);
     cluster.commit_all();
@@ -246,17 +358,36 @@ fn a_takeover_ends_the_worker_and_keeps_its_lease() {
 #[test]
 fn requests_in_flight_at_a_takeover_are_executed_once_and_leave_no_worker() {
     let (mut cluster, worker) = cluster();
-    cluster.execute(A, send_action(to_group("in"), "a")).unwrap();
+    cluster
+        .execute(A, send_action(to_group("in"), "a"))
+        .unwrap();
     let [complete, stale] = [2, 3].map(|ack_id| settle(&cluster[B], ack_id, Outcome::Complete));
-    cluster[B].send(&worker, [acknowledge(1), complete.clone(), stale.clone(), subscribe(4, 1)]);
+    cluster[B].send(
+        &worker,
+        [
+            acknowledge(1),
+            complete.clone(),
+            stale.clone(),
+            subscribe(4, 1),
+        ],
+    );
     let open = cluster.request_resume(C, &worker);
     cluster.store_next_append(C);
     cluster.catch_up_all();
     let worker = cluster.take_resumed_client(C, &worker, open);
     cluster[C].send(&worker, [acknowledge(1), complete, stale]);
     cluster.commit_all();
-    assert_eq!(cluster[C].read_frames(&worker), ["ack 2", "ack 4", "ack 2 Duplicate", "ack 3 Stale"]);
-    assert_eq!((status(&cluster[A]).counts.completed, status(&cluster[A]).workers), (1, 0));
+    assert_eq!(
+        cluster[C].read_frames(&worker),
+        ["ack 2", "ack 4", "ack 2 Duplicate", "ack 3 Stale"]
+    );
+    assert_eq!(
+        (
+            status(&cluster[A]).counts.completed,
+            status(&cluster[A]).workers
+        ),
+        (1, 0)
+    );
 }
 
 #[test]

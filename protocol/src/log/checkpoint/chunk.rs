@@ -7,11 +7,13 @@
 use bytes::Bytes;
 
 use super::{CheckpointError, MessageRef, ReceiptsCheckpoint, decode_part, encode_part};
-use crate::log::records::fields::{StoredEnum, decode_groups, delta_decode, delta_encode, encode_names};
+use crate::log::records::fields::{
+    StoredEnum, decode_groups, delta_decode, delta_encode, encode_names,
+};
 use crate::log::{
-    AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
-    HandlerState, Offset, Ownership, PresenceNotification, ProducerEpoch, SessionIdentity, Time, TokenExpiry,
-    generated as stored,
+    AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EndedStream, EventId, EventSubject,
+    Fingerprint, HandlerState, Offset, Ownership, PresenceNotification, ProducerEpoch,
+    SessionIdentity, Time, TokenExpiry, generated as stored,
 };
 use crate::wire::{GroupName, SequenceId};
 
@@ -106,7 +108,9 @@ impl SessionCheckpoint {
     /// Iterates over the unacknowledged messages that have a revision.
     pub fn refs_with_revision(&self) -> impl Iterator<Item = MessageRef> {
         let messages = self.unacknowledged.iter().zip(&self.has_revision);
-        messages.filter(|(_, has_revision)| **has_revision).map(|((_, message), _)| *message)
+        messages
+            .filter(|(_, has_revision)| **has_revision)
+            .map(|((_, message), _)| *message)
     }
 }
 
@@ -144,19 +148,38 @@ impl ChunkCheckpoint {
     pub fn encode(&self) -> Bytes {
         let mut boots = BootTable::default();
         let chunk = stored::ChunkPart {
-            sessions: self.sessions.iter().map(|session| stored::Session::new(session, &mut boots)).collect(),
-            pending_notifications: self.pending_notifications.iter().map(stored::Disconnected::new).collect(),
-            boots: boots.0.iter().map(|boot| Bytes::copy_from_slice(&boot.0.to_be_bytes())).collect(),
+            sessions: self
+                .sessions
+                .iter()
+                .map(|session| stored::Session::new(session, &mut boots))
+                .collect(),
+            pending_notifications: self
+                .pending_notifications
+                .iter()
+                .map(stored::Disconnected::new)
+                .collect(),
+            boots: boots
+                .0
+                .iter()
+                .map(|boot| Bytes::copy_from_slice(&boot.0.to_be_bytes()))
+                .collect(),
             ended_counts: self.ended_counts,
             presence_messages: self.presence_messages.iter().map(Into::into).collect(),
             presence_events: self.presence_events.iter().map(Into::into).collect(),
         };
-        let has_streams = self.sessions.iter().any(|session| !session.ended_streams.is_empty());
+        let has_streams = self
+            .sessions
+            .iter()
+            .any(|session| !session.ended_streams.is_empty());
         if has_streams || !self.presence_messages.is_empty() || !self.presence_events.is_empty() {
             return encode_part(4, &chunk);
         }
-        let has_counts = self.ended_counts.is_some() || self.sessions.iter().any(|s| s.counts.is_some());
-        let has_history = chunk.sessions.iter().any(|s| s.receipts.is_some() || !s.has_revision.is_empty());
+        let has_counts =
+            self.ended_counts.is_some() || self.sessions.iter().any(|s| s.counts.is_some());
+        let has_history = chunk
+            .sessions
+            .iter()
+            .any(|s| s.receipts.is_some() || !s.has_revision.is_empty());
         let version = if has_counts { 3 } else { 1 };
         encode_part(if has_history { 4 } else { version }, &chunk)
     }
@@ -168,10 +191,18 @@ impl ChunkCheckpoint {
     pub fn decode(bytes: Bytes) -> Result<Self, CheckpointError> {
         let chunk: stored::ChunkPart = decode_part(bytes)?;
         let boots = BootTable::from_stored(&chunk.boots)?;
-        let sessions = chunk.sessions.into_iter().map(|session| session.into_checkpoint(&boots));
-        let pending_notifications = chunk.pending_notifications.into_iter().map(Disconnected::try_from);
+        let sessions = chunk
+            .sessions
+            .into_iter()
+            .map(|session| session.into_checkpoint(&boots));
+        let pending_notifications = chunk
+            .pending_notifications
+            .into_iter()
+            .map(Disconnected::try_from);
         let decode_presence = |list: Vec<stored::PresenceNotification>| {
-            list.into_iter().map(PresenceNotification::try_from).collect::<Result<_, _>>()
+            list.into_iter()
+                .map(PresenceNotification::try_from)
+                .collect::<Result<_, _>>()
         };
         Ok(Self {
             sessions: sessions.collect::<Result<_, _>>()?,
@@ -186,14 +217,25 @@ impl ChunkCheckpoint {
 impl stored::Session {
     fn new(session: &SessionCheckpoint, boots: &mut BootTable) -> Self {
         let executed_ids = delta_encode(session.executed_acks.iter().map(|ack| ack.ack_id));
-        let fingerprints = session.executed_acks.iter().map(|ack| ack.fingerprint.to_stored());
-        let Ownership { holder, attach_offset, owner, owner_since } = session.ownership;
+        let fingerprints = session
+            .executed_acks
+            .iter()
+            .map(|ack| ack.fingerprint.to_stored());
+        let Ownership {
+            holder,
+            attach_offset,
+            owner,
+            owner_since,
+        } = session.ownership;
         let messages = || session.unacknowledged.iter().map(|(_, message)| message);
         let has_parts = messages().any(|message| message.part > 0);
         let responses = session
             .responses
             .iter()
-            .map(|&(id, body)| stored::InvocationResponse { id, offset: body.map(|body| body.offset.0) });
+            .map(|&(id, body)| stored::InvocationResponse {
+                id,
+                offset: body.map(|body| body.offset.0),
+            });
         Self {
             connection_id: session.identity.connection_id.to_string(),
             user_id: session.identity.user_id.as_ref().map(ToString::to_string),
@@ -213,7 +255,10 @@ impl stored::Session {
             payload_bytes_since_jump: session.sequence_ids.payload_bytes,
             unacknowledged_ids: delta_encode(session.unacknowledged.iter().map(|(id, _)| *id)),
             unacknowledged_offsets: delta_encode(messages().map(|message| message.offset.0)),
-            unacknowledged_parts: messages().map(|message| message.part).filter(|_| has_parts).collect(),
+            unacknowledged_parts: messages()
+                .map(|message| message.part)
+                .filter(|_| has_parts)
+                .collect(),
             end_reason: session.end_reason.map_or(0, EndReason::to_stored),
             state: session.state.as_ref().map(|state| state.0.clone()),
             boot_count: session.boot_count,
@@ -224,9 +269,20 @@ impl stored::Session {
             owner_since: owner_since.0.wrapping_sub(attach_offset.0) as i64,
             counts: session.counts,
             producer: session.producer,
-            unconfirmed: session.unconfirmed.iter().map(|(_, ack)| (*ack).into()).collect(),
-            unconfirmed_offsets: delta_encode(session.unconfirmed.iter().map(|(offset, _)| offset.0)),
-            invocations: session.invocations.iter().copied().map(Into::into).collect(),
+            unconfirmed: session
+                .unconfirmed
+                .iter()
+                .map(|(_, ack)| (*ack).into())
+                .collect(),
+            unconfirmed_offsets: delta_encode(
+                session.unconfirmed.iter().map(|(offset, _)| offset.0),
+            ),
+            invocations: session
+                .invocations
+                .iter()
+                .copied()
+                .map(Into::into)
+                .collect(),
             responses: responses.collect(),
             has_revision: session.has_revision.clone(),
             receipts: session.receipts.to_stored(),
@@ -234,28 +290,45 @@ impl stored::Session {
         }
     }
 
-    pub(super) fn into_checkpoint(self, boots: &BootTable) -> Result<SessionCheckpoint, CheckpointError> {
+    pub(super) fn into_checkpoint(
+        self,
+        boots: &BootTable,
+    ) -> Result<SessionCheckpoint, CheckpointError> {
         let executed_acks = self.executed_acks()?;
         let unacknowledged = self.unacknowledged()?;
         if self.unconfirmed.len() != self.unconfirmed_offsets.len() {
             return Err(CheckpointError::Invalid("list of unconfirmed requests"));
         }
         // A session has fewer than 2^53 messages (R2). Larger counts could overflow.
-        let DeliveryCounts { delivered, acknowledged, expired, ended_unacknowledged, .. } =
-            self.counts.unwrap_or_default();
+        let DeliveryCounts {
+            delivered,
+            acknowledged,
+            expired,
+            ended_unacknowledged,
+            ..
+        } = self.counts.unwrap_or_default();
         if (delivered | acknowledged | expired | ended_unacknowledged) >> 53 > 0 {
             return Err(CheckpointError::Invalid("count of messages"));
         }
         let unconfirmed_offsets = delta_decode(&self.unconfirmed_offsets).map(Offset);
-        let body_at = |offset| MessageRef { offset: Offset(offset), part: 0 };
+        let body_at = |offset| MessageRef {
+            offset: Offset(offset),
+            part: 0,
+        };
         Ok(SessionCheckpoint {
             has_revision: self.has_revision,
             receipts: ReceiptsCheckpoint::from_stored(self.receipts)?,
             counts: self.counts,
             producer: self.producer,
-            unconfirmed: unconfirmed_offsets.zip(self.unconfirmed.into_iter().map(Into::into)).collect(),
+            unconfirmed: unconfirmed_offsets
+                .zip(self.unconfirmed.into_iter().map(Into::into))
+                .collect(),
             invocations: self.invocations.into_iter().map(Into::into).collect(),
-            responses: self.responses.iter().map(|stored| (stored.id, stored.offset.map(body_at))).collect(),
+            responses: self
+                .responses
+                .iter()
+                .map(|stored| (stored.id, stored.offset.map(body_at)))
+                .collect(),
             ended_streams: self.ended_streams.into_iter().map(Into::into).collect(),
             identity: SessionIdentity::from_stored(
                 &self.connection_id,
@@ -292,13 +365,21 @@ impl stored::Session {
 
     /// Decodes the remembered ack ids, oldest first.
     fn executed_acks(&self) -> Result<Vec<AckKey>, CheckpointError> {
-        let ids: Vec<u64> = self.executed_ack_ids.iter().map(|delta| *delta as u64).collect();
-        if ids.len() != self.executed_fingerprints.len() || ids.len() > self.ack_window_size as usize {
+        let ids: Vec<u64> = self
+            .executed_ack_ids
+            .iter()
+            .map(|delta| *delta as u64)
+            .collect();
+        if ids.len() != self.executed_fingerprints.len()
+            || ids.len() > self.ack_window_size as usize
+        {
             return Err(CheckpointError::Invalid("ack window"));
         }
         let pairs = delta_decode(&ids).zip(&self.executed_fingerprints);
-        let keys =
-            pairs.map(|(ack_id, hash)| AckKey { ack_id, fingerprint: Fingerprint::from_stored(*hash) });
+        let keys = pairs.map(|(ack_id, hash)| AckKey {
+            ack_id,
+            fingerprint: Fingerprint::from_stored(*hash),
+        });
         Ok(keys.collect())
     }
 
@@ -306,16 +387,30 @@ impl stored::Session {
     fn unacknowledged(&self) -> Result<Vec<(u64, MessageRef)>, CheckpointError> {
         let count = self.unacknowledged_ids.len();
         let optional = [self.unacknowledged_parts.len(), self.has_revision.len()];
-        if self.unacknowledged_offsets.len() != count || optional.iter().any(|len| ![0, count].contains(len))
+        if self.unacknowledged_offsets.len() != count
+            || optional.iter().any(|len| ![0, count].contains(len))
         {
             return Err(CheckpointError::Invalid("list of messages"));
         }
         let offsets = delta_decode(&self.unacknowledged_offsets);
-        let parts = self.unacknowledged_parts.iter().copied().chain(std::iter::repeat(0));
-        let messages = offsets.zip(parts).map(|(offset, part)| MessageRef { offset: Offset(offset), part });
-        let entries: Vec<_> = delta_decode(&self.unacknowledged_ids).zip(messages).collect();
+        let parts = self
+            .unacknowledged_parts
+            .iter()
+            .copied()
+            .chain(std::iter::repeat(0));
+        let messages = offsets.zip(parts).map(|(offset, part)| MessageRef {
+            offset: Offset(offset),
+            part,
+        });
+        let entries: Vec<_> = delta_decode(&self.unacknowledged_ids)
+            .zip(messages)
+            .collect();
         let is_ascending = entries.is_sorted_by(|(id, _), (next, _)| id < next);
-        if !is_ascending || entries.last().is_some_and(|(id, _)| *id > self.last_sequence_id) {
+        if !is_ascending
+            || entries
+                .last()
+                .is_some_and(|(id, _)| *id > self.last_sequence_id)
+        {
             return Err(CheckpointError::Invalid("sequence id"));
         }
         Ok(entries)
@@ -334,7 +429,12 @@ impl stored::PermissionRules {
     }
 
     fn into_checkpoint(rules: Option<Self>) -> Result<PermissionRulesCheckpoint, CheckpointError> {
-        let Self { allows_all, patterns, allowed, denied } = rules.unwrap_or_default();
+        let Self {
+            allows_all,
+            patterns,
+            allowed,
+            denied,
+        } = rules.unwrap_or_default();
         Ok(PermissionRulesCheckpoint {
             allows_all,
             patterns,
@@ -346,7 +446,12 @@ impl stored::PermissionRules {
 
 impl stored::Disconnected {
     fn new(disconnected: &Disconnected) -> Self {
-        let Disconnected { subject, number, time, reason } = disconnected;
+        let Disconnected {
+            subject,
+            number,
+            time,
+            reason,
+        } = disconnected;
         Self {
             connection_id: subject.identity.connection_id.to_string(),
             user_id: subject.identity.user_id.as_ref().map(ToString::to_string),
@@ -404,11 +509,16 @@ impl BootTable {
     fn from_stored(ids: &[Bytes]) -> Result<Self, CheckpointError> {
         let boot = |bytes: &Bytes| bytes[..].try_into().map(u128::from_be_bytes).map(BootId);
         let boots = ids.iter().map(boot).collect::<Result<_, _>>();
-        boots.map(Self).map_err(|_| CheckpointError::Invalid("boot"))
+        boots
+            .map(Self)
+            .map_err(|_| CheckpointError::Invalid("boot"))
     }
 
     fn get(&self, index: u32) -> Result<Option<BootId>, CheckpointError> {
-        let boot = self.0.get(index as usize).ok_or(CheckpointError::Invalid("boot"))?;
+        let boot = self
+            .0
+            .get(index as usize)
+            .ok_or(CheckpointError::Invalid("boot"))?;
         Ok(Some(*boot).filter(|boot| *boot != NO_BOOT))
     }
 }

@@ -44,7 +44,10 @@ pub struct HistoryMessage {
 impl HistoryMessage {
     /// Returns the message's own mark.
     pub fn mark(&self) -> Mark {
-        Mark { offset: self.message_ref.offset, time: self.time }
+        Mark {
+            offset: self.message_ref.offset,
+            time: self.time,
+        }
     }
 }
 
@@ -82,7 +85,11 @@ impl HistoryCheckpoint {
             last_message: Some(self.last_message.into()),
             evicted_through: self.evicted_through.0,
             page_ids: self.pages.iter().map(|(id, _)| *id).collect(),
-            removed_items: self.pages.iter().map(|(_, removed)| Bytes::copy_from_slice(removed)).collect(),
+            removed_items: self
+                .pages
+                .iter()
+                .map(|(_, removed)| Bytes::copy_from_slice(removed))
+                .collect(),
         })
     }
 
@@ -106,13 +113,19 @@ impl HistoryCheckpoint {
 
 impl From<Mark> for stored::Mark {
     fn from(Mark { offset, time }: Mark) -> Self {
-        Self { offset: offset.0, time: time.0 }
+        Self {
+            offset: offset.0,
+            time: time.0,
+        }
     }
 }
 
 impl From<stored::Mark> for Mark {
     fn from(stored::Mark { offset, time }: stored::Mark) -> Self {
-        Self { offset: Offset(offset), time: Time(time) }
+        Self {
+            offset: Offset(offset),
+            time: Time(time),
+        }
     }
 }
 
@@ -135,7 +148,12 @@ pub fn encode_history_page<'a>(items: impl Iterator<Item = Option<&'a HistoryIte
         },
         None => stored::HistoryItem::default(),
     });
-    encode_part(4, &stored::HistoryPart { items: items.collect() })
+    encode_part(
+        4,
+        &stored::HistoryPart {
+            items: items.collect(),
+        },
+    )
 }
 
 /// Decodes a history page. Payloads are copied, so that one message does not keep the whole page in memory.
@@ -147,13 +165,24 @@ pub fn decode_history_page(bytes: Bytes) -> Result<Vec<Option<HistoryItem>>, Che
     let items = items.into_iter().map(|item| {
         let previous = item.previous.unwrap_or_default().into();
         if let Some(group) = item.empty_group {
-            return Ok(Some(HistoryItem::EmptyBuffer(Arc::new((decode_group(&group)?, previous)))));
+            return Ok(Some(HistoryItem::EmptyBuffer(Arc::new((
+                decode_group(&group)?,
+                previous,
+            )))));
         }
-        let Some(mut part) = item.message else { return Ok(None) };
+        let Some(mut part) = item.message else {
+            return Ok(None);
+        };
         part.payload = Bytes::copy_from_slice(&part.payload);
-        let MessageCheckpoint { message, expires_at } = part.try_into()?;
+        let MessageCheckpoint {
+            message,
+            expires_at,
+        } = part.try_into()?;
         Ok(Some(HistoryItem::Message(Arc::new(HistoryMessage {
-            message_ref: MessageRef { offset: Offset(item.offset), part: item.part },
+            message_ref: MessageRef {
+                offset: Offset(item.offset),
+                part: item.part,
+            },
             message,
             published_at: Time(item.time.wrapping_sub(item.lag_ms)),
             expires_at,

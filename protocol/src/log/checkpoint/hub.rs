@@ -3,16 +3,16 @@
 use bytes::Bytes;
 
 use super::{
-    CHUNKS, CheckpointError, HistoryCheckpoint, RequestRange, RequestsCheckpoint, SubscriptionCheckpoint,
-    decode_part, encode_part,
+    CHUNKS, CheckpointError, HistoryCheckpoint, RequestRange, RequestsCheckpoint,
+    SubscriptionCheckpoint, decode_part, encode_part,
 };
 use crate::log::records::fields::{
     decode_groups, delta_decode, delta_encode, encode_names, join_u128, split_u128,
 };
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
-    BootId, CHECKPOINT_VERSION, NodeName, Offset, OpenStream, ProducerEpoch, PublishCounts, RECORD_VERSION,
-    RetainedLogCheckpoint, RulesCheckpoint, Time, generated as stored,
+    BootId, CHECKPOINT_VERSION, NodeName, Offset, OpenStream, ProducerEpoch, PublishCounts,
+    RECORD_VERSION, RetainedLogCheckpoint, RulesCheckpoint, Time, generated as stored,
 };
 use crate::wire::GroupName;
 
@@ -59,8 +59,13 @@ pub struct HubCheckpoint {
 impl HubCheckpoint {
     /// Encodes the hub part. `applied` is the offset of the last record that it includes.
     pub fn encode(&self, applied: Offset) -> Bytes {
-        let RequestsCheckpoint { plain, repeatable, message_ids, evicted_first_sent_at, downtime_ms } =
-            self.requests;
+        let RequestsCheckpoint {
+            plain,
+            repeatable,
+            message_ids,
+            evicted_first_sent_at,
+            downtime_ms,
+        } = self.requests;
         let hub = stored::HubPart {
             time: self.time.0,
             proposers: self.proposers.iter().map(Into::into).collect(),
@@ -72,7 +77,11 @@ impl HubCheckpoint {
             downtime_ms,
             // Store each chunk offset as its difference from `applied`. The differences are small, so they
             // take less space.
-            chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
+            chunk_offsets: self
+                .chunk_offsets
+                .iter()
+                .map(|offset| offset.0.wrapping_sub(applied.0))
+                .collect(),
             chunk_hashes: self.chunk_hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
             suspended_groups: encode_names(&self.suspended_groups),
@@ -87,7 +96,10 @@ impl HubCheckpoint {
             subscriptions: self.subscriptions.iter().map(Into::into).collect(),
         };
         let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
-        let level = self.rules.as_ref().map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
+        let level = self
+            .rules
+            .as_ref()
+            .map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
         encode_part(level.unwrap_or(version_at_level_2), &hub)
     }
 
@@ -101,17 +113,39 @@ impl HubCheckpoint {
         if hub.chunk_offsets.len() != chunks || ![0, chunks].contains(&hub.chunk_hashes.len()) {
             return Err(CheckpointError::Invalid("list of chunks"));
         }
-        if let Some(rules) = hub.rules.as_ref().filter(|rules| rules.level > RECORD_VERSION.into()) {
-            return Err(CheckpointError::UnknownVersion(decode_record_version(rules.level)?));
+        if let Some(rules) = hub
+            .rules
+            .as_ref()
+            .filter(|rules| rules.level > RECORD_VERSION.into())
+        {
+            return Err(CheckpointError::UnknownVersion(decode_record_version(
+                rules.level,
+            )?));
         }
-        let chunk_offsets = hub.chunk_offsets.iter().map(|offset| Offset(offset.wrapping_add(applied.0)));
+        let chunk_offsets = hub
+            .chunk_offsets
+            .iter()
+            .map(|offset| Offset(offset.wrapping_add(applied.0)));
         Ok(Self {
             time: Time(hub.time),
-            proposers: hub.proposers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            proposers: hub
+                .proposers
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?,
             requests: RequestsCheckpoint {
-                plain: RequestRange { first: hub.plain_first, next: hub.plain_next },
-                repeatable: RequestRange { first: hub.repeatable_first, next: hub.repeatable_next },
-                message_ids: RequestRange { first: hub.message_id_first, next: hub.message_id_next },
+                plain: RequestRange {
+                    first: hub.plain_first,
+                    next: hub.plain_next,
+                },
+                repeatable: RequestRange {
+                    first: hub.repeatable_first,
+                    next: hub.repeatable_next,
+                },
+                message_ids: RequestRange {
+                    first: hub.message_id_first,
+                    next: hub.message_id_next,
+                },
                 evicted_first_sent_at: hub.evicted_first_sent_at,
                 downtime_ms: hub.downtime_ms,
             },
@@ -123,9 +157,21 @@ impl HubCheckpoint {
             producers: hub.producers,
             counts: hub.counts.unwrap_or_default(),
             history: HistoryCheckpoint::from_stored(hub.history)?,
-            open_streams: hub.open_streams.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-            subscriptions: hub.subscriptions.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-            nodes: hub.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            open_streams: hub
+                .open_streams
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?,
+            subscriptions: hub
+                .subscriptions
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?,
+            nodes: hub
+                .nodes
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?,
         })
     }
 }
@@ -146,10 +192,23 @@ pub struct AppliedAppends {
 }
 
 impl From<&AppliedAppends> for stored::AppliedAppends {
-    fn from(&AppliedAppends { boot, shard, resolved_below, ref counters }: &AppliedAppends) -> Self {
+    fn from(
+        &AppliedAppends {
+            boot,
+            shard,
+            resolved_below,
+            ref counters,
+        }: &AppliedAppends,
+    ) -> Self {
         let (boot_high, boot_low) = split_u128(boot.0);
         let counters = delta_encode(counters.iter().copied());
-        Self { boot_high, boot_low, shard: shard.into(), resolved_below, counters }
+        Self {
+            boot_high,
+            boot_low,
+            shard: shard.into(),
+            resolved_below,
+            counters,
+        }
     }
 }
 

@@ -27,7 +27,10 @@ impl MessageCheckpoint {
             (Some(MessageDetail::Stream(_)), _) | (None, Some(_)) => 4,
             (None, None) => 1,
         };
-        encode_part(version, &stored::MessagePart::new(&self.message, self.expires_at))
+        encode_part(
+            version,
+            &stored::MessagePart::new(&self.message, self.expires_at),
+        )
     }
 
     /// Decodes a message. The payload shares its buffer with `bytes`.
@@ -41,7 +44,13 @@ impl MessageCheckpoint {
 
 impl stored::MessagePart {
     pub(super) fn new(message: &Message, expires_at: Option<Time>) -> Self {
-        let Message { sender, payload, metadata, revision, detail: _ } = message;
+        let Message {
+            sender,
+            payload,
+            metadata,
+            revision,
+            detail: _,
+        } = message;
         let (group, user_id) = match sender {
             Sender::Group { group, user_id } => (Some(group.to_string()), user_id.as_ref()),
             Sender::Server => (None, None),
@@ -66,7 +75,10 @@ impl TryFrom<stored::MessagePart> for MessageCheckpoint {
     fn try_from(part: stored::MessagePart) -> Result<Self, CheckpointError> {
         let user_id = part.user_id.as_deref().map(UserId::new);
         let sender = match &part.group {
-            Some(group) => Sender::Group { group: decode_group(group)?, user_id },
+            Some(group) => Sender::Group {
+                group: decode_group(group)?,
+                user_id,
+            },
             None => Sender::Server,
         };
         let payload = decode_payload(part.payload_kind, part.payload)?;
@@ -75,22 +87,50 @@ impl TryFrom<stored::MessagePart> for MessageCheckpoint {
             payload,
             metadata: decode_metadata(&part.metadata)?,
             revision: part.revision,
-            detail: MessageDetail::decode(part.stream.map(Into::into), part.delivery.map(Into::into)),
+            detail: MessageDetail::decode(
+                part.stream.map(Into::into),
+                part.delivery.map(Into::into),
+            ),
         };
-        Ok(Self { message, expires_at: part.expires_at.map(Time) })
+        Ok(Self {
+            message,
+            expires_at: part.expires_at.map(Time),
+        })
     }
 }
 
 impl From<Delivery> for stored::MessageDelivery {
-    fn from(Delivery { id, subscription, attempt, wait_seconds }: Delivery) -> Self {
-        Self { id, subscription, attempt, wait_seconds }
+    fn from(
+        Delivery {
+            id,
+            subscription,
+            attempt,
+            wait_seconds,
+        }: Delivery,
+    ) -> Self {
+        Self {
+            id,
+            subscription,
+            attempt,
+            wait_seconds,
+        }
     }
 }
 
 impl From<stored::MessageDelivery> for Delivery {
     fn from(
-        stored::MessageDelivery { id, subscription, attempt, wait_seconds }: stored::MessageDelivery,
+        stored::MessageDelivery {
+            id,
+            subscription,
+            attempt,
+            wait_seconds,
+        }: stored::MessageDelivery,
     ) -> Self {
-        Self { id, subscription, attempt, wait_seconds }
+        Self {
+            id,
+            subscription,
+            attempt,
+            wait_seconds,
+        }
     }
 }

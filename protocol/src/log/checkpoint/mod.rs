@@ -30,7 +30,9 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 
-pub use chunk::{ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint};
+pub use chunk::{
+    ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint,
+};
 pub use history::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
 };
@@ -38,8 +40,8 @@ pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint};
 pub use message::MessageCheckpoint;
 pub use receipts::{Receipt, ReceiptsCheckpoint};
 pub use requests::{
-    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
-    decode_requests, encode_requests,
+    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange,
+    RequestsCheckpoint, decode_requests, encode_requests,
 };
 pub use subscriptions::{DeadReason, OpenMessage, OpenState, SubscriptionCheckpoint, Worker};
 
@@ -91,7 +93,10 @@ impl MessageRef {
 
     /// Returns the reference to the next index in the same record, whether or not such a message exists.
     pub fn next(self) -> Self {
-        Self { part: self.part.saturating_add(1), ..self }
+        Self {
+            part: self.part.saturating_add(1),
+            ..self
+        }
     }
 }
 
@@ -121,10 +126,18 @@ impl CheckpointChange {
     /// Converts the key to its string form.
     pub fn with_string_key(self) -> CheckpointChange<String> {
         match self {
-            Self::Save { key, covered_offset, bytes } => {
-                CheckpointChange::Save { key: key.to_string(), covered_offset, bytes }
-            }
-            Self::Delete { key } => CheckpointChange::Delete { key: key.to_string() },
+            Self::Save {
+                key,
+                covered_offset,
+                bytes,
+            } => CheckpointChange::Save {
+                key: key.to_string(),
+                covered_offset,
+                bytes,
+            },
+            Self::Delete { key } => CheckpointChange::Delete {
+                key: key.to_string(),
+            },
         }
     }
 }
@@ -158,16 +171,27 @@ impl CheckpointKey {
             let chunk = u16::try_from(parse_number(chunk, 4)?).ok()?;
             return (chunk < CHUNKS).then_some(Self::Chunk(chunk));
         }
-        if let Some((kind, page)) = key.strip_prefix("requests/").and_then(|page| page.split_once('/')) {
-            let kind = RequestKind::ALL.into_iter().find(|candidate| candidate.name() == kind)?;
-            return Some(Self::Requests(RequestPage { kind, number: parse_number(page, 20)? }));
+        if let Some((kind, page)) = key
+            .strip_prefix("requests/")
+            .and_then(|page| page.split_once('/'))
+        {
+            let kind = RequestKind::ALL
+                .into_iter()
+                .find(|candidate| candidate.name() == kind)?;
+            return Some(Self::Requests(RequestPage {
+                kind,
+                number: parse_number(page, 20)?,
+            }));
         }
         if let Some(id) = key.strip_prefix("history/") {
             return parse_number(id, 20).map(Self::History);
         }
         let (offset, part) = key.strip_prefix("message/")?.split_once('.')?;
         let part = u32::try_from(parse_number(part, 1)?).ok()?;
-        Some(Self::Message(MessageRef { offset: Offset(parse_number(offset, 20)?), part }))
+        Some(Self::Message(MessageRef {
+            offset: Offset(parse_number(offset, 20)?),
+            part,
+        }))
     }
 }
 
@@ -180,7 +204,9 @@ impl std::fmt::Display for CheckpointKey {
                 write!(f, "requests/{}/{number:020}", kind.name())
             }
             Self::History(id) => write!(f, "history/{id:020}"),
-            Self::Message(MessageRef { offset, part }) => write!(f, "message/{:020}.{part}", offset.0),
+            Self::Message(MessageRef { offset, part }) => {
+                write!(f, "message/{:020}.{part}", offset.0)
+            }
         }
     }
 }
@@ -192,7 +218,9 @@ pub enum CheckpointError {
     #[error("the checkpoint is empty")]
     Empty,
     /// The format version is unknown to this build.
-    #[error("checkpoint version {0} is unknown; this build reads versions 1 to {CHECKPOINT_VERSION}")]
+    #[error(
+        "checkpoint version {0} is unknown; this build reads versions 1 to {CHECKPOINT_VERSION}"
+    )]
     UnknownVersion(u8),
     /// The bytes are not a valid protobuf message of the expected type.
     #[error("the checkpoint is damaged: {0}")]

@@ -27,28 +27,45 @@ pub struct ReceiptsCheckpoint {
 impl ReceiptsCheckpoint {
     /// Returns the stored form, or `None` if there are no receipts.
     pub(super) fn to_stored(&self) -> Option<stored::Receipts> {
-        let all = || self.acks.iter().map(|(_, receipt)| receipt).chain(&self.joins_without_ack);
+        let all = || {
+            self.acks
+                .iter()
+                .map(|(_, receipt)| receipt)
+                .chain(&self.joins_without_ack)
+        };
         // A receipt without a rewind outcome is stored as 0. An outcome is stored as 1 plus a number that has
         // `is_complete` in its lowest bit, and the count of rewound messages in its other bits.
-        let encode =
-            |outcome: RewindOutcome| 1 + 2 * u64::from(outcome.rewound) + u64::from(outcome.is_complete);
+        let encode = |outcome: RewindOutcome| {
+            1 + 2 * u64::from(outcome.rewound) + u64::from(outcome.is_complete)
+        };
         all().next().map(|_| stored::Receipts {
             ack_indexes: delta_encode(self.acks.iter().map(|(index, _)| *index)),
             offsets: delta_encode(all().map(|receipt| receipt.offset.0)),
-            rewinds: all().map(|receipt| receipt.rewind.map_or(0, encode)).collect(),
+            rewinds: all()
+                .map(|receipt| receipt.rewind.map_or(0, encode))
+                .collect(),
         })
     }
 
     pub(super) fn from_stored(receipts: Option<stored::Receipts>) -> Result<Self, CheckpointError> {
-        let stored::Receipts { ack_indexes, offsets, rewinds } = receipts.unwrap_or_default();
+        let stored::Receipts {
+            ack_indexes,
+            offsets,
+            rewinds,
+        } = receipts.unwrap_or_default();
         if offsets.len() != rewinds.len() || offsets.len() < ack_indexes.len() {
             return Err(CheckpointError::Invalid("list of receipts"));
         }
-        let decode = |bits: u64| RewindOutcome { rewound: (bits / 2) as u32, is_complete: bits % 2 == 1 };
-        let mut all = delta_decode(&offsets).zip(rewinds).map(|(offset, rewind)| Receipt {
-            offset: Offset(offset),
-            rewind: rewind.checked_sub(1).map(decode),
-        });
+        let decode = |bits: u64| RewindOutcome {
+            rewound: (bits / 2) as u32,
+            is_complete: bits % 2 == 1,
+        };
+        let mut all = delta_decode(&offsets)
+            .zip(rewinds)
+            .map(|(offset, rewind)| Receipt {
+                offset: Offset(offset),
+                rewind: rewind.checked_sub(1).map(decode),
+            });
         Ok(Self {
             acks: delta_decode(&ack_indexes).zip(&mut all).collect(),
             joins_without_ack: all.collect(),

@@ -115,15 +115,24 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
     }
     let has_refusals = requests.iter().any(|request| request.refusal.is_some());
     let has_offsets = requests.iter().any(|request| request.offset.0 > 0);
-    let refusals = requests.iter().map(|request| request.refusal.map_or(0, Refusal::to_stored));
+    let refusals = requests
+        .iter()
+        .map(|request| request.refusal.map_or(0, Refusal::to_stored));
     encode_part(
         1,
         &stored::RequestsPart {
             digests: digests.into(),
             times: delta_encode(requests.iter().map(|request| request.time.0)),
-            first_sent_at: delta_encode(requests.iter().filter_map(|request| request.first_sent_at)),
+            first_sent_at: delta_encode(
+                requests.iter().filter_map(|request| request.first_sent_at),
+            ),
             refusals: refusals.filter(|_| has_refusals).collect(),
-            offsets: delta_encode(requests.iter().map(|request| request.offset.0).filter(|_| has_offsets)),
+            offsets: delta_encode(
+                requests
+                    .iter()
+                    .map(|request| request.offset.0)
+                    .filter(|_| has_offsets),
+            ),
         },
     )
 }
@@ -132,25 +141,53 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
 ///
 /// # Errors
 /// Fails if the bytes are not a valid page of this `kind`.
-pub fn decode_requests(kind: RequestKind, bytes: Bytes) -> Result<Vec<RememberedRequest>, CheckpointError> {
-    let stored::RequestsPart { mut digests, times, first_sent_at, refusals, offsets } = decode_part(bytes)?;
-    let first_sent_len = if kind == RequestKind::Repeatable { times.len() } else { 0 };
+pub fn decode_requests(
+    kind: RequestKind,
+    bytes: Bytes,
+) -> Result<Vec<RememberedRequest>, CheckpointError> {
+    let stored::RequestsPart {
+        mut digests,
+        times,
+        first_sent_at,
+        refusals,
+        offsets,
+    } = decode_part(bytes)?;
+    let first_sent_len = if kind == RequestKind::Repeatable {
+        times.len()
+    } else {
+        0
+    };
     if digests.len() != times.len() * REQUEST_DIGEST_BYTES
         || times.len() as u64 > REQUESTS_PER_PAGE
         || first_sent_at.len() != first_sent_len
-        || [refusals.len(), offsets.len()].iter().any(|len| ![0, times.len()].contains(len))
+        || [refusals.len(), offsets.len()]
+            .iter()
+            .any(|len| ![0, times.len()].contains(len))
     {
         return Err(CheckpointError::Invalid("list of requests"));
     }
-    let first_sent_times = delta_decode(&first_sent_at).map(Some).chain(std::iter::repeat(None));
+    let first_sent_times = delta_decode(&first_sent_at)
+        .map(Some)
+        .chain(std::iter::repeat(None));
     let refusals = refusals.into_iter().chain(std::iter::repeat(0));
     let mut offsets = delta_decode(&offsets).map(Offset);
-    let requests =
-        delta_decode(&times).zip(first_sent_times).zip(refusals).map(|((time, first_sent_at), refusal)| {
-            let digest = RequestDigest { id: digests.get_u128(), fingerprint: digests.get_u128() };
+    let requests = delta_decode(&times)
+        .zip(first_sent_times)
+        .zip(refusals)
+        .map(|((time, first_sent_at), refusal)| {
+            let digest = RequestDigest {
+                id: digests.get_u128(),
+                fingerprint: digests.get_u128(),
+            };
             let refusal = Refusal::from_stored_optional(refusal)?;
             let offset = offsets.next().unwrap_or_default();
-            Ok(RememberedRequest { digest, time: Time(time), first_sent_at, refusal, offset })
+            Ok(RememberedRequest {
+                digest,
+                time: Time(time),
+                first_sent_at,
+                refusal,
+                offset,
+            })
         });
     requests.collect()
 }
@@ -171,14 +208,22 @@ mod tests {
             Refusal::TooManyGroups,
         ];
         let refusal = proptest::option::of(select(refusals));
-        let parts = (any::<u128>(), any::<u128>(), any::<u64>(), any::<u64>(), refusal);
-        parts.prop_map(move |(id, fingerprint, time, first_sent_at, refusal)| RememberedRequest {
-            digest: RequestDigest { id, fingerprint },
-            time: Time(time),
-            first_sent_at: is_repeatable.then_some(first_sent_at),
-            refusal: refusal.filter(|_| is_repeatable),
-            offset: Default::default(),
-        })
+        let parts = (
+            any::<u128>(),
+            any::<u128>(),
+            any::<u64>(),
+            any::<u64>(),
+            refusal,
+        );
+        parts.prop_map(
+            move |(id, fingerprint, time, first_sent_at, refusal)| RememberedRequest {
+                digest: RequestDigest { id, fingerprint },
+                time: Time(time),
+                first_sent_at: is_repeatable.then_some(first_sent_at),
+                refusal: refusal.filter(|_| is_repeatable),
+                offset: Default::default(),
+            },
+        )
     }
 
     proptest! {
@@ -210,8 +255,16 @@ mod tests {
             offset: Default::default(),
         };
         let digest = |id: u128| [id.to_be_bytes(), 2u128.to_be_bytes()].concat();
-        let plain = [&[1, 0x0a, 64][..], &digest(1), &digest(1 << 120), &[0x12, 3, 0xac, 0x02, 1]];
-        let page = [request(1, 300, None, None), request(1 << 120, 301, None, None)];
+        let plain = [
+            &[1, 0x0a, 64][..],
+            &digest(1),
+            &digest(1 << 120),
+            &[0x12, 3, 0xac, 0x02, 1],
+        ];
+        let page = [
+            request(1, 300, None, None),
+            request(1 << 120, 301, None, None),
+        ];
         assert_eq!(encode_requests(&page), plain.concat());
         let difference = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
         let repeatable = [
@@ -240,16 +293,47 @@ mod tests {
             refusals: vec![],
             offsets: Default::default(),
         };
-        let read =
-            |page: &stored::RequestsPart| decode_requests(RequestKind::Repeatable, encode_part(1, page));
+        let read = |page: &stored::RequestsPart| {
+            decode_requests(RequestKind::Repeatable, encode_part(1, page))
+        };
         assert!(read(&valid).is_ok());
         assert!(decode_requests(RequestKind::Plain, encode_part(1, &valid)).is_err());
         for (broken, field) in [
-            (stored::RequestsPart { digests: Bytes::new(), ..valid.clone() }, "list of requests"),
-            (stored::RequestsPart { digests: digests().slice(1..), ..valid.clone() }, "list of requests"),
-            (stored::RequestsPart { first_sent_at: vec![], ..valid.clone() }, "list of requests"),
-            (stored::RequestsPart { refusals: vec![0, 0], ..valid.clone() }, "list of requests"),
-            (stored::RequestsPart { refusals: vec![9], ..valid.clone() }, "refusal"),
+            (
+                stored::RequestsPart {
+                    digests: Bytes::new(),
+                    ..valid.clone()
+                },
+                "list of requests",
+            ),
+            (
+                stored::RequestsPart {
+                    digests: digests().slice(1..),
+                    ..valid.clone()
+                },
+                "list of requests",
+            ),
+            (
+                stored::RequestsPart {
+                    first_sent_at: vec![],
+                    ..valid.clone()
+                },
+                "list of requests",
+            ),
+            (
+                stored::RequestsPart {
+                    refusals: vec![0, 0],
+                    ..valid.clone()
+                },
+                "list of requests",
+            ),
+            (
+                stored::RequestsPart {
+                    refusals: vec![9],
+                    ..valid.clone()
+                },
+                "refusal",
+            ),
         ] {
             assert_eq!(read(&broken), Err(CheckpointError::Invalid(field)));
         }
@@ -262,6 +346,9 @@ mod tests {
             refusals: vec![],
             offsets: Default::default(),
         };
-        assert_eq!(read(&long), Err(CheckpointError::Invalid("list of requests")));
+        assert_eq!(
+            read(&long),
+            Err(CheckpointError::Invalid("list of requests"))
+        );
     }
 }

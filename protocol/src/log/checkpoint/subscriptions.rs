@@ -4,8 +4,8 @@
 use crate::log::records::fields::{StoredEnum, join_u128, split_u128, stored_enum};
 use crate::log::records::{decode_delivery_id, decode_message_ref, decode_subscription_name};
 use crate::log::{
-    BootId, DeliveryId, MessageRef, Offset, RecordError, SubscriptionCounts, SubscriptionSettings, Time,
-    generated as stored,
+    BootId, DeliveryId, MessageRef, Offset, RecordError, SubscriptionCounts, SubscriptionSettings,
+    Time, generated as stored,
 };
 use crate::wire::{ConnectionId, SubscriptionName};
 
@@ -123,7 +123,11 @@ pub struct Worker {
     pub bytes_max: u64,
 }
 
-stored_enum!(DeadReason, "reason of a dead letter", [Rejected, DeliveriesExceeded, Expired]);
+stored_enum!(
+    DeadReason,
+    "reason of a dead letter",
+    [Rejected, DeliveriesExceeded, Expired]
+);
 
 impl From<&SubscriptionCheckpoint> for stored::Subscription {
     fn from(subscription: &SubscriptionCheckpoint) -> Self {
@@ -148,14 +152,21 @@ impl TryFrom<stored::Subscription> for SubscriptionCheckpoint {
     fn try_from(subscription: stored::Subscription) -> Result<Self, RecordError> {
         Ok(Self {
             name: decode_subscription_name(&subscription.name)?,
-            settings: subscription.settings.ok_or(RecordError::Invalid("settings"))?.try_into()?,
+            settings: subscription
+                .settings
+                .ok_or(RecordError::Invalid("settings"))?
+                .try_into()?,
             created: Offset(subscription.created),
             previous: Offset(subscription.previous),
             cursor: decode_message_ref(subscription.cursor)?,
             newest: decode_message_ref(subscription.newest)?,
             waiting: subscription.waiting,
             counts: subscription.counts.unwrap_or_default(),
-            open: subscription.open.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            open: subscription
+                .open
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?,
             workers: subscription.workers.into_iter().map(Into::into).collect(),
         })
     }
@@ -183,10 +194,19 @@ impl TryFrom<stored::OpenMessage> for OpenMessage {
     type Error = RecordError;
 
     fn try_from(open: stored::OpenMessage) -> Result<Self, RecordError> {
-        let state = match open.state.ok_or(RecordError::Invalid("state of an open message"))? {
-            stored::open_message::State::LeasedUntil(until) => OpenState::Leased { until: Time(until) },
-            stored::open_message::State::BackoffUntil(until) => OpenState::Backoff { until: Time(until) },
-            stored::open_message::State::Dead(reason) => OpenState::Dead(DeadReason::from_stored(reason)?),
+        let state = match open
+            .state
+            .ok_or(RecordError::Invalid("state of an open message"))?
+        {
+            stored::open_message::State::LeasedUntil(until) => {
+                OpenState::Leased { until: Time(until) }
+            }
+            stored::open_message::State::BackoffUntil(until) => {
+                OpenState::Backoff { until: Time(until) }
+            }
+            stored::open_message::State::Dead(reason) => {
+                OpenState::Dead(DeadReason::from_stored(reason)?)
+            }
         };
         Ok(Self {
             delivery: decode_delivery_id(open.delivery)?,
@@ -200,10 +220,25 @@ impl TryFrom<stored::OpenMessage> for OpenMessage {
 }
 
 impl From<&Worker> for stored::Worker {
-    fn from(&Worker { joined, boot, ref connection_id, credit, bytes_max }: &Worker) -> Self {
+    fn from(
+        &Worker {
+            joined,
+            boot,
+            ref connection_id,
+            credit,
+            bytes_max,
+        }: &Worker,
+    ) -> Self {
         let (boot_high, boot_low) = split_u128(boot.0);
         let connection_id = connection_id.as_ref().map(ToString::to_string);
-        Self { joined: joined.0, boot_high, boot_low, connection_id, credit, bytes_max }
+        Self {
+            joined: joined.0,
+            boot_high,
+            boot_low,
+            connection_id,
+            credit,
+            bytes_max,
+        }
     }
 }
 

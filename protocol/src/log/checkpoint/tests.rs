@@ -7,11 +7,12 @@ use super::chunk::BootTable;
 use super::*;
 use crate::log::{
     AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
-    HandlerState, MessageIdRules, NodeName, Ownership, ProducerEpoch, PublishCounts, RequestDigest, Rules,
-    RulesCheckpoint, SessionIdentity, Time, generated as stored,
+    HandlerState, MessageIdRules, NodeName, Ownership, ProducerEpoch, PublishCounts, RequestDigest,
+    Rules, RulesCheckpoint, SessionIdentity, Time, generated as stored,
 };
 use crate::wire::{
-    GroupName, Message, MetadataBuilder, Payload, PayloadKind, Sender, Subprotocol, Upstream, UserId,
+    GroupName, Message, MetadataBuilder, Payload, PayloadKind, Sender, Subprotocol, Upstream,
+    UserId,
 };
 
 proptest! {
@@ -74,14 +75,20 @@ fn group() -> impl Strategy<Value = GroupName> {
 }
 
 fn rules() -> impl Strategy<Value = PermissionRulesCheckpoint> {
-    (any::<bool>(), vec("[a-z*?.]{1,9}", 0..3), vec(group(), 0..3), vec(group(), 0..3)).prop_map(
-        |(allows_all, patterns, allowed, denied)| PermissionRulesCheckpoint {
-            allows_all,
-            patterns,
-            allowed,
-            denied,
-        },
+    (
+        any::<bool>(),
+        vec("[a-z*?.]{1,9}", 0..3),
+        vec(group(), 0..3),
+        vec(group(), 0..3),
     )
+        .prop_map(
+            |(allows_all, patterns, allowed, denied)| PermissionRulesCheckpoint {
+                allows_all,
+                patterns,
+                allowed,
+                denied,
+            },
+        )
 }
 
 fn session() -> impl Strategy<Value = SessionCheckpoint> {
@@ -101,9 +108,21 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
         EndReason::ClosedByApplication,
         EndReason::Stopped,
     ]));
-    let identity = (any::<String>(), option::of(any::<String>()), subprotocol, end_reason);
+    let identity = (
+        any::<String>(),
+        option::of(any::<String>()),
+        subprotocol,
+        end_reason,
+    );
     let ack_ids = vec((any::<u64>(), any::<u64>()), 0..5);
-    let messages = vec((1u64..1 << 40, any::<u64>(), prop_oneof![Just(0u32), any::<u32>()]), 0..6);
+    let messages = vec(
+        (
+            1u64..1 << 40,
+            any::<u64>(),
+            prop_oneof![Just(0u32), any::<u32>()],
+        ),
+        0..6,
+    );
     let opened_offset = prop_oneof![Just(0), any::<u64>()].prop_map(Offset);
     let rules = (rules(), rules());
     (
@@ -129,14 +148,26 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                 let mut last = 0;
                 let unacknowledged = messages.into_iter().map(|(step, offset, part)| {
                     last += step;
-                    (last, MessageRef { offset: Offset(offset), part })
+                    (
+                        last,
+                        MessageRef {
+                            offset: Offset(offset),
+                            part,
+                        },
+                    )
                 });
                 let unacknowledged: Vec<_> = unacknowledged.collect();
                 let executed = ack_ids.into_iter().map(|(ack_id, group_number)| {
                     let group = GroupName::new(&format!("g{group_number}")).unwrap();
-                    let fingerprint =
-                        Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None, rewind: None });
-                    AckKey { ack_id, fingerprint }
+                    let fingerprint = Fingerprint::of(&Upstream::JoinGroup {
+                        group,
+                        ack_id: None,
+                        rewind: None,
+                    });
+                    AckKey {
+                        ack_id,
+                        fingerprint,
+                    }
                 });
                 let (deliveries, retention_seconds, payload_bytes) = numbers;
                 SessionCheckpoint {
@@ -155,7 +186,11 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     ack_window_size: 5,
                     executed_acks: executed.collect(),
                     retention_seconds,
-                    sequence_ids: SequenceIdsCheckpoint { last, deliveries, payload_bytes },
+                    sequence_ids: SequenceIdsCheckpoint {
+                        last,
+                        deliveries,
+                        payload_bytes,
+                    },
                     unacknowledged,
                     end_reason,
                     state,
@@ -178,24 +213,30 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
 fn ownership() -> impl Strategy<Value = Ownership> {
     // `None` stands for a boot that is gone.
     let boot = || (0u128..3).prop_map(|boot| Some(BootId(boot << 100)).filter(|_| boot > 0));
-    (boot(), boot(), any::<u64>(), any::<u64>()).prop_map(|(holder, owner, attach_offset, since)| Ownership {
-        holder,
-        attach_offset: Offset(attach_offset),
-        owner,
-        owner_since: Offset(since),
-    })
+    (boot(), boot(), any::<u64>(), any::<u64>()).prop_map(
+        |(holder, owner, attach_offset, since)| Ownership {
+            holder,
+            attach_offset: Offset(attach_offset),
+            owner,
+            owner_since: Offset(since),
+        },
+    )
 }
 
 /// Generates the connection state, custom subprotocol and boot count. The first two are mostly absent.
 fn handler_fields() -> impl Strategy<Value = (Option<HandlerState>, Option<String>, u32)> {
-    let state =
-        option::weighted(0.2, vec(any::<u8>(), 0..9)).prop_map(|state| state.map(|s| HandlerState(s.into())));
-    (state, option::weighted(0.1, any::<String>()), 0..=EventId::BOOTS_MAX)
+    let state = option::weighted(0.2, vec(any::<u8>(), 0..9))
+        .prop_map(|state| state.map(|s| HandlerState(s.into())));
+    (
+        state,
+        option::weighted(0.1, any::<String>()),
+        0..=EventId::BOOTS_MAX,
+    )
 }
 
 fn disconnected_event() -> impl Strategy<Value = Disconnected> {
-    (session(), any::<u64>(), any::<u64>(), any::<String>()).prop_map(|(session, number, time, reason)| {
-        Disconnected {
+    (session(), any::<u64>(), any::<u64>(), any::<String>()).prop_map(
+        |(session, number, time, reason)| Disconnected {
             subject: EventSubject {
                 identity: SessionIdentity {
                     connection_id: session.identity.connection_id,
@@ -208,19 +249,23 @@ fn disconnected_event() -> impl Strategy<Value = Disconnected> {
             number,
             time: Time(time),
             reason,
-        }
-    })
+        },
+    )
 }
 
 fn hub() -> impl Strategy<Value = HubCheckpoint> {
-    let proposer = (any::<u128>(), any::<u16>(), any::<u64>(), vec(any::<u64>(), 0..4)).prop_map(
-        |(boot, shard, resolved_below, counters)| AppliedAppends {
+    let proposer = (
+        any::<u128>(),
+        any::<u16>(),
+        any::<u64>(),
+        vec(any::<u64>(), 0..4),
+    )
+        .prop_map(|(boot, shard, resolved_below, counters)| AppliedAppends {
             boot: BootId(boot),
             shard,
             resolved_below,
             counters,
-        },
-    );
+        });
     let chunk_offsets = vec(any::<u64>().prop_map(Offset), usize::from(CHUNKS));
     let numbers = || any::<(u64, u64)>().prop_map(|(first, next)| RequestRange { first, next });
     let requests = (numbers(), numbers(), option::of(any::<u64>())).prop_map(
@@ -232,45 +277,68 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             downtime_ms: 0,
         },
     );
-    let parts = (any::<u64>(), vec(proposer, 0..3), requests, chunk_offsets, vec(node(), 0..3));
-    parts.prop_map(|(time, proposers, requests, chunk_offsets, nodes)| HubCheckpoint {
-        subscriptions: Vec::new(),
-        history: HistoryCheckpoint::default(),
-        chunk_hashes: (0..u64::from(CHUNKS)).filter(|_| !nodes.is_empty()).collect(),
-        time: Time(time),
-        proposers,
+    let parts = (
+        any::<u64>(),
+        vec(proposer, 0..3),
         requests,
         chunk_offsets,
-        nodes,
-        suspended_groups: Vec::new(),
-        counts: Default::default(),
-        producers: Default::default(),
-        retained_log: None,
-        open_streams: Vec::new(),
-        rules: None,
-    })
+        vec(node(), 0..3),
+    );
+    parts.prop_map(
+        |(time, proposers, requests, chunk_offsets, nodes)| HubCheckpoint {
+            subscriptions: Vec::new(),
+            history: HistoryCheckpoint::default(),
+            chunk_hashes: (0..u64::from(CHUNKS))
+                .filter(|_| !nodes.is_empty())
+                .collect(),
+            time: Time(time),
+            proposers,
+            requests,
+            chunk_offsets,
+            nodes,
+            suspended_groups: Vec::new(),
+            counts: Default::default(),
+            producers: Default::default(),
+            retained_log: None,
+            open_streams: Vec::new(),
+            rules: None,
+        },
+    )
 }
 
 fn node() -> impl Strategy<Value = NodeCheckpoint> {
-    ("[a-z0-9.-]{1,20}", any::<u128>(), any::<(u64, u64, bool)>(), 1u8..).prop_map(
-        |(name, boot, (since, changed, is_live), record_version)| NodeCheckpoint {
-            name: NodeName::new(&name).unwrap(),
-            boot: BootId(boot),
-            joined_offset: Offset(since),
-            changed_offset: Offset(changed),
-            is_live,
-            record_version,
-        },
+    (
+        "[a-z0-9.-]{1,20}",
+        any::<u128>(),
+        any::<(u64, u64, bool)>(),
+        1u8..,
     )
+        .prop_map(
+            |(name, boot, (since, changed, is_live), record_version)| NodeCheckpoint {
+                name: NodeName::new(&name).unwrap(),
+                boot: BootId(boot),
+                joined_offset: Offset(since),
+                changed_offset: Offset(changed),
+                is_live,
+                record_version,
+            },
+        )
 }
 
 fn message() -> impl Strategy<Value = MessageCheckpoint> {
     let sender = prop_oneof![
         Just(Sender::Server),
-        (group(), option::of(any::<String>()))
-            .prop_map(|(group, user)| Sender::Group { group, user_id: user.as_deref().map(UserId::new) }),
+        (group(), option::of(any::<String>())).prop_map(|(group, user)| Sender::Group {
+            group,
+            user_id: user.as_deref().map(UserId::new)
+        }),
     ];
-    let kinds = vec![PayloadKind::Text, PayloadKind::Json, PayloadKind::Binary, PayloadKind::Any];
+    let kinds = vec![
+        PayloadKind::Text,
+        PayloadKind::Json,
+        PayloadKind::Binary,
+        PayloadKind::Any,
+    ];
     let metadata = vec("[a-z]{1,8}", 0..3).prop_map(|keys| {
         let mut metadata = MetadataBuilder::default();
         // A duplicate key is refused, and the first entry stays.
@@ -280,12 +348,23 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
         metadata.build()
     });
     let expires_at = option::of(any::<u64>().prop_map(Time));
-    (sender, select(kinds), vec(any::<u8>(), 0..40), metadata, expires_at).prop_map(
-        |(sender, kind, bytes, metadata, expires_at)| {
-            let payload = Payload { kind, bytes: bytes.into() };
-            MessageCheckpoint { message: Message::new(sender, payload, metadata), expires_at }
-        },
+    (
+        sender,
+        select(kinds),
+        vec(any::<u8>(), 0..40),
+        metadata,
+        expires_at,
     )
+        .prop_map(|(sender, kind, bytes, metadata, expires_at)| {
+            let payload = Payload {
+                kind,
+                bytes: bytes.into(),
+            };
+            MessageCheckpoint {
+                message: Message::new(sender, payload, metadata),
+                expires_at,
+            }
+        })
 }
 
 /// Compares an encoded session with bytes written by hand from `log.proto`.
@@ -312,12 +391,27 @@ fn session_encoding_is_stable() {
         groups: vec![group("g")],
         ack_window_size: 3,
         executed_acks: [(5, 1), (4, 2)]
-            .map(|(ack_id, stored)| AckKey { ack_id, fingerprint: Fingerprint::from_stored(stored) })
+            .map(|(ack_id, stored)| AckKey {
+                ack_id,
+                fingerprint: Fingerprint::from_stored(stored),
+            })
             .to_vec(),
         retention_seconds: 60,
-        sequence_ids: SequenceIdsCheckpoint { last: 9, deliveries: 9, payload_bytes: 300 },
+        sequence_ids: SequenceIdsCheckpoint {
+            last: 9,
+            deliveries: 9,
+            payload_bytes: 300,
+        },
         unacknowledged: [(8, 1000, 0), (9, 1001, 1)]
-            .map(|(id, offset, part)| (id, MessageRef { offset: Offset(offset), part }))
+            .map(|(id, offset, part)| {
+                (
+                    id,
+                    MessageRef {
+                        offset: Offset(offset),
+                        part,
+                    },
+                )
+            })
             .to_vec(),
         end_reason: Some(EndReason::Evicted),
         state: None,
@@ -355,7 +449,14 @@ fn session_encoding_is_stable() {
     let boots = [0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
     let fields = fields.concat();
     let expected = [&[1, 0x0a, fields.len() as u8][..], &fields, &boots].concat();
-    assert_eq!(ChunkCheckpoint { sessions: vec![session], ..Default::default() }.encode(), expected);
+    assert_eq!(
+        ChunkCheckpoint {
+            sessions: vec![session],
+            ..Default::default()
+        }
+        .encode(),
+        expected
+    );
 }
 
 #[test]
@@ -364,7 +465,10 @@ fn an_unknown_version_is_rejected() {
         let unknown = Err(CheckpointError::UnknownVersion(version));
         let stored = Bytes::copy_from_slice(&[version]);
         assert_eq!(ChunkCheckpoint::decode(stored.clone()), unknown);
-        assert_eq!(MessageCheckpoint::decode(stored).map(|_| ChunkCheckpoint::default()), unknown);
+        assert_eq!(
+            MessageCheckpoint::decode(stored).map(|_| ChunkCheckpoint::default()),
+            unknown
+        );
     }
 }
 
@@ -393,12 +497,48 @@ fn inconsistent_checkpoints_are_rejected() {
     };
     assert!(read(base.clone()).is_ok());
     for (broken, field) in [
-        (stored::Session { subprotocol: 0, ..base.clone() }, "subprotocol"),
-        (stored::Session { ack_window_size: 0, ..base.clone() }, "ack window"),
-        (stored::Session { executed_fingerprints: vec![], ..base.clone() }, "ack window"),
-        (stored::Session { unacknowledged_offsets: vec![], ..base.clone() }, "list of messages"),
-        (stored::Session { unacknowledged_parts: vec![1, 1], ..base.clone() }, "list of messages"),
-        (stored::Session { last_sequence_id: 8, ..base.clone() }, "sequence id"),
+        (
+            stored::Session {
+                subprotocol: 0,
+                ..base.clone()
+            },
+            "subprotocol",
+        ),
+        (
+            stored::Session {
+                ack_window_size: 0,
+                ..base.clone()
+            },
+            "ack window",
+        ),
+        (
+            stored::Session {
+                executed_fingerprints: vec![],
+                ..base.clone()
+            },
+            "ack window",
+        ),
+        (
+            stored::Session {
+                unacknowledged_offsets: vec![],
+                ..base.clone()
+            },
+            "list of messages",
+        ),
+        (
+            stored::Session {
+                unacknowledged_parts: vec![1, 1],
+                ..base.clone()
+            },
+            "list of messages",
+        ),
+        (
+            stored::Session {
+                last_sequence_id: 8,
+                ..base.clone()
+            },
+            "sequence id",
+        ),
         (
             stored::Session {
                 unacknowledged_ids: vec![9, 0],
@@ -407,19 +547,42 @@ fn inconsistent_checkpoints_are_rejected() {
             },
             "sequence id",
         ),
-        (stored::Session { unconfirmed_offsets: vec![1], ..base.clone() }, "list of unconfirmed requests"),
-        (stored::Session { end_reason: 99, ..base.clone() }, "reason"),
-        (stored::Session { groups: vec![String::new()], ..base }, "group"),
+        (
+            stored::Session {
+                unconfirmed_offsets: vec![1],
+                ..base.clone()
+            },
+            "list of unconfirmed requests",
+        ),
+        (
+            stored::Session {
+                end_reason: 99,
+                ..base.clone()
+            },
+            "reason",
+        ),
+        (
+            stored::Session {
+                groups: vec![String::new()],
+                ..base
+            },
+            "group",
+        ),
     ] {
         assert_eq!(read(broken), Err(CheckpointError::Invalid(field)));
     }
-    let hub =
-        HubCheckpoint { chunk_offsets: vec![Offset(1); usize::from(CHUNKS) - 1], ..HubCheckpoint::default() };
+    let hub = HubCheckpoint {
+        chunk_offsets: vec![Offset(1); usize::from(CHUNKS) - 1],
+        ..HubCheckpoint::default()
+    };
     assert_eq!(
         HubCheckpoint::decode(hub.encode(Offset(1)), Offset(1)),
         Err(CheckpointError::Invalid("list of chunks"))
     );
-    assert_eq!(ChunkCheckpoint::decode(Bytes::new()), Err(CheckpointError::Empty));
+    assert_eq!(
+        ChunkCheckpoint::decode(Bytes::new()),
+        Err(CheckpointError::Empty)
+    );
 }
 
 #[test]
@@ -431,7 +594,10 @@ fn hub_encoding_is_stable() {
         time: Time(5),
         proposers: Vec::new(),
         requests: RequestsCheckpoint {
-            plain: RequestRange { first: 1, next: 300 },
+            plain: RequestRange {
+                first: 1,
+                next: 300,
+            },
             repeatable: RequestRange { first: 0, next: 2 },
             evicted_first_sent_at: Some(5),
             message_ids: Default::default(),
@@ -460,7 +626,10 @@ fn hub_encoding_is_stable() {
 
 #[test]
 fn event_handler_data_encoding_is_stable() {
-    let empty = stored::Session { subprotocol: 3, ..stored::Session::default() };
+    let empty = stored::Session {
+        subprotocol: 3,
+        ..stored::Session::default()
+    };
     let mut session = empty.into_checkpoint(&BootTable(vec![BootId(5)])).unwrap();
     session.state = Some(HandlerState(Bytes::from_static(b"s")));
     session.identity.custom_subprotocol = Some("p".to_owned());
@@ -479,7 +648,12 @@ fn event_handler_data_encoding_is_stable() {
         time: Time(300),
         reason: "r".to_owned(),
     };
-    let session_fields = [&[0x18, 3][..], &[0x92, 0x01, 1, b's'], &[0x9a, 0x01, 1, b'p'], &[0xa0, 0x01, 2]];
+    let session_fields = [
+        &[0x18, 3][..],
+        &[0x92, 0x01, 1, b's'],
+        &[0x9a, 0x01, 1, b'p'],
+        &[0xa0, 0x01, 2],
+    ];
     let disconnected_fields = [
         &[0x0a, 1, b'c'][..],
         &[0x12, 1, b'u'],
@@ -489,7 +663,8 @@ fn event_handler_data_encoding_is_stable() {
         &[0x38, 0xac, 0x02],
         &[0x42, 1, b'r'],
     ];
-    let (session_fields, disconnected_fields) = (session_fields.concat(), disconnected_fields.concat());
+    let (session_fields, disconnected_fields) =
+        (session_fields.concat(), disconnected_fields.concat());
     let expected = [
         &[1, 0x0a, session_fields.len() as u8][..],
         &session_fields,
@@ -507,7 +682,12 @@ fn event_handler_data_encoding_is_stable() {
 
 #[test]
 fn keys_round_trip_and_their_strings_sort_numerically() {
-    let message = |offset, part| CheckpointKey::Message(MessageRef { offset: Offset(offset), part });
+    let message = |offset, part| {
+        CheckpointKey::Message(MessageRef {
+            offset: Offset(offset),
+            part,
+        })
+    };
     let keys = [
         (CheckpointKey::Chunk(7), "chunk/0007"),
         (CheckpointKey::Chunk(1023), "chunk/1023"),
@@ -516,13 +696,19 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
         (message(12, 0), "message/00000000000000000012.0"),
         (message(u64::MAX, 11), "message/18446744073709551615.11"),
         (
-            CheckpointKey::Requests(RequestPage { kind: RequestKind::MessageId, number: 3 }),
+            CheckpointKey::Requests(RequestPage {
+                kind: RequestKind::MessageId,
+                number: 3,
+            }),
             "requests/message-id/00000000000000000003",
         ),
     ];
     assert!(keys.is_sorted_by_key(|(_, text)| *text));
     for (key, text) in keys {
-        assert_eq!((key.to_string().as_str(), CheckpointKey::parse(text)), (text, Some(key)));
+        assert_eq!(
+            (key.to_string().as_str(), CheckpointKey::parse(text)),
+            (text, Some(key))
+        );
     }
 }
 
@@ -554,7 +740,12 @@ fn chunk_assignment_is_stable() {
 fn node_and_proposer_encoding_is_stable() {
     let boot = BootId(1 << 64 | 2);
     let hub = HubCheckpoint {
-        proposers: vec![AppliedAppends { boot, shard: 3, resolved_below: 4, counters: vec![5, 7] }],
+        proposers: vec![AppliedAppends {
+            boot,
+            shard: 3,
+            resolved_below: 4,
+            counters: vec![5, 7],
+        }],
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         chunk_hashes: vec![0; usize::from(CHUNKS)],
         nodes: vec![NodeCheckpoint {
@@ -590,8 +781,14 @@ fn node_and_proposer_encoding_is_stable() {
 #[test]
 fn message_encoding_is_stable() {
     let message = Message {
-        sender: Sender::Group { group: GroupName::new("g").unwrap(), user_id: Some(UserId::new("u")) },
-        payload: Payload { kind: PayloadKind::Binary, bytes: Bytes::from_static(b"p") },
+        sender: Sender::Group {
+            group: GroupName::new("g").unwrap(),
+            user_id: Some(UserId::new("u")),
+        },
+        payload: Payload {
+            kind: PayloadKind::Binary,
+            bytes: Bytes::from_static(b"p"),
+        },
         metadata: crate::wire::Metadata::new([("k", "v")]).unwrap(),
         revision: None,
         detail: None,
@@ -604,21 +801,52 @@ fn message_encoding_is_stable() {
         &[0x2a, 6, 0x0a, 1, b'k', 0x12, 1, b'v'],
         &[0x30, 0],
     ];
-    assert_eq!(MessageCheckpoint { message, expires_at: Some(Time(0)) }.encode(), expected.concat());
+    assert_eq!(
+        MessageCheckpoint {
+            message,
+            expires_at: Some(Time(0))
+        }
+        .encode(),
+        expected.concat()
+    );
 }
 
 #[test]
 fn version_3_chunk_encoding_is_stable() {
-    let empty = stored::Session { subprotocol: 2, ..stored::Session::default() };
-    let key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::from_stored(9) };
-    let counts = DeliveryCounts { owed: 1, delivered: 2, acknowledged: 3, expired: 4, ..Default::default() };
+    let empty = stored::Session {
+        subprotocol: 2,
+        ..stored::Session::default()
+    };
+    let key = |ack_id| AckKey {
+        ack_id,
+        fingerprint: Fingerprint::from_stored(9),
+    };
+    let counts = DeliveryCounts {
+        owed: 1,
+        delivered: 2,
+        acknowledged: 3,
+        expired: 4,
+        ..Default::default()
+    };
     let session = SessionCheckpoint {
         counts: Some(counts),
-        producer: Some(ProducerEpoch { name_hash: 9, offset: 300 }),
+        producer: Some(ProducerEpoch {
+            name_hash: 9,
+            offset: 300,
+        }),
         unconfirmed: vec![(Offset(300), key(1)), (Offset(302), key(2))],
         ended_streams: Vec::new(),
         invocations: vec![key(3)],
-        responses: vec![(9, Some(MessageRef { offset: Offset(300), part: 0 })), (9, None)],
+        responses: vec![
+            (
+                9,
+                Some(MessageRef {
+                    offset: Offset(300),
+                    part: 0,
+                }),
+            ),
+            (9, None),
+        ],
         ..empty.into_checkpoint(&BootTable(vec![BootId(5)])).unwrap()
     };
     let nine = 9_u64.to_le_bytes();
@@ -648,28 +876,57 @@ fn version_3_chunk_encoding_is_stable() {
         &[0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5],
         &[0x22, 4, 0x30, 6, 0x38, 7],
     ];
-    let ended_counts = Some(DeliveryCounts { ended_unacknowledged: 6, imbalance: 7, ..Default::default() });
-    let chunk = ChunkCheckpoint { sessions: vec![session], ended_counts, ..Default::default() };
+    let ended_counts = Some(DeliveryCounts {
+        ended_unacknowledged: 6,
+        imbalance: 7,
+        ..Default::default()
+    });
+    let chunk = ChunkCheckpoint {
+        sessions: vec![session],
+        ended_counts,
+        ..Default::default()
+    };
     assert_eq!(chunk.encode(), expected.concat());
     assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
 }
 
 #[test]
 fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
-    let message_ids =
-        Some(MessageIdRules { metadata_key: "i".to_owned(), window_seconds: 60, messages_max: 7 });
-    let rules = Some(Rules { retry_guard_seconds: 5, message_ids, ..Rules::default() });
-    let rules = RulesCheckpoint { level: 3, rules, configured_offset: Some(6), last_retry_guard_seconds: 10 };
+    let message_ids = Some(MessageIdRules {
+        metadata_key: "i".to_owned(),
+        window_seconds: 60,
+        messages_max: 7,
+    });
+    let rules = Some(Rules {
+        retry_guard_seconds: 5,
+        message_ids,
+        ..Rules::default()
+    });
+    let rules = RulesCheckpoint {
+        level: 3,
+        rules,
+        configured_offset: Some(6),
+        last_retry_guard_seconds: 10,
+    };
     let hub = HubCheckpoint {
         requests: RequestsCheckpoint {
-            message_ids: RequestRange { first: 1, next: 300 },
+            message_ids: RequestRange {
+                first: 1,
+                next: 300,
+            },
             ..Default::default()
         },
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         rules: Some(rules.clone()),
-        producers: vec![ProducerEpoch { name_hash: 9, offset: 4 }],
+        producers: vec![ProducerEpoch {
+            name_hash: 9,
+            offset: 4,
+        }],
         open_streams: Vec::new(),
-        counts: PublishCounts { published: 8, suppressed: 2 },
+        counts: PublishCounts {
+            published: 8,
+            suppressed: 2,
+        },
         ..HubCheckpoint::default()
     };
     let expected = [
@@ -683,9 +940,15 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
         &[0x7a, 4, 0x08, 8, 0x10, 2],
     ];
     assert_eq!(hub.encode(Offset(7)), expected.concat());
-    assert_eq!(HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)), Ok(hub.clone()));
+    assert_eq!(
+        HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)),
+        Ok(hub.clone())
+    );
     let newer = HubCheckpoint {
-        rules: Some(RulesCheckpoint { level: u32::from(CHECKPOINT_VERSION) + 1, ..rules }),
+        rules: Some(RulesCheckpoint {
+            level: u32::from(CHECKPOINT_VERSION) + 1,
+            ..rules
+        }),
         ..hub
     };
     assert_eq!(
@@ -696,9 +959,16 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
 
 #[test]
 fn the_encoding_of_a_subscription_is_stable() {
-    let place = |offset| MessageRef { offset: Offset(offset), part: 1 };
+    let place = |offset| MessageRef {
+        offset: Offset(offset),
+        part: 1,
+    };
     let open = |state| OpenMessage {
-        delivery: crate::log::DeliveryId { epoch_prefix: 0, message: place(5), lease: Offset(6) },
+        delivery: crate::log::DeliveryId {
+            epoch_prefix: 0,
+            message: place(5),
+            lease: Offset(6),
+        },
         attempts: 2,
         published_at: Time(3),
         bytes: 4,
@@ -738,26 +1008,42 @@ fn the_encoding_of_a_subscription_is_stable() {
     };
     let hub = HubCheckpoint {
         chunk_offsets: vec![Offset(9); usize::from(CHUNKS)],
-        rules: Some(RulesCheckpoint { level: 5, ..RulesCheckpoint::default() }),
+        rules: Some(RulesCheckpoint {
+            level: 5,
+            ..RulesCheckpoint::default()
+        }),
         subscriptions: vec![subscription],
         ..HubCheckpoint::default()
     };
-    let open =
-        [0x4a, 21, 0x0a, 8, 0x12, 4, 0x08, 5, 0x10, 1, 0x18, 6, 0x10, 2, 0x18, 3, 0x20, 4, 0x2a, 1, b'c'];
+    let open = [
+        0x4a, 21, 0x0a, 8, 0x12, 4, 0x08, 5, 0x10, 1, 0x18, 6, 0x10, 2, 0x18, 3, 0x20, 4, 0x2a, 1,
+        b'c',
+    ];
     let expected = [
         &[5, 0x1a, 0x80, 0x08][..],
         &[0; CHUNKS as usize],
         &[0x5a, 2, 0x08, 5],
         &[0xda, 0x01, 0x94, 0x01, 0x0a, 1, b'q'],
-        &[0x12, 23, 0x10, 30, 0x18, 10, 0x22, 3, 1, 5, 30, 0x28, 100, 0x38, 0x80, 0xf5, 0x24],
+        &[
+            0x12, 23, 0x10, 30, 0x18, 10, 0x22, 3, 1, 5, 30, 0x28, 100, 0x38, 0x80, 0xf5, 0x24,
+        ],
         &[0x48, 0x80, 0x80, 0x80, 0x80, 0x08, 0x50, 1],
-        &[0x18, 1, 0x20, 6, 0x2a, 4, 0x08, 7, 0x10, 1, 0x32, 4, 0x08, 8, 0x10, 1, 0x38, 2],
-        &[0x42, 14, 0x08, 1, 0x10, 2, 0x18, 3, 0x20, 4, 0x28, 5, 0x30, 6, 0x38, 7],
+        &[
+            0x18, 1, 0x20, 6, 0x2a, 4, 0x08, 7, 0x10, 1, 0x32, 4, 0x08, 8, 0x10, 1, 0x38, 2,
+        ],
+        &[
+            0x42, 14, 0x08, 1, 0x10, 2, 0x18, 3, 0x20, 4, 0x28, 5, 0x30, 6, 0x38, 7,
+        ],
         &[&open[..], &[0x30, 9], &open, &[0x38, 9], &open, &[0x40, 2]].concat(),
-        &[0x52, 15, 0x08, 2, 0x19, 3, 0, 0, 0, 0, 0, 0, 0, 0x28, 4, 0x30, 5],
+        &[
+            0x52, 15, 0x08, 2, 0x19, 3, 0, 0, 0, 0, 0, 0, 0, 0x28, 4, 0x30, 5,
+        ],
     ];
     assert_eq!(hub.encode(Offset(9)), expected.concat());
-    assert_eq!(HubCheckpoint::decode(hub.encode(Offset(9)), Offset(9)), Ok(hub));
+    assert_eq!(
+        HubCheckpoint::decode(hub.encode(Offset(9)), Offset(9)),
+        Ok(hub)
+    );
 }
 
 #[test]
@@ -770,24 +1056,51 @@ fn the_encoding_of_presence_state_is_stable() {
         subprotocol: Subprotocol::Json,
         custom_subprotocol: Some("p".to_owned()),
     };
-    let subject = EventSubject { identity, state: Some(HandlerState(Bytes::from_static(b"s"))) };
+    let subject = EventSubject {
+        identity,
+        state: Some(HandlerState(Bytes::from_static(b"s"))),
+    };
     let (offset, time, kind) = (Offset(6), Time(8), PresenceKind::Left);
-    let list = vec![PresenceNotification { subject, offset, index: 7, time, kind, group: group.clone() }];
-    let chunk =
-        ChunkCheckpoint { presence_messages: list.clone(), presence_events: list, ..Default::default() };
-    let fields = b"\x0a\x01c\x12\x01u\x18\x01\x22\x01p\x2a\x01s\x30\x06\x38\x07\x40\x08\x48\x02\x52\x01g";
-    assert_eq!(chunk.encode(), [&[4, 0x2a, 25][..], fields, &[0x32, 25], fields].concat());
+    let list = vec![PresenceNotification {
+        subject,
+        offset,
+        index: 7,
+        time,
+        kind,
+        group: group.clone(),
+    }];
+    let chunk = ChunkCheckpoint {
+        presence_messages: list.clone(),
+        presence_events: list,
+        ..Default::default()
+    };
+    let fields =
+        b"\x0a\x01c\x12\x01u\x18\x01\x22\x01p\x2a\x01s\x30\x06\x38\x07\x40\x08\x48\x02\x52\x01g";
+    assert_eq!(
+        chunk.encode(),
+        [&[4, 0x2a, 25][..], fields, &[0x32, 25], fields].concat()
+    );
     assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
 
     let chunk_offsets = vec![Offset(7); usize::from(CHUNKS)];
-    let hub = HubCheckpoint { chunk_offsets, suspended_groups: vec![group], ..HubCheckpoint::default() };
+    let hub = HubCheckpoint {
+        chunk_offsets,
+        suspended_groups: vec![group],
+        ..HubCheckpoint::default()
+    };
     assert!(hub.encode(Offset(7)).ends_with(&[0xd2, 0x01, 1, b'g']));
-    assert_eq!(HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)), Ok(hub));
+    assert_eq!(
+        HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)),
+        Ok(hub)
+    );
 }
 
 #[test]
 fn the_encoding_of_a_page_with_offsets_is_stable() {
-    let digest = RequestDigest { id: 0, fingerprint: 0 };
+    let digest = RequestDigest {
+        id: 0,
+        fingerprint: 0,
+    };
     let page = [300, 302].map(|offset| RememberedRequest {
         digest,
         time: Time(1),
@@ -795,7 +1108,15 @@ fn the_encoding_of_a_page_with_offsets_is_stable() {
         refusal: None,
         offset: Offset(offset),
     });
-    let expected = [&[1, 0x0a, 64][..], &[0; 64], &[0x12, 2, 1, 0], &[0x2a, 3, 0xac, 0x02, 2]];
+    let expected = [
+        &[1, 0x0a, 64][..],
+        &[0; 64],
+        &[0x12, 2, 1, 0],
+        &[0x2a, 3, 0xac, 0x02, 2],
+    ];
     assert_eq!(encode_requests(&page), expected.concat());
-    assert_eq!(decode_requests(RequestKind::MessageId, encode_requests(&page)), Ok(page.to_vec()));
+    assert_eq!(
+        decode_requests(RequestKind::MessageId, encode_requests(&page)),
+        Ok(page.to_vec())
+    );
 }

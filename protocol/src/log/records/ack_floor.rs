@@ -22,7 +22,10 @@ pub struct AckFloor {
 
 pub(super) fn ack_floors_size(ack_floors: &[AckFloor]) -> Size {
     let memory = allocation_bytes(size_of_val(ack_floors));
-    Size { encoded: ack_floors.len() * ENCODED_NUMBERS_BYTES, memory }
+    Size {
+        encoded: ack_floors.len() * ENCODED_NUMBERS_BYTES,
+        memory,
+    }
 }
 
 impl stored::Acked {
@@ -30,8 +33,15 @@ impl stored::Acked {
         let has_expired = ack_floors.iter().any(|ack_floor| ack_floor.expired > 0);
         Self {
             sessions: delta_encode(ack_floors.iter().map(|ack_floor| ack_floor.session.0)),
-            sequence_ids: ack_floors.iter().map(|ack_floor| ack_floor.sequence_id).collect(),
-            expired: ack_floors.iter().map(|ack_floor| ack_floor.expired).filter(|_| has_expired).collect(),
+            sequence_ids: ack_floors
+                .iter()
+                .map(|ack_floor| ack_floor.sequence_id)
+                .collect(),
+            expired: ack_floors
+                .iter()
+                .map(|ack_floor| ack_floor.expired)
+                .filter(|_| has_expired)
+                .collect(),
         }
     }
 
@@ -39,9 +49,15 @@ impl stored::Acked {
         if self.sessions.is_empty() || self.sessions.len() != self.sequence_ids.len() {
             return Err(RecordError::Invalid("list of ack floors"));
         }
-        let pairs = delta_decode(&self.sessions).map(Offset).zip(self.sequence_ids);
+        let pairs = delta_decode(&self.sessions)
+            .map(Offset)
+            .zip(self.sequence_ids);
         let expired = self.expired.into_iter().chain(std::iter::repeat(0));
-        let ack_floor = |((session, sequence_id), expired)| AckFloor { session, sequence_id, expired };
+        let ack_floor = |((session, sequence_id), expired)| AckFloor {
+            session,
+            sequence_id,
+            expired,
+        };
         let ack_floors = pairs.zip(expired).map(ack_floor).collect();
         Ok(Body::Acked { ack_floors })
     }

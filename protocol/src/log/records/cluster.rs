@@ -29,7 +29,8 @@ impl NodeName {
     /// Fails unless the name has 1 to 128 characters, each an ASCII letter, a digit, `-`, `_` or `.`.
     pub fn new(name: &str) -> Result<Self, NodeNameError> {
         let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        let is_valid = (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed_byte);
+        let is_valid =
+            (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed_byte);
         is_valid.then(|| Self(name.into())).ok_or(NodeNameError)
     }
 
@@ -131,16 +132,36 @@ impl TryFrom<stored::NodeStarted> for NodeStarted {
 }
 
 impl From<&NodeGone> for stored::NodeGone {
-    fn from(&NodeGone { boot, is_graceful, notify_disconnected }: &NodeGone) -> Self {
+    fn from(
+        &NodeGone {
+            boot,
+            is_graceful,
+            notify_disconnected,
+        }: &NodeGone,
+    ) -> Self {
         let (boot_high, boot_low) = split_u128(boot.0);
-        Self { boot_high, boot_low, is_graceful, notify_disconnected }
+        Self {
+            boot_high,
+            boot_low,
+            is_graceful,
+            notify_disconnected,
+        }
     }
 }
 
 impl From<stored::NodeGone> for NodeGone {
     fn from(gone: stored::NodeGone) -> Self {
-        let stored::NodeGone { boot_high, boot_low, is_graceful, notify_disconnected } = gone;
-        Self { boot: BootId(join_u128(boot_high, boot_low)), is_graceful, notify_disconnected }
+        let stored::NodeGone {
+            boot_high,
+            boot_low,
+            is_graceful,
+            notify_disconnected,
+        } = gone;
+        Self {
+            boot: BootId(join_u128(boot_high, boot_low)),
+            is_graceful,
+            notify_disconnected,
+        }
     }
 }
 
@@ -176,37 +197,56 @@ impl TryFrom<stored::Heartbeat> for Heartbeat {
 
 impl stored::Attached {
     pub(super) fn new(connection_id: &ConnectionId, subprotocol: Subprotocol) -> Self {
-        Self { connection_id: connection_id.to_string(), subprotocol: subprotocol.to_stored() }
+        Self {
+            connection_id: connection_id.to_string(),
+            subprotocol: subprotocol.to_stored(),
+        }
     }
 
     pub(super) fn into_body(self) -> Result<Body, RecordError> {
         let connection_id = ConnectionId::new(&self.connection_id);
-        Ok(Body::Attached { connection_id, subprotocol: Subprotocol::from_stored(self.subprotocol)? })
+        Ok(Body::Attached {
+            connection_id,
+            subprotocol: Subprotocol::from_stored(self.subprotocol)?,
+        })
     }
 }
 
 pub(super) fn releases_size(releases: &[Release]) -> Size {
     let list = Size::default().add_memory(allocation_bytes(size_of_val(releases)));
-    let id_lengths = releases.iter().map(|release| release.connection_id.as_str().len());
-    id_lengths.fold(list, |size, bytes| size.add_field(bytes + ENCODED_NUMBERS_BYTES))
+    let id_lengths = releases
+        .iter()
+        .map(|release| release.connection_id.as_str().len());
+    id_lengths.fold(list, |size, bytes| {
+        size.add_field(bytes + ENCODED_NUMBERS_BYTES)
+    })
 }
 
 impl stored::Released {
     pub(super) fn new(releases: &[Release]) -> Self {
         Self {
-            connection_ids: releases.iter().map(|release| release.connection_id.to_string()).collect(),
+            connection_ids: releases
+                .iter()
+                .map(|release| release.connection_id.to_string())
+                .collect(),
             attach_offsets: delta_encode(releases.iter().map(|release| release.attach_offset.0)),
         }
     }
 
     pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        if self.connection_ids.is_empty() || self.connection_ids.len() != self.attach_offsets.len() {
+        if self.connection_ids.is_empty() || self.connection_ids.len() != self.attach_offsets.len()
+        {
             return Err(RecordError::Invalid("list of releases"));
         }
         let connection_ids = self.connection_ids.iter().map(|id| ConnectionId::new(id));
         let pairs = connection_ids.zip(delta_decode(&self.attach_offsets).map(Offset));
-        let releases = pairs.map(|(connection_id, attach_offset)| Release { connection_id, attach_offset });
-        Ok(Body::Released { releases: releases.collect() })
+        let releases = pairs.map(|(connection_id, attach_offset)| Release {
+            connection_id,
+            attach_offset,
+        });
+        Ok(Body::Released {
+            releases: releases.collect(),
+        })
     }
 }
 
@@ -215,7 +255,10 @@ pub(in crate::log) fn decode_node_name(name: &str) -> Result<NodeName, RecordErr
 }
 
 pub(in crate::log) fn decode_record_version(version: u32) -> Result<u8, RecordError> {
-    u8::try_from(version).ok().filter(|version| *version > 0).ok_or(RecordError::Invalid("record version"))
+    u8::try_from(version)
+        .ok()
+        .filter(|version| *version > 0)
+        .ok_or(RecordError::Invalid("record version"))
 }
 
 #[cfg(test)]
@@ -225,9 +268,19 @@ mod tests {
     #[test]
     fn node_names_are_limited_in_length_and_alphabet() {
         for good in ["a", "gw-1", "Pod_7.svc", &"n".repeat(NODE_NAME_BYTES_MAX)] {
-            assert_eq!(NodeName::new(good).map(|name| name.to_string()), Ok(good.to_owned()));
+            assert_eq!(
+                NodeName::new(good).map(|name| name.to_string()),
+                Ok(good.to_owned())
+            );
         }
-        for bad in ["", "a b", "a/b", "ü", "a\n", &"n".repeat(NODE_NAME_BYTES_MAX + 1)] {
+        for bad in [
+            "",
+            "a b",
+            "a/b",
+            "ü",
+            "a\n",
+            &"n".repeat(NODE_NAME_BYTES_MAX + 1),
+        ] {
             assert_eq!(NodeName::new(bad), Err(NodeNameError), "{bad:?}");
         }
     }

@@ -39,7 +39,11 @@ macro_rules! stored_enum {
 }
 pub(in crate::log) use stored_enum;
 
-stored_enum!(Subprotocol, "subprotocol", [Json, JsonReliable, Raw, Protobuf, ProtobufReliable]);
+stored_enum!(
+    Subprotocol,
+    "subprotocol",
+    [Json, JsonReliable, Raw, Protobuf, ProtobufReliable]
+);
 stored_enum!(PayloadKind, "payload kind", [Text, Json, Binary, Any]);
 
 /// Returns the high and the low half of a 128-bit number.
@@ -56,7 +60,9 @@ pub fn join_u128(high: u64, low: u64) -> u128 {
 /// wraps, so `delta_decode` can decode any sequence.
 pub fn delta_encode(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut previous = 0;
-    numbers.map(|number| number.wrapping_sub(std::mem::replace(&mut previous, number))).collect()
+    numbers
+        .map(|number| number.wrapping_sub(std::mem::replace(&mut previous, number)))
+        .collect()
 }
 
 /// Reverses [`delta_encode`].
@@ -85,13 +91,19 @@ pub fn decode_groups(names: &[String]) -> Result<Vec<GroupName>, RecordError> {
 }
 
 pub fn decode_payload(kind: i32, bytes: Bytes) -> Result<Payload, RecordError> {
-    Ok(Payload { kind: PayloadKind::from_stored(kind)?, bytes })
+    Ok(Payload {
+        kind: PayloadKind::from_stored(kind)?,
+        bytes,
+    })
 }
 
 pub fn encode_metadata(metadata: &Metadata) -> Vec<stored::MetadataEntry> {
     metadata
         .iter()
-        .map(|(key, value)| stored::MetadataEntry { key: key.into(), value: value.into() })
+        .map(|(key, value)| stored::MetadataEntry {
+            key: key.into(),
+            value: value.into(),
+        })
         .collect()
 }
 

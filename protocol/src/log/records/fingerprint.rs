@@ -26,7 +26,9 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
 use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
-use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream};
+use crate::wire::{
+    GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream,
+};
 
 /// An XXH3-64 hash of all fields that affect the execution of a request. The kinds of request whose
 /// fingerprints are never stored, such as pings, are hashed only in part.
@@ -42,35 +44,80 @@ impl Fingerprint {
     pub fn of(request: &Upstream) -> Self {
         let mut head = Head(Vec::with_capacity(64));
         match request {
-            Upstream::JoinGroup { group, rewind, ack_id: _ } => {
+            Upstream::JoinGroup {
+                group,
+                rewind,
+                ack_id: _,
+            } => {
                 head.tag(1).text(group.as_str());
                 rewind.iter().for_each(|rewind| _ = head.text(rewind));
                 head.finish(&[])
             }
-            Upstream::LeaveGroup { group, ack_id: _ } => head.tag(2).text(group.as_str()).finish(&[]),
-            Upstream::SendToGroup { group, payload, metadata, ack_id: _, no_echo, ttl_seconds } => {
-                head.send(group, *no_echo, *ttl_seconds, metadata).payload(payload)
+            Upstream::LeaveGroup { group, ack_id: _ } => {
+                head.tag(2).text(group.as_str()).finish(&[])
             }
-            Upstream::Event { event, payload, metadata, ack_id: _ } => {
-                head.tag(4).text(event.as_str()).metadata(metadata).payload(payload)
-            }
-            Upstream::Transaction { messages, sequence_id, settlements, ack_id: _ } => {
+            Upstream::SendToGroup {
+                group,
+                payload,
+                metadata,
+                ack_id: _,
+                no_echo,
+                ttl_seconds,
+            } => head
+                .send(group, *no_echo, *ttl_seconds, metadata)
+                .payload(payload),
+            Upstream::Event {
+                event,
+                payload,
+                metadata,
+                ack_id: _,
+            } => head
+                .tag(4)
+                .text(event.as_str())
+                .metadata(metadata)
+                .payload(payload),
+            Upstream::Transaction {
+                messages,
+                sequence_id,
+                settlements,
+                ack_id: _,
+            } => {
                 head.tag(8).number(messages.len() as u64);
                 for message in messages {
                     let mut send = Head(Vec::with_capacity(64));
-                    send.send(&message.group, message.no_echo, message.ttl_seconds, &message.metadata);
+                    send.send(
+                        &message.group,
+                        message.no_echo,
+                        message.ttl_seconds,
+                        &message.metadata,
+                    );
                     head.number(send.payload(&message.payload).0);
                 }
-                head.number(u64::from(sequence_id.is_some())).number(sequence_id.unwrap_or_default());
+                head.number(u64::from(sequence_id.is_some()))
+                    .number(sequence_id.unwrap_or_default());
                 head.number(settlements.len() as u64);
                 settlements.iter().fold(&mut head, Head::settle).finish(&[])
             }
             Upstream::Settle { settle, ack_id: _ } => head.tag(11).settle(settle).finish(&[]),
-            Upstream::Subscribe { subscription, credit, ack_id: _ } => {
-                head.tag(12).text(subscription).number((*credit).into()).finish(&[])
-            }
-            Upstream::Unsubscribe { subscription, ack_id: _ } => head.tag(12).text(subscription).finish(&[]),
-            Upstream::Invoke { event, payload, metadata, invocation_id: _ } => {
+            Upstream::Subscribe {
+                subscription,
+                credit,
+                ack_id: _,
+            } => head
+                .tag(12)
+                .text(subscription)
+                .number((*credit).into())
+                .finish(&[]),
+            Upstream::Unsubscribe {
+                subscription,
+                ack_id: _,
+            } => head.tag(12).text(subscription).finish(&[]),
+            Upstream::Invoke {
+                event,
+                payload,
+                metadata,
+                invocation_id: _,
+            } => {
                 head.tag(9).text(event.as_str()).metadata(metadata);
                 match payload {
                     Some(payload) => head.payload(payload),
@@ -80,13 +127,28 @@ impl Fingerprint {
             Upstream::SequenceAck { .. } | Upstream::Ping | Upstream::CancelInvocation { .. } => {
                 head.tag(5).finish(&[])
             }
-            Upstream::Stream { stream_id, action: StreamAction::Start(options), ack_id: _ } => {
-                let StreamOptions { group, no_echo, ttl_seconds, metadata, idle_timeout_ms } = &**options;
-                head.tag(10).text(stream_id.as_str()).number((*idle_timeout_ms).into());
-                head.send(group, *no_echo, *ttl_seconds, metadata).finish(&[])
+            Upstream::Stream {
+                stream_id,
+                action: StreamAction::Start(options),
+                ack_id: _,
+            } => {
+                let StreamOptions {
+                    group,
+                    no_echo,
+                    ttl_seconds,
+                    metadata,
+                    idle_timeout_ms,
+                } = &**options;
+                head.tag(10)
+                    .text(stream_id.as_str())
+                    .number((*idle_timeout_ms).into());
+                head.send(group, *no_echo, *ttl_seconds, metadata)
+                    .finish(&[])
             }
             Upstream::Stream { .. } => head.tag(6).finish(&[]),
-            Upstream::GroupState { group, ack_id: _ } => head.tag(7).text(group.as_str()).finish(&[]),
+            Upstream::GroupState { group, ack_id: _ } => {
+                head.tag(7).text(group.as_str()).finish(&[])
+            }
         }
     }
 
@@ -103,10 +165,15 @@ impl RequestDigest {
     /// Returns the hash of the message id that the record's metadata has under the key `id_key`. This is the
     /// `id` of the digest that [`of_message`](Self::of_message) returns, and is `None` in the same cases.
     pub fn message_id(body: &Body, id_key: &str) -> Option<u128> {
-        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) = body else {
+        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) =
+            body
+        else {
             return None;
         };
-        metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty()).map(|id| xxh3_128(id.as_bytes()))
+        metadata
+            .get_ignoring_case(id_key)
+            .filter(|id| !id.is_empty())
+            .map(|id| xxh3_128(id.as_bytes()))
     }
 
     /// Returns the digest of the message that a `Published` or `Sent` record carries. `id_key` is the
@@ -126,7 +193,10 @@ impl RequestDigest {
         let id = Self::message_id(body, id_key)?;
         let mut head = Head(Vec::with_capacity(128));
         let (payload, metadata) = if let Body::Published(published) = body {
-            published.groups.iter().for_each(|group| _ = head.tag(1).text(group.as_str()));
+            published
+                .groups
+                .iter()
+                .for_each(|group| _ = head.tag(1).text(group.as_str()));
             (&published.payload, &published.metadata)
         } else if let Body::Sent(sent) = body {
             head.selection(&sent.selection);
@@ -137,15 +207,22 @@ impl RequestDigest {
         if metadata.len() > 1 {
             // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose
             // their case.
-            let others = metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
-            let mut others: Vec<_> = others.map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
+            let others = metadata
+                .iter()
+                .filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
+            let mut others: Vec<_> = others
+                .map(|(key, value)| (key.to_ascii_lowercase(), value))
+                .collect();
             others.sort_unstable();
             for (key, value) in others {
                 head.tag(7).text(&key).text(value);
             }
         }
         let seed = xxh3_64(&head.payload_kind(payload).0);
-        Some(Self { id, fingerprint: xxh3_128_with_seed(&payload.bytes, seed) })
+        Some(Self {
+            id,
+            fingerprint: xxh3_128_with_seed(&payload.bytes, seed),
+        })
     }
 }
 
@@ -181,24 +258,56 @@ impl Head {
     }
 
     /// Adds the fields of a publish to a group, except for its payload.
-    fn send(&mut self, group: &GroupName, no_echo: bool, ttl_seconds: u16, metadata: &Metadata) -> &mut Self {
-        self.tag(3).text(group.as_str()).number(no_echo.into()).number(ttl_seconds.into()).metadata(metadata)
+    fn send(
+        &mut self,
+        group: &GroupName,
+        no_echo: bool,
+        ttl_seconds: u16,
+        metadata: &Metadata,
+    ) -> &mut Self {
+        self.tag(3)
+            .text(group.as_str())
+            .number(no_echo.into())
+            .number(ttl_seconds.into())
+            .metadata(metadata)
     }
 
-    fn settle(&mut self, Settle { subscription, delivery, outcome, delay_seconds }: &Settle) -> &mut Self {
-        self.text(subscription).text(delivery).text(outcome.as_str());
-        self.number(delay_seconds.is_some().into()).number(delay_seconds.unwrap_or_default().into())
+    fn settle(
+        &mut self,
+        Settle {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds,
+        }: &Settle,
+    ) -> &mut Self {
+        self.text(subscription)
+            .text(delivery)
+            .text(outcome.as_str());
+        self.number(delay_seconds.is_some().into())
+            .number(delay_seconds.unwrap_or_default().into())
     }
 
-    fn selection(&mut self, Selection { audience, excluded, filter }: &Selection) {
+    fn selection(
+        &mut self,
+        Selection {
+            audience,
+            excluded,
+            filter,
+        }: &Selection,
+    ) {
         match audience {
             Audience::Group(group) => self.tag(1).text(group.as_str()),
             Audience::User(user_id) => self.tag(2).text(user_id.as_str()),
             Audience::Connection(id) => self.tag(3).text(id.as_str()),
             Audience::All => self.tag(4),
         };
-        excluded.iter().for_each(|id| _ = self.tag(5).text(id.as_str()));
-        filter.iter().for_each(|filter| _ = self.tag(6).text(filter.as_str()));
+        excluded
+            .iter()
+            .for_each(|id| _ = self.tag(5).text(id.as_str()));
+        filter
+            .iter()
+            .for_each(|filter| _ = self.tag(6).text(filter.as_str()));
     }
 
     /// Adds the payload's kind to the head, and returns the fingerprint of head and payload.
@@ -233,7 +342,10 @@ mod tests {
     fn send(group: &str, data: &'static [u8]) -> Upstream {
         Upstream::SendToGroup {
             group: GroupName::new(group).unwrap(),
-            payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(data) },
+            payload: Payload {
+                kind: PayloadKind::Text,
+                bytes: Bytes::from_static(data),
+            },
             metadata: Metadata::default(),
             ack_id: Some(1),
             no_echo: false,
@@ -281,18 +393,32 @@ mod tests {
             with_metadata(&[("k", "v")]),
             with_metadata(&[("kv", "")]),
             with_metadata(&[("k", "v"), ("l", "w")]),
-            Upstream::JoinGroup { group: GroupName::new("a").unwrap(), ack_id: Some(1), rewind: None },
-            Upstream::LeaveGroup { group: GroupName::new("a").unwrap(), ack_id: Some(1) },
+            Upstream::JoinGroup {
+                group: GroupName::new("a").unwrap(),
+                ack_id: Some(1),
+                rewind: None,
+            },
+            Upstream::LeaveGroup {
+                group: GroupName::new("a").unwrap(),
+                ack_id: Some(1),
+            },
             Upstream::Event {
                 event: EventName::new("a").unwrap(),
-                payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") },
+                payload: Payload {
+                    kind: PayloadKind::Text,
+                    bytes: Bytes::from_static(b"hi"),
+                },
                 metadata: Metadata::default(),
                 ack_id: Some(1),
             },
         ];
         for (i, request) in variants.iter().enumerate() {
             for other in &variants[i + 1..] {
-                assert_ne!(Fingerprint::of(request), Fingerprint::of(other), "{request:?} and {other:?}");
+                assert_ne!(
+                    Fingerprint::of(request),
+                    Fingerprint::of(other),
+                    "{request:?} and {other:?}"
+                );
             }
         }
     }
@@ -304,7 +430,10 @@ mod tests {
                 *ack_id = Some(2)
             }
         });
-        assert_eq!(Fingerprint::of(&send("a", b"hi")), Fingerprint::of(&other_id));
+        assert_eq!(
+            Fingerprint::of(&send("a", b"hi")),
+            Fingerprint::of(&other_id)
+        );
     }
 
     /// Computed with the hash's reference implementation over the layout that the module documents.
@@ -312,7 +441,10 @@ mod tests {
     fn fingerprints_are_stable() {
         let group = || GroupName::new("gruppe-ü").unwrap();
         let metadata = Metadata::new([("trace", "a1"), ("b", "")]).unwrap();
-        let payload = |kind, data: &'static [u8]| Payload { kind, bytes: Bytes::from_static(data) };
+        let payload = |kind, data: &'static [u8]| Payload {
+            kind,
+            bytes: Bytes::from_static(data),
+        };
         let long: &'static [u8] = &[b'x'; 1000];
         let full = Upstream::SendToGroup {
             group: group(),
@@ -333,12 +465,26 @@ mod tests {
             (full, 10_333_937_812_295_650_247),
             (event, 3_050_133_286_316_101_736),
             (
-                Upstream::JoinGroup { group: group(), ack_id: Some(1), rewind: None },
+                Upstream::JoinGroup {
+                    group: group(),
+                    ack_id: Some(1),
+                    rewind: None,
+                },
                 5_303_627_302_998_628_397,
             ),
-            (Upstream::LeaveGroup { group: group(), ack_id: Some(1) }, 16_155_184_422_736_365_604),
+            (
+                Upstream::LeaveGroup {
+                    group: group(),
+                    ack_id: Some(1),
+                },
+                16_155_184_422_736_365_604,
+            ),
         ] {
-            assert_eq!(Fingerprint::of(&request).to_stored(), expected, "{request:?}");
+            assert_eq!(
+                Fingerprint::of(&request).to_stored(),
+                expected,
+                "{request:?}"
+            );
         }
     }
 
@@ -347,7 +493,10 @@ mod tests {
     fn the_hashes_of_version_3_are_stable() {
         let group = || GroupName::new("g").unwrap();
         let metadata = || Metadata::new([("trace", "a1"), ("ID", "m-1")]).unwrap();
-        let payload = || Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") };
+        let payload = || Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from_static(b"hi"),
+        };
         let message = TransactionMessage {
             group: group(),
             payload: payload(),
@@ -368,12 +517,22 @@ mod tests {
             metadata: metadata(),
         };
         for (request, expected) in [
-            (transaction(vec![message; 2], None), 5_717_761_360_523_709_710),
-            (transaction(Vec::new(), Some(120)), 4_271_723_002_491_373_883),
+            (
+                transaction(vec![message; 2], None),
+                5_717_761_360_523_709_710,
+            ),
+            (
+                transaction(Vec::new(), Some(120)),
+                4_271_723_002_491_373_883,
+            ),
             (invoke(Some(payload())), 13_047_133_382_864_661_136),
             (invoke(None), 967_423_948_546_607_672),
         ] {
-            assert_eq!(Fingerprint::of(&request).to_stored(), expected, "{request:?}");
+            assert_eq!(
+                Fingerprint::of(&request).to_stored(),
+                expected,
+                "{request:?}"
+            );
         }
         let filtered = Selection {
             audience: Audience::All,
@@ -381,7 +540,10 @@ mod tests {
             filter: Some(Filter::parse("true").unwrap()),
         };
         for (selection, fingerprint) in [
-            (Selection::unfiltered(Audience::Group(group())), 0x6ec1_f296_5168_3e77_ce92_f85f_3132_3e2f),
+            (
+                Selection::unfiltered(Audience::Group(group())),
+                0x6ec1_f296_5168_3e77_ce92_f85f_3132_3e2f,
+            ),
             (
                 Selection::unfiltered(Audience::User(UserId::new("g"))),
                 0x5d96_113c_39cb_8c10_8dc2_0241_a9fa_bca5,
@@ -392,19 +554,34 @@ mod tests {
             ),
             (filtered, 0x9124_e20b_fb5f_ece6_89b4_a904_6421_c511),
         ] {
-            let sent =
-                Body::Sent(Sent { selection, ttl_seconds: 9, payload: payload(), metadata: metadata() });
+            let sent = Body::Sent(Sent {
+                selection,
+                ttl_seconds: 9,
+                payload: payload(),
+                metadata: metadata(),
+            });
             let id = 0xcbe1_3987_13e3_6947_1dc7_3f47_c014_0d66;
-            assert_eq!(RequestDigest::of_message(&sent, "id"), Some(RequestDigest { id, fingerprint }));
+            assert_eq!(
+                RequestDigest::of_message(&sent, "id"),
+                Some(RequestDigest { id, fingerprint })
+            );
         }
-        assert_eq!(ProducerName::new("feed").unwrap().to_hash(), 9_739_195_556_984_554_361);
+        assert_eq!(
+            ProducerName::new("feed").unwrap().to_hash(),
+            9_739_195_556_984_554_361
+        );
         let message_ids = Some(MessageIdRules {
             metadata_key: "id".to_owned(),
             window_seconds: 300,
             messages_max: 100_000,
         });
         assert_eq!(
-            Rules { retry_guard_seconds: 10, message_ids, ..Rules::default() }.to_hash(),
+            Rules {
+                retry_guard_seconds: 10,
+                message_ids,
+                ..Rules::default()
+            }
+            .to_hash(),
             3_866_997_289_508_625_213
         );
     }

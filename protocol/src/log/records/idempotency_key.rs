@@ -84,7 +84,16 @@ pub enum Refusal {
     TooManyGroups,
 }
 
-stored_enum!(Refusal, "refusal", [UnknownConnection, UnknownUser, TooManyPermissionEntries, TooManyGroups]);
+stored_enum!(
+    Refusal,
+    "refusal",
+    [
+        UnknownConnection,
+        UnknownUser,
+        TooManyPermissionEntries,
+        TooManyGroups
+    ]
+);
 
 impl IdempotencyKey {
     /// Returns true if the application has asked that every retry get the same response.
@@ -97,7 +106,13 @@ impl From<IdempotencyKey> for stored::IdempotencyKey {
     fn from(key: IdempotencyKey) -> Self {
         let (id_high, id_low) = split_u128(key.digest.id);
         let (fingerprint_high, fingerprint_low) = split_u128(key.digest.fingerprint);
-        let IdempotencyKey { digest: _, window_seconds, window_size, first_sent_at, is_strict } = key;
+        let IdempotencyKey {
+            digest: _,
+            window_seconds,
+            window_size,
+            first_sent_at,
+            is_strict,
+        } = key;
         Self {
             id_high,
             id_low,
@@ -115,7 +130,13 @@ impl From<stored::IdempotencyKey> for IdempotencyKey {
     fn from(key: stored::IdempotencyKey) -> Self {
         let id = join_u128(key.id_high, key.id_low);
         let fingerprint = join_u128(key.fingerprint_high, key.fingerprint_low);
-        let stored::IdempotencyKey { window_seconds, window_size, first_sent_at, is_strict, .. } = key;
+        let stored::IdempotencyKey {
+            window_seconds,
+            window_size,
+            first_sent_at,
+            is_strict,
+            ..
+        } = key;
         Self {
             digest: RequestDigest { id, fingerprint },
             window_seconds,
@@ -129,9 +150,17 @@ impl From<stored::IdempotencyKey> for IdempotencyKey {
 impl RequestDigest {
     /// Hashes a request.
     pub fn of(parts: RequestParts<'_>) -> Self {
-        let RequestParts { id, client_id, method, target, headers, body } = parts;
+        let RequestParts {
+            id,
+            client_id,
+            method,
+            target,
+            headers,
+            body,
+        } = parts;
         let mut hash = Xxh3::new();
-        let write_number = |hash: &mut Xxh3, number: usize| hash.update(&(number as u64).to_le_bytes());
+        let write_number =
+            |hash: &mut Xxh3, number: usize| hash.update(&(number as u64).to_le_bytes());
         let write_text = |hash: &mut Xxh3, text: &[u8]| {
             write_number(hash, text.len());
             hash.update(text);
@@ -154,7 +183,10 @@ impl RequestDigest {
                 hash.digest128()
             }
         };
-        Self { id, fingerprint: hash.digest128() }
+        Self {
+            id,
+            fingerprint: hash.digest128(),
+        }
     }
 }
 
@@ -175,28 +207,66 @@ mod tests {
     fn every_part_changes_the_fingerprint_but_only_the_id_changes_the_id_hash() {
         let digests = [
             BASE_REQUEST,
-            RequestParts { method: "PUT", ..BASE_REQUEST },
-            RequestParts { target: "/xb", ..BASE_REQUEST },
-            RequestParts { body: b"bodY", ..BASE_REQUEST },
-            RequestParts { body: b"", ..BASE_REQUEST },
-            RequestParts { headers: &[], ..BASE_REQUEST },
-            RequestParts { headers: &[("content-type", b"text/plain")], ..BASE_REQUEST },
-            RequestParts { headers: &[("content-type", b"application/json"), ("k", b"v")], ..BASE_REQUEST },
-            RequestParts { headers: &[("content-type", b"text/plain"), ("kv", b"")], ..BASE_REQUEST },
+            RequestParts {
+                method: "PUT",
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                target: "/xb",
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                body: b"bodY",
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                body: b"",
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                headers: &[],
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                headers: &[("content-type", b"text/plain")],
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                headers: &[("content-type", b"application/json"), ("k", b"v")],
+                ..BASE_REQUEST
+            },
+            RequestParts {
+                headers: &[("content-type", b"text/plain"), ("kv", b"")],
+                ..BASE_REQUEST
+            },
         ]
         .map(RequestDigest::of);
         for (n, digest) in digests.iter().enumerate() {
             assert_eq!(digest.id, digests[0].id);
-            assert!(digests[n + 1..].iter().all(|other| other.fingerprint != digest.fingerprint));
+            assert!(
+                digests[n + 1..]
+                    .iter()
+                    .all(|other| other.fingerprint != digest.fingerprint)
+            );
         }
-        let other_id = RequestDigest::of(RequestParts { id: "b", ..BASE_REQUEST });
+        let other_id = RequestDigest::of(RequestParts {
+            id: "b",
+            ..BASE_REQUEST
+        });
         assert!(other_id.id != digests[0].id && other_id.fingerprint != digests[0].fingerprint);
         assert_eq!(RequestDigest::of(BASE_REQUEST), digests[0]);
     }
 
     #[test]
     fn an_id_is_unique_within_its_client() {
-        let id_hash = |client_id, id| RequestDigest::of(RequestParts { client_id, id, ..BASE_REQUEST }).id;
+        let id_hash = |client_id, id| {
+            RequestDigest::of(RequestParts {
+                client_id,
+                id,
+                ..BASE_REQUEST
+            })
+            .id
+        };
         let ids = [
             id_hash(None, "ab"),
             id_hash(Some("a"), "b"),
@@ -215,7 +285,12 @@ mod tests {
     fn request_hashes_are_stable() {
         let digest = RequestDigest::of(BASE_REQUEST);
         assert_eq!((digest.id, digest.fingerprint), (ID, FINGERPRINT));
-        let with_client = RequestParts { client_id: Some("c"), headers: &[], body: b"", ..BASE_REQUEST };
+        let with_client = RequestParts {
+            client_id: Some("c"),
+            headers: &[],
+            body: b"",
+            ..BASE_REQUEST
+        };
         assert_eq!(RequestDigest::of(with_client).id, ID_WITH_CLIENT);
     }
 

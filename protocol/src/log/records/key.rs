@@ -28,13 +28,19 @@ pub struct AckKey {
 
 impl From<AckKey> for stored::AckKey {
     fn from(key: AckKey) -> Self {
-        Self { ack_id: key.ack_id, fingerprint: key.fingerprint.to_stored() }
+        Self {
+            ack_id: key.ack_id,
+            fingerprint: key.fingerprint.to_stored(),
+        }
     }
 }
 
 impl From<stored::AckKey> for AckKey {
     fn from(key: stored::AckKey) -> Self {
-        Self { ack_id: key.ack_id, fingerprint: Fingerprint::from_stored(key.fingerprint) }
+        Self {
+            ack_id: key.ack_id,
+            fingerprint: Fingerprint::from_stored(key.fingerprint),
+        }
     }
 }
 
@@ -56,9 +62,22 @@ pub struct AppendKey {
 }
 
 impl From<AppendKey> for stored::AppendKey {
-    fn from(AppendKey { boot, shard, counter, resolved_below }: AppendKey) -> Self {
+    fn from(
+        AppendKey {
+            boot,
+            shard,
+            counter,
+            resolved_below,
+        }: AppendKey,
+    ) -> Self {
         let (boot_high, boot_low) = split_u128(boot.0);
-        Self { boot_high, boot_low, shard: shard.into(), counter, resolved_below }
+        Self {
+            boot_high,
+            boot_low,
+            shard: shard.into(),
+            counter,
+            resolved_below,
+        }
     }
 }
 
@@ -66,8 +85,19 @@ impl TryFrom<stored::AppendKey> for AppendKey {
     type Error = RecordError;
 
     fn try_from(key: stored::AppendKey) -> Result<Self, RecordError> {
-        let stored::AppendKey { boot_high, boot_low, shard, counter, resolved_below } = key;
+        let stored::AppendKey {
+            boot_high,
+            boot_low,
+            shard,
+            counter,
+            resolved_below,
+        } = key;
         let shard = u16::try_from(shard).map_err(|_| RecordError::Invalid("shard"))?;
-        Ok(Self { boot: BootId(join_u128(boot_high, boot_low)), shard, counter, resolved_below })
+        Ok(Self {
+            boot: BootId(join_u128(boot_high, boot_low)),
+            shard,
+            counter,
+            resolved_below,
+        })
     }
 }

@@ -87,7 +87,9 @@ impl Sent {
     }
 
     pub(super) fn size(&self) -> Size {
-        self.selection.size().add_message(&self.payload, &self.metadata)
+        self.selection
+            .size()
+            .add_message(&self.payload, &self.metadata)
     }
 }
 

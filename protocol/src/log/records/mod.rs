@@ -14,7 +14,10 @@
 //! `log.proto`, to its family and to [`Body`]. The compiler then reports every match that must handle it. A
 //! new record also raises [`RECORD_VERSION`].
 
-#![deny(clippy::wildcard_enum_match_arm, reason = "a new record must not get a default by accident")]
+#![deny(
+    clippy::wildcard_enum_match_arm,
+    reason = "a new record must not get a default by accident"
+)]
 
 mod ack_floor;
 mod cluster;
@@ -45,7 +48,9 @@ pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
 pub use identity::SessionIdentity;
 pub use key::{AckKey, AppendKey, Key};
 pub use message::{Published, Sent};
-pub use presence::{NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification};
+pub use presence::{
+    NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification,
+};
 pub use producer::ProducerName;
 pub use rewind::{RewindPlan, RewindStart};
 pub use selection::{Audience, Selection};
@@ -53,8 +58,8 @@ pub use session::{EndReason, Opened, Permission, TokenExpiry};
 pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
 pub use subscription::{
     Advanced, Assigned, BacklogPolicy, DELAY_SECONDS_MAX, DeliveryId, QueuedMessage, Settlement,
-    SettlementError, SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart,
-    WorkerChange,
+    SettlementError, SubscriptionChange, SubscriptionError, SubscriptionSettings,
+    SubscriptionStart, WorkerChange,
 };
 pub(super) use subscription::{decode_delivery_id, decode_message_ref, decode_subscription_name};
 pub use transaction::{Transaction, TransactionItem};
@@ -109,7 +114,10 @@ pub struct Record {
 impl Record {
     /// Returns the lowest format version that can represent the record.
     pub fn version(&self) -> u8 {
-        self.body.info().version.max(if self.producer.is_some() { 3 } else { 1 })
+        self.body
+            .info()
+            .version
+            .max(if self.producer.is_some() { 3 } else { 1 })
     }
 
     /// Encodes the record as it is stored in the log.
@@ -145,10 +153,13 @@ impl Record {
         if !(1..=RECORD_VERSION).contains(&version) {
             return Err(RecordError::UnknownVersion(version));
         }
-        let record =
-            stored::Record::decode(message).map_err(|error| RecordError::Damaged(error.to_string()))?;
+        let record = stored::Record::decode(message)
+            .map_err(|error| RecordError::Damaged(error.to_string()))?;
         let key = Key {
-            append: record.append_key.ok_or(RecordError::Invalid("key"))?.try_into()?,
+            append: record
+                .append_key
+                .ok_or(RecordError::Invalid("key"))?
+                .try_into()?,
             ack: record.ack_key.map(Into::into),
             request: record.idempotency_key.map(Into::into),
         };
@@ -413,7 +424,11 @@ impl ReserveClass {
     /// Returns the class of an append, which is the lowest class among its records.
     #[inline]
     pub fn of_all(records: &[Arc<Record>]) -> Self {
-        records.iter().map(|record| record.body.info().class).min().unwrap_or(Self::Unconditional)
+        records
+            .iter()
+            .map(|record| record.body.info().class)
+            .min()
+            .unwrap_or(Self::Unconditional)
     }
 }
 
@@ -431,8 +446,14 @@ impl Body {
             Self::Published(_) => ("publishes", 1, Ordinary),
             Self::Granted { .. } => ("permissions granted", 1, Ordinary),
             Self::Revoked { .. } => ("permissions revoked", 1, Essential),
-            Self::Ended { attach_offset: None, .. } => ("sessions ended", 1, Essential),
-            Self::Ended { attach_offset: Some(_), .. } => ("sessions ended", 2, Essential),
+            Self::Ended {
+                attach_offset: None,
+                ..
+            } => ("sessions ended", 1, Essential),
+            Self::Ended {
+                attach_offset: Some(_),
+                ..
+            } => ("sessions ended", 2, Essential),
             Self::Sent(_) => ("application messages", 1, Ordinary),
             Self::Added { rewind, .. } => ("additions to groups", join_version(rewind), Ordinary),
             Self::Removed { .. } => ("removals from groups", 1, Ordinary),
@@ -457,9 +478,11 @@ impl Body {
             Self::Report(_) => ("reports", 3, Essential),
             Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
             Self::Invoked(_) => ("invocations", 3, Ordinary),
-            Self::Transaction(Transaction { settlements, advanced: None, .. }) if settlements.is_empty() => {
-                ("transactions", 3, Ordinary)
-            }
+            Self::Transaction(Transaction {
+                settlements,
+                advanced: None,
+                ..
+            }) if settlements.is_empty() => ("transactions", 3, Ordinary),
             Self::Transaction(_) => ("settlements and dead letters", 5, Worker),
             Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
             Self::Streamed(streamed) if streamed.is_end() => ("stream ends", 4, Essential),
@@ -470,7 +493,11 @@ impl Body {
             Self::Assigned(_) => ("deliveries to workers", 5, Worker),
             Self::Advanced(_) => ("advances of subscriptions", 5, Essential),
         };
-        BodyInfo { name, version, class }
+        BodyInfo {
+            name,
+            version,
+            class,
+        }
     }
 
     /// Returns true if the record may use all of a full log's reserve. See [`ReserveClass`].
@@ -484,11 +511,14 @@ impl Body {
     #[inline]
     pub fn published(&self) -> Option<(usize, usize)> {
         match self {
-            Self::Published(published) => Some((1, published.payload.content_bytes(&published.metadata))),
-            Self::Sent(sent) => Some((1, sent.content_bytes())),
-            Self::Transaction(Transaction { items, .. }) => {
-                Some((items.len(), items.iter().map(|item| item.message.content_bytes()).sum()))
+            Self::Published(published) => {
+                Some((1, published.payload.content_bytes(&published.metadata)))
             }
+            Self::Sent(sent) => Some((1, sent.content_bytes())),
+            Self::Transaction(Transaction { items, .. }) => Some((
+                items.len(),
+                items.iter().map(|item| item.message.content_bytes()).sum(),
+            )),
             Self::Streamed(streamed) => Some((streamed.message_count(), streamed.content_bytes())),
             Self::Booted { .. }
             | Self::Opened(_)
@@ -540,7 +570,11 @@ impl Body {
 
     /// Returns the reason in a `Refused` record, or `None` for other records.
     pub fn refusal(&self) -> Option<Refusal> {
-        if let Self::Refused(refusal) = self { Some(*refusal) } else { None }
+        if let Self::Refused(refusal) = self {
+            Some(*refusal)
+        } else {
+            None
+        }
     }
 
     /// Returns the session that the record belongs to, or `None` if it concerns the hub or several sessions.
@@ -594,24 +628,42 @@ impl Body {
         match self {
             Self::Booted { .. } | Self::NodeGone(_) | Self::Refused(_) => Size::default(),
             Self::Opened(opened) => opened.size(),
-            Self::Joined { connection_id, groups, .. } | Self::Left { connection_id, groups } => {
-                Size::of(connection_id.as_str()).add_groups(groups)
+            Self::Joined {
+                connection_id,
+                groups,
+                ..
             }
+            | Self::Left {
+                connection_id,
+                groups,
+            } => Size::of(connection_id.as_str()).add_groups(groups),
             Self::Published(published) => published.size(),
-            Self::Granted { connection_id, group, .. } | Self::Revoked { connection_id, group, .. } => {
-                Size::of(connection_id.as_str()).add_text(group.as_str())
+            Self::Granted {
+                connection_id,
+                group,
+                ..
             }
+            | Self::Revoked {
+                connection_id,
+                group,
+                ..
+            } => Size::of(connection_id.as_str()).add_text(group.as_str()),
             Self::Ended { connection_id, .. } | Self::Attached { connection_id, .. } => {
                 Size::of(connection_id.as_str())
             }
             Self::Sent(sent) => sent.size(),
-            Self::Added { selection, groups, .. } | Self::Removed { selection, groups } => {
-                selection.size().add_groups(groups)
+            Self::Added {
+                selection, groups, ..
             }
-            Self::Closed { selection, reason, .. } => selection.size().add_text(reason),
-            Self::Handled { connection_id, reply, state } => {
-                webhook::handled_size(connection_id, reply.as_ref(), state.as_ref())
-            }
+            | Self::Removed { selection, groups } => selection.size().add_groups(groups),
+            Self::Closed {
+                selection, reason, ..
+            } => selection.size().add_text(reason),
+            Self::Handled {
+                connection_id,
+                reply,
+                state,
+            } => webhook::handled_size(connection_id, reply.as_ref(), state.as_ref()),
             Self::Acked { ack_floors } => ack_floor::ack_floors_size(ack_floors),
             Self::Notified { connection_ids } => Size::default().add_connection_ids(connection_ids),
             Self::NotificationsSent(sent) => sent.size(),
@@ -620,11 +672,16 @@ impl Body {
             Self::Released { releases } => cluster::releases_size(releases),
             Self::Level(_) | Self::LogStart(_) | Self::Producer(_) => Size::default(),
             Self::Configured { rules, .. } => Size::default().add_field(rules.encoded_len()),
-            Self::Report(report) => Size::default().add_field(size_of_val(report.confirmations.as_slice())),
-            Self::RetrySuppressed { connection_id, .. } => Size::of(connection_id.as_str()),
-            Self::Invoked(Invoked { connection_id, reply, state, .. }) => {
-                webhook::handled_size(connection_id, reply.as_ref(), state.as_ref())
+            Self::Report(report) => {
+                Size::default().add_field(size_of_val(report.confirmations.as_slice()))
             }
+            Self::RetrySuppressed { connection_id, .. } => Size::of(connection_id.as_str()),
+            Self::Invoked(Invoked {
+                connection_id,
+                reply,
+                state,
+                ..
+            }) => webhook::handled_size(connection_id, reply.as_ref(), state.as_ref()),
             Self::Transaction(transaction) => transaction.size(),
             Self::HistoryDeleted(group) => Size::of(group.as_str()),
             Self::Streamed(streamed) => streamed.size(),
@@ -637,61 +694,107 @@ impl Body {
 
     fn to_stored(&self) -> StoredBody {
         match self {
-            &Self::Booted { notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix } => {
-                StoredBody::Booted(stored::Booted {
-                    notify_disconnected,
-                    ends_all_sessions,
-                    downtime_ms,
-                    ended_epoch_prefix,
-                })
-            }
+            &Self::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                downtime_ms,
+                ended_epoch_prefix,
+            } => StoredBody::Booted(stored::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                downtime_ms,
+                ended_epoch_prefix,
+            }),
             Self::Opened(opened) => StoredBody::Opened(opened.into()),
-            Self::Joined { connection_id, groups, rewind } => {
-                StoredBody::Joined(stored::Membership::new(connection_id, groups, rewind.as_deref()))
-            }
-            Self::Left { connection_id, groups } => {
-                StoredBody::Left(stored::Membership::new(connection_id, groups, None))
-            }
+            Self::Joined {
+                connection_id,
+                groups,
+                rewind,
+            } => StoredBody::Joined(stored::Membership::new(
+                connection_id,
+                groups,
+                rewind.as_deref(),
+            )),
+            Self::Left {
+                connection_id,
+                groups,
+            } => StoredBody::Left(stored::Membership::new(connection_id, groups, None)),
             Self::Published(published) => StoredBody::Published(published.into()),
-            Self::Granted { connection_id, permission, group } => {
-                StoredBody::Granted(stored::PermissionChange::new(connection_id, *permission, group))
-            }
-            Self::Revoked { connection_id, permission, group } => {
-                StoredBody::Revoked(stored::PermissionChange::new(connection_id, *permission, group))
-            }
-            &Self::Ended { ref connection_id, reason, disconnected_number, attach_offset } => {
-                StoredBody::Ended(stored::Ended::new(
-                    connection_id,
-                    reason,
-                    disconnected_number,
-                    attach_offset,
-                ))
-            }
+            Self::Granted {
+                connection_id,
+                permission,
+                group,
+            } => StoredBody::Granted(stored::PermissionChange::new(
+                connection_id,
+                *permission,
+                group,
+            )),
+            Self::Revoked {
+                connection_id,
+                permission,
+                group,
+            } => StoredBody::Revoked(stored::PermissionChange::new(
+                connection_id,
+                *permission,
+                group,
+            )),
+            &Self::Ended {
+                ref connection_id,
+                reason,
+                disconnected_number,
+                attach_offset,
+            } => StoredBody::Ended(stored::Ended::new(
+                connection_id,
+                reason,
+                disconnected_number,
+                attach_offset,
+            )),
             Self::Sent(sent) => StoredBody::Sent(sent.into()),
-            Self::Added { selection, groups, rewind } => {
-                StoredBody::Added(stored::BulkMembership::new(selection, groups, rewind.as_deref()))
-            }
+            Self::Added {
+                selection,
+                groups,
+                rewind,
+            } => StoredBody::Added(stored::BulkMembership::new(
+                selection,
+                groups,
+                rewind.as_deref(),
+            )),
             Self::Removed { selection, groups } => {
                 StoredBody::Removed(stored::BulkMembership::new(selection, groups, None))
             }
-            Self::Closed { selection, reason, notify_disconnected } => {
-                StoredBody::Closed(stored::Closed::new(selection, reason, *notify_disconnected))
-            }
-            Self::Handled { connection_id, reply, state } => {
-                StoredBody::Handled(stored::Handled::new(connection_id, reply.as_ref(), state.as_ref()))
-            }
+            Self::Closed {
+                selection,
+                reason,
+                notify_disconnected,
+            } => StoredBody::Closed(stored::Closed::new(selection, reason, *notify_disconnected)),
+            Self::Handled {
+                connection_id,
+                reply,
+                state,
+            } => StoredBody::Handled(stored::Handled::new(
+                connection_id,
+                reply.as_ref(),
+                state.as_ref(),
+            )),
             Self::Acked { ack_floors } => StoredBody::Acked(stored::Acked::new(ack_floors)),
-            Self::Notified { connection_ids } => StoredBody::Notified(stored::Notified::new(connection_ids)),
+            Self::Notified { connection_ids } => {
+                StoredBody::Notified(stored::Notified::new(connection_ids))
+            }
             Self::NotificationsSent(sent) => StoredBody::NotificationsSent(sent.into()),
             Self::NodeStarted(started) => StoredBody::NodeStarted(started.into()),
             Self::NodeGone(gone) => StoredBody::NodeGone(gone.into()),
             Self::Heartbeat(heartbeat) => StoredBody::Heartbeat(heartbeat.as_ref().into()),
-            Self::Attached { connection_id, subprotocol } => {
-                StoredBody::Attached(stored::Attached::new(connection_id, *subprotocol))
-            }
+            Self::Attached {
+                connection_id,
+                subprotocol,
+            } => StoredBody::Attached(stored::Attached::new(connection_id, *subprotocol)),
             Self::Released { releases } => StoredBody::Released(stored::Released::new(releases)),
-            Self::Refused(refusal) => StoredBody::Refused(stored::Refused { refusal: refusal.to_stored() }),
-            &Self::Level(level) => StoredBody::Level(stored::Level { level: level.into() }),
+            Self::Refused(refusal) => StoredBody::Refused(stored::Refused {
+                refusal: refusal.to_stored(),
+            }),
+            &Self::Level(level) => StoredBody::Level(stored::Level {
+                level: level.into(),
+            }),
             Self::Configured { rules, previous } => {
                 let (rules, previous) = (Some(rules.clone()), previous.map(|offset| offset.0));
                 StoredBody::Configured(stored::Configured { rules, previous })
@@ -699,15 +802,21 @@ impl Body {
             &Self::LogStart(Offset(offset)) => StoredBody::LogStart(stored::LogStart { offset }),
             Self::Producer(producer) => StoredBody::ProducerChanged(*producer),
             Self::Report(report) => StoredBody::Report(report.clone()),
-            Self::RetrySuppressed { connection_id, original } => {
+            Self::RetrySuppressed {
+                connection_id,
+                original,
+            } => {
                 let (connection_id, original) = (connection_id.to_string(), original.0);
-                StoredBody::RetrySuppressed(stored::RetrySuppressed { connection_id, original })
+                StoredBody::RetrySuppressed(stored::RetrySuppressed {
+                    connection_id,
+                    original,
+                })
             }
             Self::Invoked(invoked) => StoredBody::Invoked(invoked.into()),
             Self::Transaction(transaction) => StoredBody::Transaction(transaction.into()),
-            Self::HistoryDeleted(group) => {
-                StoredBody::HistoryDeleted(stored::HistoryDeleted { group: group.to_string() })
-            }
+            Self::HistoryDeleted(group) => StoredBody::HistoryDeleted(stored::HistoryDeleted {
+                group: group.to_string(),
+            }),
             Self::Streamed(streamed) => StoredBody::Streamed(streamed.into()),
             Self::Subscription(change) => StoredBody::Subscription(change.as_ref().into()),
             Self::Worker(change) => StoredBody::Worker(change.into()),
@@ -723,9 +832,12 @@ impl Body {
                 ends_all_sessions,
                 downtime_ms,
                 ended_epoch_prefix,
-            }) => {
-                Ok(Self::Booted { notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix })
-            }
+            }) => Ok(Self::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                downtime_ms,
+                ended_epoch_prefix,
+            }),
             StoredBody::Opened(opened) => opened.try_into().map(Self::Opened),
             StoredBody::Joined(membership) => membership.into_joined(),
             StoredBody::Left(membership) => membership.into_left(),
@@ -743,20 +855,35 @@ impl Body {
             StoredBody::NotificationsSent(sent) => sent.try_into().map(Self::NotificationsSent),
             StoredBody::NodeStarted(started) => started.try_into().map(Self::NodeStarted),
             StoredBody::NodeGone(gone) => Ok(Self::NodeGone(gone.into())),
-            StoredBody::Heartbeat(heartbeat) => Ok(Self::Heartbeat(Box::new(heartbeat.try_into()?))),
+            StoredBody::Heartbeat(heartbeat) => {
+                Ok(Self::Heartbeat(Box::new(heartbeat.try_into()?)))
+            }
             StoredBody::Attached(attached) => attached.into_body(),
             StoredBody::Released(released) => released.into_body(),
-            StoredBody::Refused(refused) => Refusal::from_stored(refused.refusal).map(Self::Refused),
-            StoredBody::Level(stored::Level { level }) => decode_record_version(level).map(Self::Level),
+            StoredBody::Refused(refused) => {
+                Refusal::from_stored(refused.refusal).map(Self::Refused)
+            }
+            StoredBody::Level(stored::Level { level }) => {
+                decode_record_version(level).map(Self::Level)
+            }
             StoredBody::Configured(stored::Configured { rules, previous }) => {
-                Ok(Self::Configured { rules: rules.unwrap_or_default(), previous: previous.map(Offset) })
+                Ok(Self::Configured {
+                    rules: rules.unwrap_or_default(),
+                    previous: previous.map(Offset),
+                })
             }
             StoredBody::LogStart(stored::LogStart { offset }) => Ok(Self::LogStart(Offset(offset))),
             StoredBody::ProducerChanged(producer) => Ok(Self::Producer(producer)),
             StoredBody::Report(report) => Ok(Self::Report(report)),
-            StoredBody::RetrySuppressed(stored::RetrySuppressed { connection_id, original }) => {
+            StoredBody::RetrySuppressed(stored::RetrySuppressed {
+                connection_id,
+                original,
+            }) => {
                 let connection_id = ConnectionId::new(&connection_id);
-                Ok(Self::RetrySuppressed { connection_id, original: Offset(original) })
+                Ok(Self::RetrySuppressed {
+                    connection_id,
+                    original: Offset(original),
+                })
             }
             StoredBody::Invoked(invoked) => invoked.try_into().map(Self::Invoked),
             StoredBody::Transaction(transaction) => transaction.try_into().map(Self::Transaction),
@@ -764,7 +891,9 @@ impl Body {
                 fields::decode_group(&deleted.group).map(Self::HistoryDeleted)
             }
             StoredBody::Streamed(streamed) => streamed.try_into().map(Self::Streamed),
-            StoredBody::Subscription(change) => Ok(Self::Subscription(Box::new(change.try_into()?))),
+            StoredBody::Subscription(change) => {
+                Ok(Self::Subscription(Box::new(change.try_into()?)))
+            }
             StoredBody::Worker(change) => change.try_into().map(Self::Worker),
             StoredBody::Assigned(assigned) => Ok(Self::Assigned(Box::new(assigned.try_into()?))),
             StoredBody::Advanced(advanced) => Ok(Self::Advanced(Box::new(advanced.try_into()?))),
@@ -785,10 +914,15 @@ impl Rules {
 
     /// Returns a copy without the rules that need a feature level above `level`.
     pub fn at_level(&self, level: u8) -> Self {
-        let (retry_guard_seconds, message_ids) = (self.retry_guard_seconds, self.message_ids.clone());
+        let (retry_guard_seconds, message_ids) =
+            (self.retry_guard_seconds, self.message_ids.clone());
         match level {
             ..=2 => Self::default(),
-            3 => Self { retry_guard_seconds, message_ids, ..Self::default() },
+            3 => Self {
+                retry_guard_seconds,
+                message_ids,
+                ..Self::default()
+            },
             4.. => self.clone(),
         }
     }

@@ -39,7 +39,11 @@ pub enum PresenceKind {
     Suspended,
 }
 
-stored_enum!(PresenceKind, "presence kind", [Joined, Left, Present, Suspended]);
+stored_enum!(
+    PresenceKind,
+    "presence kind",
+    [Joined, Left, Present, Suspended]
+);
 
 impl PresenceKind {
     /// Returns the name that clients and event handlers see.
@@ -76,7 +80,11 @@ impl PresenceNotification {
     /// Returns the notification's key.
     pub fn key(&self) -> NotificationKey {
         let connection_id = self.subject.identity.connection_id.clone();
-        NotificationKey { connection_id, offset: self.offset, index: self.index }
+        NotificationKey {
+            connection_id,
+            offset: self.offset,
+            index: self.index,
+        }
     }
 
     /// Returns the id with which the notification is sent to an event handler. It is the same for every
@@ -123,10 +131,16 @@ pub struct PresenceMessage {
 impl PresenceMessage {
     /// Returns the message as clients receive it.
     pub fn to_message(&self) -> Message {
-        let sender = Sender::Group { group: self.companion.clone(), user_id: None };
+        let sender = Sender::Group {
+            group: self.companion.clone(),
+            user_id: None,
+        };
         Message::new(
             sender,
-            Payload { kind: PayloadKind::Json, bytes: self.json.clone() },
+            Payload {
+                kind: PayloadKind::Json,
+                bytes: self.json.clone(),
+            },
             Metadata::default(),
         )
     }
@@ -141,7 +155,10 @@ impl NotificationsSent {
     }
 
     pub(super) fn size(&self) -> Size {
-        let keys = self.removed_for_watchers.iter().chain(&self.removed_for_handlers);
+        let keys = self
+            .removed_for_watchers
+            .iter()
+            .chain(&self.removed_for_handlers);
         let size = keys.fold(Size::default(), |size, key| {
             size.add_field(key.connection_id.as_str().len() + ENCODED_NUMBERS_BYTES)
                 .add_memory(size_of_val(key))
@@ -198,7 +215,11 @@ impl TryFrom<stored::NotificationsSent> for NotificationsSent {
             })
         };
         Ok(Self {
-            messages: sent.messages.into_iter().map(message).collect::<Result<_, RecordError>>()?,
+            messages: sent
+                .messages
+                .into_iter()
+                .map(message)
+                .collect::<Result<_, RecordError>>()?,
             changes_suspension: sent.changes_suspension,
             removed_for_watchers: sent.removed_for_watchers.iter().map(key).collect(),
             removed_for_handlers: sent.removed_for_handlers.iter().map(key).collect(),
@@ -235,7 +256,10 @@ impl TryFrom<stored::PresenceNotification> for PresenceNotification {
             notification.custom_subprotocol,
         )?;
         Ok(Self {
-            subject: EventSubject { identity, state: notification.state.map(HandlerState) },
+            subject: EventSubject {
+                identity,
+                state: notification.state.map(HandlerState),
+            },
             offset: Offset(notification.offset),
             index: notification.index,
             time: Time(notification.time),

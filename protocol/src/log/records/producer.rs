@@ -40,7 +40,10 @@ impl fmt::Display for ProducerName {
 impl ProducerEpoch {
     /// A producer epoch that is never current, so every publish that carries it is refused. Its offset is 0,
     /// and a log never starts with a `Producer` record.
-    pub const FENCED: Self = Self { name_hash: 0, offset: 0 };
+    pub const FENCED: Self = Self {
+        name_hash: 0,
+        offset: 0,
+    };
 
     /// The prefix of the role that makes a session publish under a producer epoch. A *role* is a permission
     /// string, as in a client's access token.
@@ -57,14 +60,19 @@ impl ProducerEpoch {
         let (name, position) = text.split_once('@')?;
         let name_hash = ProducerName::new(name).ok()?.to_hash();
         let offset = Position::parse(position)?.offset_in(log_epoch);
-        Some(offset.map_or(Self::FENCED, |offset| Self { name_hash, offset: offset.0 }))
+        Some(offset.map_or(Self::FENCED, |offset| Self {
+            name_hash,
+            offset: offset.0,
+        }))
     }
 
     /// Returns the producer epoch named by a role of the form `oncewire.producer.NAME@POSITION`, or `None` if
     /// no role has that prefix. A malformed role, or roles that disagree, give [`Self::FENCED`]: ignoring
     /// them would let a replaced instance of the producer publish.
     pub fn from_roles(roles: &[String], log_epoch: LogEpoch) -> Option<Self> {
-        let texts = roles.iter().filter_map(|role| role.strip_prefix(Self::ROLE_PREFIX));
+        let texts = roles
+            .iter()
+            .filter_map(|role| role.strip_prefix(Self::ROLE_PREFIX));
         let epochs = texts.map(|text| Self::parse(text, log_epoch).unwrap_or(Self::FENCED));
         epochs.reduce(|first, other| if first == other { first } else { Self::FENCED })
     }

@@ -63,22 +63,42 @@ impl RewindStart {
 
 impl stored::RewindPlan {
     pub(super) fn new(plan: &RewindPlan) -> Self {
-        let RewindPlan { start, group_count, messages_max, bytes_max } = *plan;
+        let RewindPlan {
+            start,
+            group_count,
+            messages_max,
+            bytes_max,
+        } = *plan;
         let start = start.map(|start| match start {
             RewindStart::Last(count) => Start::Last(count),
             RewindStart::Since(seconds) => Start::SinceSeconds(seconds),
             RewindStart::After(offset) => Start::After(offset.0),
         });
-        Self { start, group_count, messages_max, bytes_max }
+        Self {
+            start,
+            group_count,
+            messages_max,
+            bytes_max,
+        }
     }
 
     pub(super) fn into_plan(self) -> Box<RewindPlan> {
-        let Self { start, group_count, messages_max, bytes_max } = self;
+        let Self {
+            start,
+            group_count,
+            messages_max,
+            bytes_max,
+        } = self;
         let start = start.map(|start| match start {
             Start::Last(count) => RewindStart::Last(count),
             Start::SinceSeconds(seconds) => RewindStart::Since(seconds),
             Start::After(offset) => RewindStart::After(Offset(offset)),
         });
-        Box::new(RewindPlan { start, group_count, messages_max, bytes_max })
+        Box::new(RewindPlan {
+            start,
+            group_count,
+            messages_max,
+            bytes_max,
+        })
     }
 }

@@ -35,7 +35,11 @@ pub enum Audience {
 impl Selection {
     /// Selects the whole audience, with no filter or exclusions.
     pub fn unfiltered(audience: Audience) -> Self {
-        Self { audience, excluded: Vec::new(), filter: None }
+        Self {
+            audience,
+            excluded: Vec::new(),
+            filter: None,
+        }
     }
 
     /// Returns the approximate size in memory, in bytes.
@@ -51,14 +55,20 @@ impl Selection {
             Audience::Connection(connection_id) => connection_id.as_str(),
         };
         let size = Size::of(name).add_connection_ids(&self.excluded);
-        let Some(filter) = &self.filter else { return size };
-        size.add_text(filter.as_str()).add_memory(filter.compiled_bytes())
+        let Some(filter) = &self.filter else {
+            return size;
+        };
+        size.add_text(filter.as_str())
+            .add_memory(filter.compiled_bytes())
     }
 
     pub(super) fn to_stored(&self) -> stored::Selection {
         let mut selection = stored::Selection {
             excluded: encode_names(&self.excluded),
-            filter: self.filter.as_ref().map(|filter| filter.as_str().to_owned()),
+            filter: self
+                .filter
+                .as_ref()
+                .map(|filter| filter.as_str().to_owned()),
             ..Default::default()
         };
         match &self.audience {
@@ -80,8 +90,15 @@ impl Selection {
             (None, None, Some(id)) => Audience::Connection(ConnectionId::new(&id)),
             _ => return Err(RecordError::Invalid("selection")),
         };
-        let filter = selection.filter.map(|text| Filter::parse_stored(&text)).transpose();
+        let filter = selection
+            .filter
+            .map(|text| Filter::parse_stored(&text))
+            .transpose();
         let filter = filter.map_err(|_| RecordError::Invalid("filter"))?;
-        Ok(Self { audience, excluded: decode_connection_ids(&selection.excluded), filter })
+        Ok(Self {
+            audience,
+            excluded: decode_connection_ids(&selection.excluded),
+            filter,
+        })
     }
 }

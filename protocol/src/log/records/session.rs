@@ -87,20 +87,38 @@ pub enum EndReason {
 stored_enum!(
     EndReason,
     "reason",
-    [ClientClosed, ProtocolViolation, OutboxFull, Expired, Evicted, ClosedByApplication, Stopped]
+    [
+        ClientClosed,
+        ProtocolViolation,
+        OutboxFull,
+        Expired,
+        Evicted,
+        ClosedByApplication,
+        Stopped
+    ]
 );
 
 impl Opened {
     /// Returns the size of the record's variable-length fields.
     pub(super) fn size(&self) -> Size {
-        let SessionIdentity { connection_id, user_id, custom_subprotocol, .. } = &self.identity;
+        let SessionIdentity {
+            connection_id,
+            user_id,
+            custom_subprotocol,
+            ..
+        } = &self.identity;
         let size = Size::of(connection_id.as_str())
             .add_text(user_id.as_ref().map_or("", UserId::as_str))
             .add_text(custom_subprotocol.as_deref().unwrap_or_default())
             .add_groups(&self.groups)
             .add_memory(size_of_val(&*self.roles));
-        let size = self.roles.iter().fold(size, |size, role| size.add_text(role));
-        self.state.iter().fold(size, |size, state| size.add_field(state.0.len()))
+        let size = self
+            .roles
+            .iter()
+            .fold(size, |size, role| size.add_text(role));
+        self.state
+            .iter()
+            .fold(size, |size, state| size.add_field(state.0.len()))
     }
 }
 
@@ -151,55 +169,97 @@ impl stored::Membership {
         rewind: Option<&RewindPlan>,
     ) -> Self {
         let rewind = rewind.map(stored::RewindPlan::new);
-        Self { connection_id: connection_id.to_string(), groups: encode_names(groups), rewind }
+        Self {
+            connection_id: connection_id.to_string(),
+            groups: encode_names(groups),
+            rewind,
+        }
     }
 
     pub(super) fn into_joined(self) -> Result<Body, RecordError> {
         let connection_id = ConnectionId::new(&self.connection_id);
         let rewind = self.rewind.map(stored::RewindPlan::into_plan);
-        Ok(Body::Joined { connection_id, groups: decode_groups(&self.groups)?, rewind })
+        Ok(Body::Joined {
+            connection_id,
+            groups: decode_groups(&self.groups)?,
+            rewind,
+        })
     }
 
     pub(super) fn into_left(self) -> Result<Body, RecordError> {
         let connection_id = ConnectionId::new(&self.connection_id);
-        Ok(Body::Left { connection_id, groups: decode_groups(&self.groups)? })
+        Ok(Body::Left {
+            connection_id,
+            groups: decode_groups(&self.groups)?,
+        })
     }
 }
 
 impl stored::BulkMembership {
-    pub(super) fn new(selection: &Selection, groups: &[GroupName], rewind: Option<&RewindPlan>) -> Self {
+    pub(super) fn new(
+        selection: &Selection,
+        groups: &[GroupName],
+        rewind: Option<&RewindPlan>,
+    ) -> Self {
         let rewind = rewind.map(stored::RewindPlan::new);
-        Self { selection: Some(selection.to_stored()), groups: encode_names(groups), rewind }
+        Self {
+            selection: Some(selection.to_stored()),
+            groups: encode_names(groups),
+            rewind,
+        }
     }
 
     pub(super) fn into_added(self) -> Result<Body, RecordError> {
         let selection = Selection::from_stored(self.selection)?;
         let rewind = self.rewind.map(stored::RewindPlan::into_plan);
-        Ok(Body::Added { selection, groups: decode_groups(&self.groups)?, rewind })
+        Ok(Body::Added {
+            selection,
+            groups: decode_groups(&self.groups)?,
+            rewind,
+        })
     }
 
     pub(super) fn into_removed(self) -> Result<Body, RecordError> {
         let selection = Selection::from_stored(self.selection)?;
-        Ok(Body::Removed { selection, groups: decode_groups(&self.groups)? })
+        Ok(Body::Removed {
+            selection,
+            groups: decode_groups(&self.groups)?,
+        })
     }
 }
 
 impl stored::PermissionChange {
-    pub(super) fn new(connection_id: &ConnectionId, permission: Permission, group: &GroupName) -> Self {
+    pub(super) fn new(
+        connection_id: &ConnectionId,
+        permission: Permission,
+        group: &GroupName,
+    ) -> Self {
         let permission = permission.to_stored();
-        Self { connection_id: connection_id.to_string(), permission, group: group.to_string() }
+        Self {
+            connection_id: connection_id.to_string(),
+            permission,
+            group: group.to_string(),
+        }
     }
 
     pub(super) fn into_granted(self) -> Result<Body, RecordError> {
         let connection_id = ConnectionId::new(&self.connection_id);
         let permission = Permission::from_stored(self.permission)?;
-        Ok(Body::Granted { connection_id, permission, group: decode_group(&self.group)? })
+        Ok(Body::Granted {
+            connection_id,
+            permission,
+            group: decode_group(&self.group)?,
+        })
     }
 
     pub(super) fn into_revoked(self) -> Result<Body, RecordError> {
         let connection_id = ConnectionId::new(&self.connection_id);
         let permission = Permission::from_stored(self.permission)?;
-        Ok(Body::Revoked { connection_id, permission, group: decode_group(&self.group)? })
+        Ok(Body::Revoked {
+            connection_id,
+            permission,
+            group: decode_group(&self.group)?,
+        })
     }
 }
 
@@ -230,11 +290,23 @@ impl stored::Ended {
 
 impl stored::Closed {
     pub(super) fn new(selection: &Selection, reason: &str, notify_disconnected: bool) -> Self {
-        Self { selection: Some(selection.to_stored()), reason: reason.to_owned(), notify_disconnected }
+        Self {
+            selection: Some(selection.to_stored()),
+            reason: reason.to_owned(),
+            notify_disconnected,
+        }
     }
 
     pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        let Self { selection, reason, notify_disconnected } = self;
-        Ok(Body::Closed { selection: Selection::from_stored(selection)?, reason, notify_disconnected })
+        let Self {
+            selection,
+            reason,
+            notify_disconnected,
+        } = self;
+        Ok(Body::Closed {
+            selection: Selection::from_stored(selection)?,
+            reason,
+            notify_disconnected,
+        })
     }
 }

@@ -36,7 +36,10 @@ impl Size {
 
     /// Adds memory that has no counterpart in the log.
     pub fn add_memory(self, bytes: usize) -> Self {
-        Self { memory: self.memory + bytes, ..self }
+        Self {
+            memory: self.memory + bytes,
+            ..self
+        }
     }
 
     pub fn add_text(self, text: &str) -> Self {
@@ -44,11 +47,16 @@ impl Size {
     }
 
     pub fn add_groups(self, groups: &[GroupName]) -> Self {
-        groups.iter().map(GroupName::as_str).fold(self.add_memory(size_of_val(groups)), Self::add_text)
+        groups
+            .iter()
+            .map(GroupName::as_str)
+            .fold(self.add_memory(size_of_val(groups)), Self::add_text)
     }
 
     pub fn add_connection_ids(self, ids: &[ConnectionId]) -> Self {
-        ids.iter().map(ConnectionId::as_str).fold(self, Self::add_text)
+        ids.iter()
+            .map(ConnectionId::as_str)
+            .fold(self, Self::add_text)
     }
 
     pub fn add_message(self, payload: &Payload, metadata: &Metadata) -> Self {

@@ -105,7 +105,11 @@ impl Stream {
 impl Streamed {
     /// Returns the payloads of the record's parts. The terminal message is not a part.
     pub fn parts(&self) -> &[Payload] {
-        if let StreamChange::Parts(parts) = &self.change { parts } else { &[] }
+        if let StreamChange::Parts(parts) = &self.change {
+            parts
+        } else {
+            &[]
+        }
     }
 
     /// Returns true if the record ends its stream.
@@ -115,7 +119,11 @@ impl Streamed {
 
     /// Returns the error with which the record ends its stream, if any.
     pub fn error(&self) -> Option<&StreamError> {
-        if let StreamChange::End { error, .. } = &self.change { error.as_ref() } else { None }
+        if let StreamChange::End { error, .. } = &self.change {
+            error.as_ref()
+        } else {
+            None
+        }
     }
 
     /// Returns the number of messages that the record publishes.
@@ -130,15 +138,27 @@ impl Streamed {
     }
 
     pub(super) fn size(&self) -> Size {
-        let size = self.stream.size().add_field(self.error().map_or(0, StreamError::text_bytes));
+        let size = self
+            .stream
+            .size()
+            .add_field(self.error().map_or(0, StreamError::text_bytes));
         // A part is a nested message, so it has the overhead of two fields.
         let add_part = |size: Size, part: &Payload| size.add_field(part.bytes.len()).add_field(0);
-        self.parts().iter().fold(size.add_memory(size_of_val(self.parts())), add_part)
+        self.parts()
+            .iter()
+            .fold(size.add_memory(size_of_val(self.parts())), add_part)
     }
 }
 
 impl From<&Stream> for stored::Stream {
-    fn from(Stream { connection_id, user_id, id, options }: &Stream) -> Self {
+    fn from(
+        Stream {
+            connection_id,
+            user_id,
+            id,
+            options,
+        }: &Stream,
+    ) -> Self {
         Self {
             connection_id: connection_id.to_string(),
             user_id: user_id.as_ref().map(ToString::to_string),
@@ -161,7 +181,8 @@ fn decode_stream(stream: Option<stored::Stream>) -> Result<Arc<Stream>, RecordEr
         options: StreamOptions {
             group: decode_group(&stream.group)?,
             no_echo: stream.no_echo,
-            ttl_seconds: u16::try_from(stream.ttl_seconds).map_err(|_| RecordError::Invalid("ttl"))?,
+            ttl_seconds: u16::try_from(stream.ttl_seconds)
+                .map_err(|_| RecordError::Invalid("ttl"))?,
             metadata: decode_metadata(&stream.metadata)?,
             idle_timeout_ms: stream.idle_timeout_ms,
         },
@@ -174,9 +195,16 @@ impl From<&Streamed> for stored::Streamed {
             payload_kind: part.kind.to_stored(),
             payload: part.bytes.clone(),
         });
-        let end = if let StreamChange::End { error, start_offset } = &streamed.change {
+        let end = if let StreamChange::End {
+            error,
+            start_offset,
+        } = &streamed.change
+        {
             let start_offset = start_offset.map(|offset| offset.0);
-            Some(stored::StreamEnd { error: error.as_ref().map(Into::into), start_offset })
+            Some(stored::StreamEnd {
+                error: error.as_ref().map(Into::into),
+                start_offset,
+            })
         } else {
             None
         };
@@ -201,31 +229,71 @@ impl TryFrom<stored::Streamed> for Streamed {
                 let parts = parts.map(|part| decode_payload(part.payload_kind, part.payload));
                 StreamChange::Parts(parts.collect::<Result<_, _>>()?)
             }
-            (false, true, Some(stored::StreamEnd { error, start_offset })) => {
-                StreamChange::End { error: error.map(Into::into), start_offset: start_offset.map(Offset) }
-            }
+            (
+                false,
+                true,
+                Some(stored::StreamEnd {
+                    error,
+                    start_offset,
+                }),
+            ) => StreamChange::End {
+                error: error.map(Into::into),
+                start_offset: start_offset.map(Offset),
+            },
             _ => return Err(RecordError::Invalid("step of a stream")),
         };
-        Ok(Self { stream: decode_stream(streamed.stream)?, number: streamed.number, change })
+        Ok(Self {
+            stream: decode_stream(streamed.stream)?,
+            number: streamed.number,
+            change,
+        })
     }
 }
 
 impl From<&StreamError> for stored::StreamError {
     fn from(error: &StreamError) -> Self {
-        let StreamError { name, message, user_error_code } = error.clone();
-        Self { name: name.as_str().to_owned(), message, user_error_code }
+        let StreamError {
+            name,
+            message,
+            user_error_code,
+        } = error.clone();
+        Self {
+            name: name.as_str().to_owned(),
+            message,
+            user_error_code,
+        }
     }
 }
 
 impl From<stored::StreamError> for StreamError {
-    fn from(stored::StreamError { name, message, user_error_code }: stored::StreamError) -> Self {
-        Self { name: ErrorName::from_wire(&name), message, user_error_code }
+    fn from(
+        stored::StreamError {
+            name,
+            message,
+            user_error_code,
+        }: stored::StreamError,
+    ) -> Self {
+        Self {
+            name: ErrorName::from_wire(&name),
+            message,
+            user_error_code,
+        }
     }
 }
 
 impl From<&OpenStream> for stored::OpenStream {
-    fn from(&OpenStream { ref stream, start_offset, next_number }: &OpenStream) -> Self {
-        Self { stream: Some(stream.as_ref().into()), start_offset: start_offset.0, next_number }
+    fn from(
+        &OpenStream {
+            ref stream,
+            start_offset,
+            next_number,
+        }: &OpenStream,
+    ) -> Self {
+        Self {
+            stream: Some(stream.as_ref().into()),
+            start_offset: start_offset.0,
+            next_number,
+        }
     }
 }
 
@@ -233,31 +301,77 @@ impl TryFrom<stored::OpenStream> for OpenStream {
     type Error = RecordError;
 
     fn try_from(open: stored::OpenStream) -> Result<Self, RecordError> {
-        let stored::OpenStream { stream, start_offset, next_number } = open;
-        Ok(Self { stream: decode_stream(stream)?, start_offset: Offset(start_offset), next_number })
+        let stored::OpenStream {
+            stream,
+            start_offset,
+            next_number,
+        } = open;
+        Ok(Self {
+            stream: decode_stream(stream)?,
+            start_offset: Offset(start_offset),
+            next_number,
+        })
     }
 }
 
 impl From<&EndedStream> for stored::EndedStream {
     fn from(EndedStream { id, error, time }: &EndedStream) -> Self {
-        Self { stream_id: id.to_string(), error: error.as_ref().map(Into::into), time: time.0 }
+        Self {
+            stream_id: id.to_string(),
+            error: error.as_ref().map(Into::into),
+            time: time.0,
+        }
     }
 }
 
 impl From<stored::EndedStream> for EndedStream {
-    fn from(stored::EndedStream { stream_id, error, time }: stored::EndedStream) -> Self {
-        Self { id: StreamId::new(&stream_id), error: error.map(Into::into), time: Time(time) }
+    fn from(
+        stored::EndedStream {
+            stream_id,
+            error,
+            time,
+        }: stored::EndedStream,
+    ) -> Self {
+        Self {
+            id: StreamId::new(&stream_id),
+            error: error.map(Into::into),
+            time: Time(time),
+        }
     }
 }
 
 impl From<&StreamPart> for stored::StreamPart {
-    fn from(&StreamPart { ref stream_id, number, is_end, ref error }: &StreamPart) -> Self {
-        Self { stream_id: stream_id.to_string(), number, is_end, error: error.as_ref().map(Into::into) }
+    fn from(
+        &StreamPart {
+            ref stream_id,
+            number,
+            is_end,
+            ref error,
+        }: &StreamPart,
+    ) -> Self {
+        Self {
+            stream_id: stream_id.to_string(),
+            number,
+            is_end,
+            error: error.as_ref().map(Into::into),
+        }
     }
 }
 
 impl From<stored::StreamPart> for StreamPart {
-    fn from(stored::StreamPart { stream_id, number, is_end, error }: stored::StreamPart) -> Self {
-        Self { stream_id: StreamId::new(&stream_id), number, is_end, error: error.map(Into::into) }
+    fn from(
+        stored::StreamPart {
+            stream_id,
+            number,
+            is_end,
+            error,
+        }: stored::StreamPart,
+    ) -> Self {
+        Self {
+            stream_id: StreamId::new(&stream_id),
+            number,
+            is_end,
+            error: error.map(Into::into),
+        }
     }
 }

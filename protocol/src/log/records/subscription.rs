@@ -248,7 +248,9 @@ pub enum SettlementError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SubscriptionError {
     /// A settlement names a lease that is not current.
-    #[error("The delivery has been settled, or its lease has run out. Nothing was changed or published.")]
+    #[error(
+        "The delivery has been settled, or its lease has run out. Nothing was changed or published."
+    )]
     Stale,
     /// There is no such subscription.
     #[error("The subscription does not exist.")]
@@ -280,9 +282,17 @@ impl DeliveryId {
         let mut fields = text.split('.');
         let epoch_prefix = u64::from_str_radix(fields.next()?, 16).ok()?;
         let offset = Offset(fields.next()?.parse().ok()?);
-        let message = MessageRef { offset, part: fields.next()?.parse().ok()? };
+        let message = MessageRef {
+            offset,
+            part: fields.next()?.parse().ok()?,
+        };
         let lease = Offset(fields.next()?.parse().ok()?);
-        Some(Self { epoch_prefix, message, lease }).filter(|id| id.to_string() == text)
+        Some(Self {
+            epoch_prefix,
+            message,
+            lease,
+        })
+        .filter(|id| id.to_string() == text)
     }
 }
 
@@ -302,26 +312,42 @@ impl Settlement {
         if settlements.len() > TRANSACTION_SETTLEMENTS_MAX {
             return Err(SettlementError::TooMany);
         }
-        if settlements.iter().any(|settlement| settlement.delay_seconds > Some(DELAY_SECONDS_MAX)) {
+        if settlements
+            .iter()
+            .any(|settlement| settlement.delay_seconds > Some(DELAY_SECONDS_MAX))
+        {
             return Err(SettlementError::DelayTooLong);
         }
         let mut seen = BTreeSet::new();
-        if settlements.len() > 1 && !settlements.iter().all(|settlement| seen.insert(settlement.delivery)) {
+        if settlements.len() > 1
+            && !settlements
+                .iter()
+                .all(|settlement| seen.insert(settlement.delivery))
+        {
             return Err(SettlementError::Repeated);
         }
         Ok(())
     }
 
     pub(super) fn add_size(&self, size: Size) -> Size {
-        let size = size.add_text(self.subscription.as_str()).add_memory(size_of::<Self>());
-        Size { encoded: size.encoded + 4 * ENCODED_NUMBERS_BYTES, ..size }
+        let size = size
+            .add_text(self.subscription.as_str())
+            .add_memory(size_of::<Self>());
+        Size {
+            encoded: size.encoded + 4 * ENCODED_NUMBERS_BYTES,
+            ..size
+        }
     }
 }
 
 impl SubscriptionChange {
     pub(super) fn size(&self) -> Size {
-        let settings = self.settings.as_ref().map(stored::SubscriptionSettings::from);
-        Size::of(self.name.as_str()).add_field(settings.as_ref().map_or(0, prost::Message::encoded_len))
+        let settings = self
+            .settings
+            .as_ref()
+            .map(stored::SubscriptionSettings::from);
+        Size::of(self.name.as_str())
+            .add_field(settings.as_ref().map_or(0, prost::Message::encoded_len))
     }
 }
 
@@ -344,21 +370,29 @@ impl WorkerChange {
     }
 
     pub(super) fn size(&self) -> Size {
-        Size::of(self.subscription().as_str()).add_text(self.connection_id().map_or("", ConnectionId::as_str))
+        Size::of(self.subscription().as_str())
+            .add_text(self.connection_id().map_or("", ConnectionId::as_str))
     }
 }
 
 impl Assigned {
     /// Returns the id of the lease that this record grants on `message`. `offset` is this record's offset.
     pub fn delivery_id(&self, message: &QueuedMessage, offset: Offset) -> DeliveryId {
-        DeliveryId { epoch_prefix: self.epoch_prefix, message: message.origin, lease: offset }
+        DeliveryId {
+            epoch_prefix: self.epoch_prefix,
+            message: message.origin,
+            lease: offset,
+        }
     }
 
     /// Returns one of `messages` as its worker gets it. `place.offset` must be this record's offset, and
     /// `place.part` is the index in `messages`. Returns `None` if that index is out of range.
     pub fn delivery(&self, place: MessageRef) -> Option<Message> {
         let queued = self.messages.get(place.part as usize)?;
-        let sender = Sender::Group { group: queued.group.clone(), user_id: queued.user_id.clone() };
+        let sender = Sender::Group {
+            group: queued.group.clone(),
+            user_id: queued.user_id.clone(),
+        };
         let mut message = Message::new(sender, queued.payload.clone(), queued.metadata.clone());
         message.revision = Some(queued.origin.offset.0);
         Some(message.with_detail(MessageDetail::Delivery(Delivery {
@@ -371,7 +405,9 @@ impl Assigned {
 
     pub(super) fn size(&self) -> Size {
         let size = Size::of(self.subscription.as_str()).add_memory(size_of::<Self>());
-        self.messages.iter().fold(size, |size, message| message.add_size(size))
+        self.messages
+            .iter()
+            .fold(size, |size, message| message.add_size(size))
     }
 }
 
@@ -397,13 +433,18 @@ impl QueuedMessage {
             .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
             .add_message(&self.payload, &self.metadata)
             .add_memory(size_of::<Self>());
-        Size { encoded: size.encoded + 4 * ENCODED_NUMBERS_BYTES, ..size }
+        Size {
+            encoded: size.encoded + 4 * ENCODED_NUMBERS_BYTES,
+            ..size
+        }
     }
 }
 
 impl Advanced {
     pub(super) fn add_size(&self, size: Size) -> Size {
-        let size = size.add_text(self.subscription.as_str()).add_memory(size_of::<Self>());
+        let size = size
+            .add_text(self.subscription.as_str())
+            .add_memory(size_of::<Self>());
         size.add_field(size_of_val(self.ended.as_slice()))
     }
 }
@@ -411,7 +452,9 @@ impl Advanced {
 stored_enum!(Outcome, "outcome", [Complete, Abandon, DeadLetter, Renew]);
 stored_enum!(BacklogPolicy, "backlog policy", [Refuse, Skip]);
 
-pub(in crate::log) fn decode_subscription_name(name: &str) -> Result<SubscriptionName, RecordError> {
+pub(in crate::log) fn decode_subscription_name(
+    name: &str,
+) -> Result<SubscriptionName, RecordError> {
     SubscriptionName::new(name).map_err(|_| RecordError::Invalid("subscription"))
 }
 
@@ -419,33 +462,58 @@ pub(in crate::log) fn decode_subscription_name(name: &str) -> Result<Subscriptio
 pub(in crate::log) fn decode_message_ref(
     stored: Option<stored::MessageRef>,
 ) -> Result<MessageRef, RecordError> {
-    stored.map(Into::into).ok_or(RecordError::Invalid("message reference"))
+    stored
+        .map(Into::into)
+        .ok_or(RecordError::Invalid("message reference"))
 }
 
 /// Decodes a delivery id. Fails if it or its message reference is missing.
 pub(in crate::log) fn decode_delivery_id(
     stored: Option<stored::DeliveryId>,
 ) -> Result<DeliveryId, RecordError> {
-    let stored::DeliveryId { epoch_prefix, message, lease } =
-        stored.ok_or(RecordError::Invalid("delivery"))?;
-    Ok(DeliveryId { epoch_prefix, message: decode_message_ref(message)?, lease: Offset(lease) })
+    let stored::DeliveryId {
+        epoch_prefix,
+        message,
+        lease,
+    } = stored.ok_or(RecordError::Invalid("delivery"))?;
+    Ok(DeliveryId {
+        epoch_prefix,
+        message: decode_message_ref(message)?,
+        lease: Offset(lease),
+    })
 }
 
 impl From<MessageRef> for stored::MessageRef {
     fn from(MessageRef { offset, part }: MessageRef) -> Self {
-        Self { offset: offset.0, part }
+        Self {
+            offset: offset.0,
+            part,
+        }
     }
 }
 
 impl From<stored::MessageRef> for MessageRef {
     fn from(stored::MessageRef { offset, part }: stored::MessageRef) -> Self {
-        Self { offset: Offset(offset), part }
+        Self {
+            offset: Offset(offset),
+            part,
+        }
     }
 }
 
 impl From<DeliveryId> for stored::DeliveryId {
-    fn from(DeliveryId { epoch_prefix, message, lease }: DeliveryId) -> Self {
-        Self { epoch_prefix, message: Some(message.into()), lease: lease.0 }
+    fn from(
+        DeliveryId {
+            epoch_prefix,
+            message,
+            lease,
+        }: DeliveryId,
+    ) -> Self {
+        Self {
+            epoch_prefix,
+            message: Some(message.into()),
+            lease: lease.0,
+        }
     }
 }
 
@@ -476,7 +544,11 @@ impl TryFrom<stored::SubscriptionSettings> for SubscriptionSettings {
             deliveries_max: settings.deliveries_max,
             backoff_seconds: settings.backoff_seconds,
             outstanding_max: settings.outstanding_max,
-            dead_letter_group: settings.dead_letter_group.as_deref().map(decode_group).transpose()?,
+            dead_letter_group: settings
+                .dead_letter_group
+                .as_deref()
+                .map(decode_group)
+                .transpose()?,
             retention_seconds: settings.retention_seconds,
             backlog_max: settings.backlog_max,
             backlog_bytes_max: settings.backlog_bytes_max,
@@ -493,7 +565,12 @@ impl From<&SubscriptionChange> for stored::SubscriptionChange {
             SubscriptionStart::After(offset) => (false, Some(offset.0)),
         };
         let settings = change.settings.as_ref().map(Into::into);
-        Self { name: change.name.to_string(), settings, starts_at_first, starts_after }
+        Self {
+            name: change.name.to_string(),
+            settings,
+            starts_at_first,
+            starts_after,
+        }
     }
 }
 
@@ -507,21 +584,39 @@ impl TryFrom<stored::SubscriptionChange> for SubscriptionChange {
             None => SubscriptionStart::New,
         };
         let settings = change.settings.map(TryInto::try_into).transpose()?;
-        Ok(Self { name: decode_subscription_name(&change.name)?, settings, start })
+        Ok(Self {
+            name: decode_subscription_name(&change.name)?,
+            settings,
+            start,
+        })
     }
 }
 
 impl From<&WorkerChange> for stored::WorkerChange {
     fn from(worker: &WorkerChange) -> Self {
         let change = match worker {
-            &WorkerChange::Join { ref connection_id, credit, bytes_max, .. } => {
+            &WorkerChange::Join {
+                ref connection_id,
+                credit,
+                bytes_max,
+                ..
+            } => {
                 let connection_id = connection_id.as_ref().map(ToString::to_string);
-                Change::Join(stored::WorkerJoin { connection_id, credit, bytes_max })
+                Change::Join(stored::WorkerJoin {
+                    connection_id,
+                    credit,
+                    bytes_max,
+                })
             }
-            WorkerChange::Unsubscribe { connection_id, .. } => Change::Unsubscribe(connection_id.to_string()),
+            WorkerChange::Unsubscribe { connection_id, .. } => {
+                Change::Unsubscribe(connection_id.to_string())
+            }
             WorkerChange::Leave { worker, .. } => Change::Leave(worker.0),
         };
-        Self { subscription: worker.subscription().to_string(), change: Some(change) }
+        Self {
+            subscription: worker.subscription().to_string(),
+            change: Some(change),
+        }
     }
 }
 
@@ -530,31 +625,52 @@ impl TryFrom<stored::WorkerChange> for WorkerChange {
 
     fn try_from(worker: stored::WorkerChange) -> Result<Self, RecordError> {
         let subscription = decode_subscription_name(&worker.subscription)?;
-        Ok(match worker.change.ok_or(RecordError::Invalid("change of a worker"))? {
-            Change::Join(stored::WorkerJoin { connection_id, credit, bytes_max }) => {
-                let connection_id = connection_id.as_deref().map(ConnectionId::new);
-                Self::Join { subscription, connection_id, credit, bytes_max }
-            }
-            Change::Unsubscribe(id) => {
-                Self::Unsubscribe { subscription, connection_id: ConnectionId::new(&id) }
-            }
-            Change::Leave(worker) => Self::Leave { subscription, worker: Offset(worker) },
-        })
+        Ok(
+            match worker
+                .change
+                .ok_or(RecordError::Invalid("change of a worker"))?
+            {
+                Change::Join(stored::WorkerJoin {
+                    connection_id,
+                    credit,
+                    bytes_max,
+                }) => {
+                    let connection_id = connection_id.as_deref().map(ConnectionId::new);
+                    Self::Join {
+                        subscription,
+                        connection_id,
+                        credit,
+                        bytes_max,
+                    }
+                }
+                Change::Unsubscribe(id) => Self::Unsubscribe {
+                    subscription,
+                    connection_id: ConnectionId::new(&id),
+                },
+                Change::Leave(worker) => Self::Leave {
+                    subscription,
+                    worker: Offset(worker),
+                },
+            },
+        )
     }
 }
 
 impl From<&Assigned> for stored::Assigned {
     fn from(assigned: &Assigned) -> Self {
-        let messages = assigned.messages.iter().map(|message| stored::QueuedMessage {
-            origin: Some(message.origin.into()),
-            published_at: message.published_at.0,
-            attempt: message.attempt,
-            group: message.group.to_string(),
-            user_id: message.user_id.as_ref().map(ToString::to_string),
-            payload_kind: message.payload.kind.to_stored(),
-            payload: message.payload.bytes.clone(),
-            metadata: encode_metadata(&message.metadata),
-        });
+        let messages = assigned
+            .messages
+            .iter()
+            .map(|message| stored::QueuedMessage {
+                origin: Some(message.origin.into()),
+                published_at: message.published_at.0,
+                attempt: message.attempt,
+                group: message.group.to_string(),
+                user_id: message.user_id.as_ref().map(ToString::to_string),
+                payload_kind: message.payload.kind.to_stored(),
+                payload: message.payload.bytes.clone(),
+                metadata: encode_metadata(&message.metadata),
+            });
         Self {
             subscription: assigned.subscription.to_string(),
             previous: assigned.previous.0,

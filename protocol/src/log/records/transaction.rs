@@ -42,20 +42,35 @@ impl Transaction {
         let size = Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
             .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
             .add_memory(size_of_val(self.items.as_slice()));
-        let size = self.settlements.iter().fold(size, |size, settlement| settlement.add_size(size));
-        let size = self.advanced.iter().fold(size, |size, advanced| advanced.add_size(size));
-        self.items.iter().map(|item| item.message.size()).fold(size, |sum, item| Size {
-            encoded: sum.encoded + item.encoded + 2 * ENCODED_NUMBERS_BYTES,
-            memory: sum.memory + item.memory,
-        })
+        let size = self
+            .settlements
+            .iter()
+            .fold(size, |size, settlement| settlement.add_size(size));
+        let size = self
+            .advanced
+            .iter()
+            .fold(size, |size, advanced| advanced.add_size(size));
+        self.items
+            .iter()
+            .map(|item| item.message.size())
+            .fold(size, |sum, item| Size {
+                encoded: sum.encoded + item.encoded + 2 * ENCODED_NUMBERS_BYTES,
+                memory: sum.memory + item.memory,
+            })
     }
 }
 
 impl From<&Transaction> for stored::Transaction {
     fn from(transaction: &Transaction) -> Self {
-        let items = transaction.items.iter().map(|TransactionItem { message, no_echo }| {
-            stored::TransactionItem { message: Some(message.into()), no_echo: *no_echo }
-        });
+        let items = transaction
+            .items
+            .iter()
+            .map(
+                |TransactionItem { message, no_echo }| stored::TransactionItem {
+                    message: Some(message.into()),
+                    no_echo: *no_echo,
+                },
+            );
         Self {
             publisher: transaction.publisher.as_ref().map(ToString::to_string),
             user_id: transaction.user_id.as_ref().map(ToString::to_string),
@@ -71,12 +86,16 @@ impl TryFrom<stored::Transaction> for Transaction {
     type Error = RecordError;
 
     fn try_from(transaction: stored::Transaction) -> Result<Self, RecordError> {
-        let items = transaction.items.into_iter().map(|stored::TransactionItem { message, no_echo }| {
-            Ok(TransactionItem {
-                message: message.ok_or(RecordError::Invalid("message"))?.try_into()?,
-                no_echo,
-            })
-        });
+        let items =
+            transaction
+                .items
+                .into_iter()
+                .map(|stored::TransactionItem { message, no_echo }| {
+                    Ok(TransactionItem {
+                        message: message.ok_or(RecordError::Invalid("message"))?.try_into()?,
+                        no_echo,
+                    })
+                });
         Ok(Self {
             publisher: transaction.publisher.as_deref().map(ConnectionId::new),
             user_id: transaction.user_id.as_deref().map(UserId::new),
@@ -86,7 +105,11 @@ impl TryFrom<stored::Transaction> for Transaction {
                 .into_iter()
                 .map(TryInto::try_into)
                 .collect::<Result<_, _>>()?,
-            advanced: transaction.advanced.map(TryInto::try_into).transpose()?.map(Box::new),
+            advanced: transaction
+                .advanced
+                .map(TryInto::try_into)
+                .transpose()?
+                .map(Box::new),
             sequence_id: transaction.sequence_id,
         })
     }

@@ -5,7 +5,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::fields::{
-    StoredEnum, decode_connection_ids, decode_metadata, decode_payload, encode_metadata, encode_names,
+    StoredEnum, decode_connection_ids, decode_metadata, decode_payload, encode_metadata,
+    encode_names,
 };
 use super::size::Size;
 use super::{AckKey, Body, RecordError, SessionIdentity};
@@ -84,8 +85,12 @@ impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::FromCounter(number) => write!(f, "{number}"),
-            Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
-            Self::FromInvocation(hash) => write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash)),
+            Self::FromAckId(ack_id) => {
+                write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id))
+            }
+            Self::FromInvocation(hash) => {
+                write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash))
+            }
             Self::FromNotification(offset, index) => {
                 // Each offset has a block of `IDS_PER_OFFSET` ids in the range that starts at
                 // `NOTIFICATION_BASE`. The next `IDS_PER_OFFSET` indexes use the offset's block in the range
@@ -96,7 +101,8 @@ impl fmt::Display for EventId {
                 write!(
                     f,
                     "{}",
-                    base + Self::IDS_PER_OFFSET * u128::from(offset.0) + index % Self::IDS_PER_OFFSET
+                    base + Self::IDS_PER_OFFSET * u128::from(offset.0)
+                        + index % Self::IDS_PER_OFFSET
                 )
             }
         }
@@ -115,7 +121,12 @@ pub struct EventSubject {
 impl EventSubject {
     /// Returns the total size of the variable-length fields, in bytes.
     pub fn size_bytes(&self) -> usize {
-        let SessionIdentity { connection_id, user_id, custom_subprotocol, .. } = &self.identity;
+        let SessionIdentity {
+            connection_id,
+            user_id,
+            custom_subprotocol,
+            ..
+        } = &self.identity;
         connection_id.as_str().len()
             + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
             + custom_subprotocol.as_ref().map_or(0, String::len)
@@ -174,14 +185,22 @@ pub(super) fn handled_size(
     reply: Option<&HandlerReply>,
     state: Option<&HandlerState>,
 ) -> Size {
-    let size = state.iter().fold(Size::of(id.as_str()), |size, state| size.add_field(state.0.len()));
-    reply.iter().fold(size, |size, reply| size.add_message(&reply.payload, &reply.metadata))
+    let size = state.iter().fold(Size::of(id.as_str()), |size, state| {
+        size.add_field(state.0.len())
+    });
+    reply.iter().fold(size, |size, reply| {
+        size.add_message(&reply.payload, &reply.metadata)
+    })
 }
 
 impl From<&HandlerReply> for stored::HandlerReply {
     fn from(HandlerReply { payload, metadata }: &HandlerReply) -> Self {
         let (payload_kind, metadata) = (payload.kind.to_stored(), encode_metadata(metadata));
-        Self { payload_kind, payload: payload.bytes.clone(), metadata }
+        Self {
+            payload_kind,
+            payload: payload.bytes.clone(),
+            metadata,
+        }
     }
 }
 
@@ -190,14 +209,25 @@ impl TryFrom<stored::HandlerReply> for HandlerReply {
 
     fn try_from(reply: stored::HandlerReply) -> Result<Self, RecordError> {
         let payload = decode_payload(reply.payload_kind, reply.payload)?;
-        Ok(Self { payload, metadata: decode_metadata(&reply.metadata)? })
+        Ok(Self {
+            payload,
+            metadata: decode_metadata(&reply.metadata)?,
+        })
     }
 }
 
 impl stored::Handled {
-    pub(super) fn new(id: &ConnectionId, reply: Option<&HandlerReply>, state: Option<&HandlerState>) -> Self {
+    pub(super) fn new(
+        id: &ConnectionId,
+        reply: Option<&HandlerReply>,
+        state: Option<&HandlerState>,
+    ) -> Self {
         let state = state.map(|state| state.0.clone());
-        Self { connection_id: id.to_string(), reply: reply.map(Into::into), state }
+        Self {
+            connection_id: id.to_string(),
+            reply: reply.map(Into::into),
+            state,
+        }
     }
 
     pub(super) fn into_body(self) -> Result<Body, RecordError> {
@@ -227,7 +257,10 @@ impl TryFrom<stored::Invoked> for Invoked {
     fn try_from(invoked: stored::Invoked) -> Result<Self, RecordError> {
         Ok(Self {
             connection_id: ConnectionId::new(&invoked.connection_id),
-            invocation: invoked.invocation.ok_or(RecordError::Invalid("invocation"))?.into(),
+            invocation: invoked
+                .invocation
+                .ok_or(RecordError::Invalid("invocation"))?
+                .into(),
             reply: invoked.reply.map(TryInto::try_into).transpose()?,
             is_reply_dropped: invoked.is_reply_dropped,
             state: invoked.state.map(HandlerState),
@@ -237,11 +270,15 @@ impl TryFrom<stored::Invoked> for Invoked {
 
 impl stored::Notified {
     pub(super) fn new(connection_ids: &[ConnectionId]) -> Self {
-        Self { connection_ids: encode_names(connection_ids) }
+        Self {
+            connection_ids: encode_names(connection_ids),
+        }
     }
 
     pub(super) fn into_body(self) -> Body {
-        Body::Notified { connection_ids: decode_connection_ids(&self.connection_ids) }
+        Body::Notified {
+            connection_ids: decode_connection_ids(&self.connection_ids),
+        }
     }
 }
 
@@ -256,10 +293,23 @@ mod tests {
         assert_eq!(EventId::CONNECT.to_string(), "0");
         assert_eq!(EventId::FromAckId(0).to_string(), "1000000000000000");
         assert_eq!(EventId::FromAckId(7).to_string(), "1000000000000007");
-        assert_eq!(EventId::FromAckId(u64::MAX).to_string(), "18447744073709551615");
-        assert_eq!(EventId::FromNotification(Offset(2), 3).to_string(), "1000000000000000131075");
-        assert_eq!(EventId::FromNotification(Offset(2), 65_539).to_string(), "2000000000000000131075");
-        let boundary_numbers = [EventId::number(0, 1), EventId::last_number(0), EventId::number(1, 0)];
+        assert_eq!(
+            EventId::FromAckId(u64::MAX).to_string(),
+            "18447744073709551615"
+        );
+        assert_eq!(
+            EventId::FromNotification(Offset(2), 3).to_string(),
+            "1000000000000000131075"
+        );
+        assert_eq!(
+            EventId::FromNotification(Offset(2), 65_539).to_string(),
+            "2000000000000000131075"
+        );
+        let boundary_numbers = [
+            EventId::number(0, 1),
+            EventId::last_number(0),
+            EventId::number(1, 0),
+        ];
         assert_eq!(boundary_numbers, [1, 999_999_999, 1_000_000_000]);
         assert_ne!(EventId::number(0, u64::MAX), EventId::last_number(0));
         assert!(EventId::last_number(u32::MAX) < EventId::ACK_ID_BASE);

@@ -24,7 +24,10 @@ pub struct Account {
 impl Account {
     /// Returns the account of a hub's application, which calls the REST API.
     pub fn application(hub: HubId) -> Self {
-        Self { hub, principal: Principal(hub.0) }
+        Self {
+            hub,
+            principal: Principal(hub.0),
+        }
     }
 }
 
@@ -86,10 +89,22 @@ mod tests {
         let [first, same_address, other_address] = [(1 << 40, 7), (u128::MAX, 7), (1 << 40, 8)]
             .map(|(random, tag)| tagged_connection_id(random, tag));
         assert_ne!(first, same_address);
-        assert_eq!(Principal::of(None, &first), Principal::of(None, &same_address));
-        assert_ne!(Principal::of(None, &first), Principal::of(None, &other_address));
+        assert_eq!(
+            Principal::of(None, &first),
+            Principal::of(None, &same_address)
+        );
+        assert_ne!(
+            Principal::of(None, &first),
+            Principal::of(None, &other_address)
+        );
         let ada = UserId::new("ada");
-        assert_eq!(Principal::of(Some(&ada), &first), Principal::of(Some(&ada), &other_address));
-        assert_eq!(Principal::of(None, &ConnectionId::new("short")), Principal::UNKNOWN);
+        assert_eq!(
+            Principal::of(Some(&ada), &first),
+            Principal::of(Some(&ada), &other_address)
+        );
+        assert_eq!(
+            Principal::of(None, &ConnectionId::new("short")),
+            Principal::UNKNOWN
+        );
     }
 }

@@ -133,8 +133,8 @@ impl UsageReport {
     /// principal is dropped, sets `victims_max` to the number of those kept. `process_bytes` is the pressure
     /// of the whole process.
     fn truncate(&mut self, process_bytes: usize) {
-        let count =
-            LISTED_PRINCIPALS_MIN + self.bytes / process_bytes.max(self.bytes).div_ceil(VICTIMS_MAX).max(1);
+        let count = LISTED_PRINCIPALS_MIN
+            + self.bytes / process_bytes.max(self.bytes).div_ceil(VICTIMS_MAX).max(1);
         if self.principals.len() > count {
             let mut principals: Vec<_> = std::mem::take(&mut self.principals).into_iter().collect();
             principals.select_nth_unstable_by_key(count, |(principal, entry)| {
@@ -219,16 +219,32 @@ pub struct EvictionParticipant {
 }
 
 impl EvictionParticipant {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, hub: HubId, wakeup: Arc<AckFloorQueue>) -> Self {
-        let signal = Arc::new(Signal { is_raised: AtomicBool::new(false), wakeup });
+    pub(super) fn new(
+        coordinator: &Arc<Coordinator>,
+        hub: HubId,
+        wakeup: Arc<AckFloorQueue>,
+    ) -> Self {
+        let signal = Arc::new(Signal {
+            is_raised: AtomicBool::new(false),
+            wakeup,
+        });
         let mut state = coordinator.state.lock();
         state.last_shard += 1;
         let shard = state.last_shard;
         state.members.insert(
             shard,
-            Member { signal: Arc::clone(&signal), is_report_pending: false, victims: Vec::new() },
+            Member {
+                signal: Arc::clone(&signal),
+                is_report_pending: false,
+                victims: Vec::new(),
+            },
         );
-        Self { coordinator: Arc::clone(coordinator), shard, hub, signal }
+        Self {
+            coordinator: Arc::clone(coordinator),
+            shard,
+            hub,
+            signal,
+        }
     }
 
     /// Starts a round, unless one is running, or the rounds are paused and `pressure` has not grown enough to
@@ -242,7 +258,9 @@ impl EvictionParticipant {
         if !should_start() {
             return;
         }
-        self.coordinator.start_threshold.store(usize::MAX, Ordering::Relaxed);
+        self.coordinator
+            .start_threshold
+            .store(usize::MAX, Ordering::Relaxed);
         state.pressure_at_start = pressure;
         state.pending_reports = state.members.len();
         for member in state.members.values_mut() {
@@ -268,13 +286,21 @@ impl EvictionParticipant {
             principals: BTreeMap::new(),
             victims_max: VICTIMS_MAX,
         });
-        Some(EvictionWork { victims: std::mem::take(&mut member.victims), report })
+        Some(EvictionWork {
+            victims: std::mem::take(&mut member.victims),
+            report,
+        })
     }
 
     /// Submits this shard's report. The round's last report completes the round: the victims are selected,
     /// and their shards are woken. Returns true if this report completed a round that had no victims. Rounds
     /// are then paused until the pressure grows or the caller calls [`EvictionParticipant::end_pause`].
-    pub(super) fn submit(&self, mut report: UsageReport, pressure: usize, thresholds: Thresholds) -> bool {
+    pub(super) fn submit(
+        &self,
+        mut report: UsageReport,
+        pressure: usize,
+        thresholds: Thresholds,
+    ) -> bool {
         report.truncate(pressure);
         let mut state = self.coordinator.state.lock();
         let member = state.members.get_mut(&self.shard);
@@ -293,9 +319,14 @@ impl EvictionParticipant {
                 member.signal.raise();
             }
         }
-        let start_threshold =
-            if victims.is_empty() { state.pressure_at_start + thresholds.pause_growth_bytes() } else { 0 };
-        self.coordinator.start_threshold.store(start_threshold, Ordering::Relaxed);
+        let start_threshold = if victims.is_empty() {
+            state.pressure_at_start + thresholds.pause_growth_bytes()
+        } else {
+            0
+        };
+        self.coordinator
+            .start_threshold
+            .store(start_threshold, Ordering::Relaxed);
         victims.is_empty()
     }
 
@@ -311,8 +342,10 @@ impl EvictionParticipant {
 impl Drop for EvictionParticipant {
     fn drop(&mut self) {
         let mut state = self.coordinator.state.lock();
-        let was_report_pending =
-            state.members.remove(&self.shard).is_some_and(|member| member.is_report_pending);
+        let was_report_pending = state
+            .members
+            .remove(&self.shard)
+            .is_some_and(|member| member.is_report_pending);
         state.pending_reports -= usize::from(was_report_pending);
         state.reports.retain(|report| report.shard != self.shard);
         if state.pending_reports == 0 {
@@ -350,7 +383,9 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut remote_allowance = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
-        let Some((candidate, shard)) = candidates.pop() else { break };
+        let Some((candidate, shard)) = candidates.pop() else {
+            break;
+        };
         let mut freed = candidate.usage.bytes;
         if !candidate.is_local {
             freed = freed.min(remote_allowance);
@@ -386,11 +421,23 @@ struct CandidateQueue {
 impl CandidateQueue {
     fn new(reports: Vec<UsageReport>) -> Self {
         let mut queue = Self::default();
-        for UsageReport { shard, hub, mut bytes, principals, victims_max, .. } in reports {
+        for UsageReport {
+            shard,
+            hub,
+            mut bytes,
+            principals,
+            victims_max,
+            ..
+        } in reports
+        {
             for (principal, mut entry) in principals {
                 let account = Account { hub, principal };
                 queue.ledger.update(account, Usage::default(), entry.usage);
-                queue.by_account.entry(account).or_default().append(&mut entry.candidates);
+                queue
+                    .by_account
+                    .entry(account)
+                    .or_default()
+                    .append(&mut entry.candidates);
                 bytes -= entry.usage.bytes;
             }
             queue.ledger.add_unlisted(hub, bytes);
@@ -404,7 +451,8 @@ impl CandidateQueue {
     fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;
-        self.ledger.update(account, candidate.usage, Usage::default());
+        self.ledger
+            .update(account, candidate.usage, Usage::default());
         let remaining = self.victims_left.get_mut(&shard)?;
         *remaining -= 1;
         if *remaining == 0 {
@@ -418,22 +466,35 @@ impl CandidateQueue {
 mod tests {
     use super::*;
 
-    const THRESHOLDS: Thresholds = Thresholds { budget_bytes: 1_000, partial_bytes: 0 };
+    const THRESHOLDS: Thresholds = Thresholds {
+        budget_bytes: 1_000,
+        partial_bytes: 0,
+    };
 
     fn participants<const N: usize>() -> [EvictionParticipant; N] {
         let coordinator = Arc::default();
-        std::array::from_fn(|hub| EvictionParticipant::new(&coordinator, HubId(hub as u64), Arc::default()))
+        std::array::from_fn(|hub| {
+            EvictionParticipant::new(&coordinator, HubId(hub as u64), Arc::default())
+        })
     }
 
     /// Submits sessions, each given as principal, bytes and state bytes. Returns true if the rounds are
     /// paused.
-    fn submit(shard: &EvictionParticipant, sessions: impl IntoIterator<Item = (u64, usize, usize)>) -> bool {
+    fn submit(
+        shard: &EvictionParticipant,
+        sessions: impl IntoIterator<Item = (u64, usize, usize)>,
+    ) -> bool {
         let mut report = shard.take_work().unwrap().report.unwrap();
         for ((principal, bytes, state_bytes), key) in sessions.into_iter().zip(0..) {
             let usage = Usage::exclusive(bytes);
             report.add(
                 Principal(principal),
-                EvictionCandidate { usage, session: Reverse(key), state_bytes, is_local: true },
+                EvictionCandidate {
+                    usage,
+                    session: Reverse(key),
+                    state_bytes,
+                    is_local: true,
+                },
             );
         }
         let pressure = report.bytes;
@@ -451,7 +512,10 @@ mod tests {
             other.request_round(2_000);
             submit(&flooded, (0..5_000).map(|n| (n % principals, 10, 0)));
             submit(&other, [(9_000, 500, 0)]);
-            assert_eq!((victims(&flooded).len(), victims(&other).len()), (VICTIMS_MAX, 0));
+            assert_eq!(
+                (victims(&flooded).len(), victims(&other).len()),
+                (VICTIMS_MAX, 0)
+            );
         }
     }
 
@@ -459,7 +523,10 @@ mod tests {
     fn a_round_removes_a_limited_amount_of_state() {
         let [shard] = participants();
         shard.request_round(2_000);
-        submit(&shard, [(1, VICTIM_STATE_BYTES_MAX / 2, VICTIM_STATE_BYTES_MAX / 2); 5]);
+        submit(
+            &shard,
+            [(1, VICTIM_STATE_BYTES_MAX / 2, VICTIM_STATE_BYTES_MAX / 2); 5],
+        );
         assert_eq!(victims(&shard), [0, 1]);
     }
 

@@ -24,7 +24,10 @@ pub struct Usage {
 impl Usage {
     /// Returns the usage of memory that is not shared.
     pub fn exclusive(bytes: usize) -> Self {
-        Self { weight: bytes, bytes }
+        Self {
+            weight: bytes,
+            bytes,
+        }
     }
 }
 
@@ -53,9 +56,12 @@ impl Ledger {
     pub fn update(&mut self, account: Account, from: Usage, to: Usage) {
         let Account { hub, principal } = account;
         self.hubs.update((), hub.0, from.bytes, to.bytes);
-        self.principals.update((), principal.0, from.bytes, to.bytes);
-        self.principals_in_hub.update(hub, principal.0, from.weight, to.weight);
-        self.hubs_of_principal.update(principal, hub.0, from.bytes, to.bytes);
+        self.principals
+            .update((), principal.0, from.bytes, to.bytes);
+        self.principals_in_hub
+            .update(hub, principal.0, from.weight, to.weight);
+        self.hubs_of_principal
+            .update(principal, hub.0, from.bytes, to.bytes);
     }
 
     /// Adds bytes that count towards a hub, but towards none of its principals. Eviction uses this for the
@@ -75,11 +81,17 @@ impl Ledger {
         let (hub_bytes, hub) = self.hubs.largest(())?;
         let (principal_bytes, principal) = self.principals.largest(())?;
         let (hub, principal) = if principal_bytes.saturating_mul(DOMINANCE_FACTOR) > hub_bytes {
-            (self.hubs_of_principal.largest(Principal(principal))?.1, principal)
+            (
+                self.hubs_of_principal.largest(Principal(principal))?.1,
+                principal,
+            )
         } else {
             (hub, self.principals_in_hub.largest(HubId(hub))?.1)
         };
-        Some(Account { hub: HubId(hub), principal: Principal(principal) })
+        Some(Account {
+            hub: HubId(hub),
+            principal: Principal(principal),
+        })
     }
 }
 
@@ -94,7 +106,10 @@ struct Ranking<G> {
 
 impl<G> Default for Ranking<G> {
     fn default() -> Self {
-        Self { sums: BTreeMap::new(), order: BTreeSet::new() }
+        Self {
+            sums: BTreeMap::new(),
+            order: BTreeSet::new(),
+        }
     }
 }
 
@@ -112,7 +127,10 @@ impl<G: Copy + Ord> Ranking<G> {
 
     /// Returns the largest sum within `scope`, and its key.
     fn largest(&self, scope: G) -> Option<(usize, u64)> {
-        let (_, sum, key) = self.order.range((scope, 0, 0)..=(scope, usize::MAX, u64::MAX)).next_back()?;
+        let (_, sum, key) = self
+            .order
+            .range((scope, 0, 0)..=(scope, usize::MAX, u64::MAX))
+            .next_back()?;
         Some((*sum, *key))
     }
 }
@@ -125,7 +143,10 @@ mod tests {
     fn largest(accounts: impl IntoIterator<Item = (u64, u64, usize)>) -> (u64, u64) {
         let mut ledger = Ledger::default();
         for (hub, principal, bytes) in accounts {
-            let account = Account { hub: HubId(hub), principal: Principal(principal) };
+            let account = Account {
+                hub: HubId(hub),
+                principal: Principal(principal),
+            };
             ledger.update(account, Usage::default(), Usage::exclusive(bytes));
         }
         let Account { hub, principal } = ledger.largest().unwrap();
@@ -134,17 +155,35 @@ mod tests {
 
     #[test]
     fn a_hub_with_many_small_principals_is_selected_before_a_larger_principal_elsewhere() {
-        assert_eq!(largest((0..90).map(|principal| (1, principal, 10)).chain([(2, 500, 100)])).0, 1);
+        assert_eq!(
+            largest(
+                (0..90)
+                    .map(|principal| (1, principal, 10))
+                    .chain([(2, 500, 100)])
+            )
+            .0,
+            1
+        );
     }
 
     #[test]
     fn a_principal_spread_over_many_hubs_is_selected_before_the_largest_hub() {
-        assert_eq!(largest((0..90).map(|hub| (hub, 1, 10)).chain([(500, 2, 100)])).1, 1);
+        assert_eq!(
+            largest((0..90).map(|hub| (hub, 1, 10)).chain([(500, 2, 100)])).1,
+            1
+        );
     }
 
     #[test]
     fn a_dominant_principal_is_selected_before_a_larger_hub_of_small_principals() {
-        assert_eq!(largest((0..60).map(|principal| (1, principal, 10)).chain([(2, 500, 400)])), (2, 500));
+        assert_eq!(
+            largest(
+                (0..60)
+                    .map(|principal| (1, principal, 10))
+                    .chain([(2, 500, 400)])
+            ),
+            (2, 500)
+        );
     }
 
     #[test]

@@ -129,7 +129,9 @@ impl StateAccounts {
     /// Subtracts `from` bytes from the account and from its hub's total, and adds `to` bytes to both.
     fn update(&mut self, account: Account, from: usize, to: usize) {
         let application = Account::application(account.hub);
-        for account in std::iter::once(account).chain((account != application).then_some(application)) {
+        for account in
+            std::iter::once(account).chain((account != application).then_some(application))
+        {
             let bytes = self.0.entry(account).or_default();
             *bytes = (*bytes + to).saturating_sub(from);
             if *bytes == 0 {
@@ -149,8 +151,10 @@ impl MemoryBudget {
     /// pile up without limit.
     pub fn with_session_overhead(bytes_max: usize, overhead_bytes: usize) -> Self {
         let mut budget = Self::new(bytes_max);
-        budget.process =
-            Arc::new(ProcessState { session_overhead_bytes: overhead_bytes, ..ProcessState::default() });
+        budget.process = Arc::new(ProcessState {
+            session_overhead_bytes: overhead_bytes,
+            ..ProcessState::default()
+        });
         budget
     }
 
@@ -168,7 +172,10 @@ impl MemoryBudget {
 
     /// Returns a principal's account in this part's hub, or the application's if there is no principal.
     pub fn account(&self, principal: Option<Principal>) -> Account {
-        principal.map_or(Account::application(self.hub), |principal| Account { hub: self.hub, principal })
+        principal.map_or(Account::application(self.hub), |principal| Account {
+            hub: self.hub,
+            principal,
+        })
     }
 
     /// Returns the bytes used by messages, outbox entries, replies and pending requests.
@@ -218,7 +225,9 @@ impl MemoryBudget {
 
     /// Adjusts the bytes of hub-wide state.
     pub fn adjust_hub_state_bytes(&self, delta: isize) {
-        self.process.hub_state_bytes.fetch_add(delta as usize, Ordering::Relaxed);
+        self.process
+            .hub_state_bytes
+            .fetch_add(delta as usize, Ordering::Relaxed);
     }
 
     /// Returns the bytes of all history buffers in the process.
@@ -233,7 +242,9 @@ impl MemoryBudget {
 
     /// Adjusts the bytes of history buffers.
     pub fn adjust_history_bytes(&self, delta: isize) {
-        self.process.history_bytes.fetch_add(delta as usize, Ordering::Relaxed);
+        self.process
+            .history_bytes
+            .fetch_add(delta as usize, Ordering::Relaxed);
     }
 
     /// Returns true if an invocation's response of this many bytes may be stored. A retry of the invocation
@@ -251,8 +262,11 @@ impl MemoryBudget {
 
     /// Adjusts the bytes of the notifications that the application has yet to receive.
     pub fn adjust_notification_bytes(&self, delta: isize) {
-        self.notification_bytes.fetch_add(delta as usize, Ordering::Relaxed);
-        self.root.iter().for_each(|root| root.adjust_notification_bytes(delta));
+        self.notification_bytes
+            .fetch_add(delta as usize, Ordering::Relaxed);
+        self.root
+            .iter()
+            .for_each(|root| root.adjust_notification_bytes(delta));
     }
 
     /// Returns true if the existing session state, all reservations and this many more bytes together fit
@@ -277,8 +291,14 @@ impl MemoryBudget {
             return None;
         }
         accounts.update(account, 0, bytes);
-        self.process.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(Reservation { process: Arc::clone(&self.process), account, bytes })
+        self.process
+            .reserved_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
+        Some(Reservation {
+            process: Arc::clone(&self.process),
+            account,
+            bytes,
+        })
     }
 
     /// Like `reserve`, for the `bytes` of a new session's state. Reserves at least the minimum that
@@ -300,8 +320,12 @@ impl MemoryBudget {
     fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
         let (root, thresholds) = (self.root(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
-        let committed = root.used_bytes() + root.state_bytes() + thresholds.partial_bytes + reserved;
-        let Some(free) = thresholds.hard_limit().checked_sub(committed.saturating_add(bytes)) else {
+        let committed =
+            root.used_bytes() + root.state_bytes() + thresholds.partial_bytes + reserved;
+        let Some(free) = thresholds
+            .hard_limit()
+            .checked_sub(committed.saturating_add(bytes))
+        else {
             return false;
         };
         if self.has_capacity_for_state(bytes) {
@@ -309,7 +333,10 @@ impl MemoryBudget {
         }
         let account_bytes = accounts.get(account) + bytes;
         let hub_bytes = accounts.get(Account::application(account.hub));
-        account_bytes.saturating_mul(2).saturating_add(hub_bytes / 8) <= free
+        account_bytes
+            .saturating_mul(2)
+            .saturating_add(hub_bytes / 8)
+            <= free
     }
 
     /// Returns the number of sessions that are charged to this part of the budget, whichever gateway holds
@@ -361,7 +388,8 @@ impl MemoryBudget {
 
     /// Returns the current budget in bytes, including any temporary increase.
     fn limit_bytes(&self) -> usize {
-        self.bytes_max.saturating_add(self.extra_bytes.load(Ordering::Relaxed).min(self.bytes_max))
+        self.bytes_max
+            .saturating_add(self.extra_bytes.load(Ordering::Relaxed).min(self.bytes_max))
     }
 
     fn root(&self) -> &Self {
@@ -369,8 +397,13 @@ impl MemoryBudget {
     }
 
     fn thresholds(&self) -> Thresholds {
-        let partial_bytes = self.partial_message_bytes().min(self.partial_messages_share());
-        Thresholds { budget_bytes: self.root().limit_bytes(), partial_bytes }
+        let partial_bytes = self
+            .partial_message_bytes()
+            .min(self.partial_messages_share());
+        Thresholds {
+            budget_bytes: self.root().limit_bytes(),
+            partial_bytes,
+        }
     }
 
     /// Returns the memory usage of the whole process that is compared with the budget, in bytes. See
@@ -384,9 +417,15 @@ impl MemoryBudget {
     /// Returns the bytes by which partial messages exceed their limit. That limit is `partial_messages_share`
     /// or the unused part of the budget, whichever is larger.
     fn partial_excess(&self) -> usize {
-        let thresholds = Thresholds { partial_bytes: 0, ..self.thresholds() };
-        let unused = thresholds.budget_bytes.saturating_sub(self.pressure(thresholds));
-        self.partial_message_bytes().saturating_sub(unused.max(self.partial_messages_share()))
+        let thresholds = Thresholds {
+            partial_bytes: 0,
+            ..self.thresholds()
+        };
+        let unused = thresholds
+            .budget_bytes
+            .saturating_sub(self.pressure(thresholds));
+        self.partial_message_bytes()
+            .saturating_sub(unused.max(self.partial_messages_share()))
     }
 
     /// Returns the bytes that partial messages may always use.
@@ -403,7 +442,10 @@ impl MemoryBudget {
             bytes_max,
             extra_bytes: AtomicUsize::new(0),
             hub,
-            process: root.as_ref().map(|root| Arc::clone(&root.process)).unwrap_or_default(),
+            process: root
+                .as_ref()
+                .map(|root| Arc::clone(&root.process))
+                .unwrap_or_default(),
             root,
         }
     }
@@ -419,13 +461,18 @@ impl MemoryBudget {
     }
 
     fn update_state_bytes(&self, from: usize, to: usize) {
-        self.state_bytes.fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
-        self.root.iter().for_each(|root| root.update_state_bytes(from, to));
+        self.state_bytes
+            .fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
+        self.root
+            .iter()
+            .for_each(|root| root.update_state_bytes(from, to));
     }
 
     fn adjust_sessions(&self, delta: isize) {
         self.sessions.fetch_add(delta as usize, Ordering::Relaxed);
-        self.root.iter().for_each(|root| root.adjust_sessions(delta));
+        self.root
+            .iter()
+            .for_each(|root| root.adjust_sessions(delta));
     }
 }
 
@@ -455,8 +502,13 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.process.state_accounts.lock().update(self.account, self.bytes, 0);
-            self.process.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.process
+                .state_accounts
+                .lock()
+                .update(self.account, self.bytes, 0);
+            self.process
+                .reserved_bytes
+                .fetch_sub(self.bytes, Ordering::Relaxed);
         }
     }
 }
@@ -475,7 +527,10 @@ pub struct MemoryCharge {
 impl MemoryCharge {
     /// Creates a charge of zero bytes.
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { budget: Some(Arc::clone(budget)), bytes: 0 }
+        Self {
+            budget: Some(Arc::clone(budget)),
+            bytes: 0,
+        }
     }
 
     /// Returns the bytes that are charged.
@@ -519,7 +574,11 @@ impl SessionCharge {
     /// Counts a new session, with no state yet.
     pub fn new(budget: &Arc<MemoryBudget>, principal: Principal) -> Self {
         budget.adjust_sessions(1);
-        Self { budget: Arc::clone(budget), principal, bytes: 0 }
+        Self {
+            budget: Arc::clone(budget),
+            principal,
+            bytes: 0,
+        }
     }
 
     /// Returns the principal that pays for the session.
@@ -545,7 +604,11 @@ impl SessionCharge {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before != bytes {
             let account = self.budget.account(Some(self.principal));
-            self.budget.process.state_accounts.lock().update(account, before, bytes);
+            self.budget
+                .process
+                .state_accounts
+                .lock()
+                .update(account, before, bytes);
             self.budget.update_state_bytes(before, bytes);
         }
     }
@@ -570,9 +633,26 @@ impl PartialCharge {
     /// Creates the charge for an empty message. `abort` tells the task that is reading the message to drop
     /// it. Without `abort`, the message is never aborted to make space for other messages, but it may be
     /// refused when it grows.
-    pub fn new(budget: &Arc<MemoryBudget>, account: Account, abort: Option<Arc<dyn Abort>>) -> Self {
-        let number = Reverse(budget.process.last_partial_number.fetch_add(1, Ordering::Relaxed));
-        Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }
+    pub fn new(
+        budget: &Arc<MemoryBudget>,
+        account: Account,
+        abort: Option<Arc<dyn Abort>>,
+    ) -> Self {
+        let number = Reverse(
+            budget
+                .process
+                .last_partial_number
+                .fetch_add(1, Ordering::Relaxed),
+        );
+        Self {
+            budget: Arc::clone(budget),
+            key: PartialKey {
+                account,
+                bytes: 0,
+                number,
+            },
+            abort,
+        }
     }
 
     /// Sets the message's size in bytes. Returns false if the new size is refused. The caller must then drop
@@ -589,11 +669,18 @@ impl PartialCharge {
     #[must_use]
     pub fn set(&mut self, bytes: usize) -> bool {
         let Self { budget, key, abort } = self;
-        let before = PartialKey { bytes: std::mem::replace(&mut key.bytes, bytes), ..*key };
+        let before = PartialKey {
+            bytes: std::mem::replace(&mut key.bytes, bytes),
+            ..*key
+        };
         if before.bytes == 0 && bytes == 0 {
             return true;
         }
-        let ProcessState { partial_messages, partial_bytes, .. } = &*budget.process;
+        let ProcessState {
+            partial_messages,
+            partial_bytes,
+            ..
+        } = &*budget.process;
         let mut messages = partial_messages.lock();
         if !messages.resize(before, bytes, abort.as_ref()) {
             return true;
@@ -607,7 +694,8 @@ impl PartialCharge {
                 // None of the largest account's messages can be aborted. That account is refused whenever one
                 // of its messages grows. Other accounts are not at fault, so they may exceed the limit by up
                 // to `partial_messages_share`.
-                return largest != key.account && budget.partial_excess() <= budget.partial_messages_share();
+                return largest != key.account
+                    && budget.partial_excess() <= budget.partial_messages_share();
             };
             partial_bytes.fetch_sub(freed, Ordering::Relaxed);
         }
@@ -633,7 +721,10 @@ mod tests {
     use crate::wire::{Message, Metadata, Payload, PayloadKind, Sender};
 
     fn message(bytes: usize, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
-        let payload = Payload { kind: PayloadKind::Text, bytes: Bytes::from(vec![b'x'; bytes]) };
+        let payload = Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::from(vec![b'x'; bytes]),
+        };
         let message = Message {
             sender: Sender::Server,
             payload,
@@ -650,7 +741,10 @@ mod tests {
     }
 
     fn account(hub: u64, principal: u64) -> Account {
-        Account { hub: HubId(hub), principal: Principal(principal) }
+        Account {
+            hub: HubId(hub),
+            principal: Principal(principal),
+        }
     }
 
     #[derive(Debug, Default)]
@@ -701,7 +795,10 @@ mod tests {
         assert!(!is_exceeded(&root));
         drop(other_held);
         let too_much = message(10_000, &other);
-        assert!(is_exceeded(&root), "a part that is gone has nothing lent to it");
+        assert!(
+            is_exceeded(&root),
+            "a part that is gone has nothing lent to it"
+        );
         drop(too_much);
     }
 
@@ -716,8 +813,14 @@ mod tests {
             (1_252_000, (false, true)),
         ] {
             session.set(bytes);
-            assert_eq!((root.can_reserve(account(0, 1), 1), is_exceeded(&root)), expected, "{bytes}");
-            assert!(root.can_reserve(account(0, 2), 10_000) && root.can_reserve(account(1, 1), 10_000));
+            assert_eq!(
+                (root.can_reserve(account(0, 1), 1), is_exceeded(&root)),
+                expected,
+                "{bytes}"
+            );
+            assert!(
+                root.can_reserve(account(0, 2), 10_000) && root.can_reserve(account(1, 1), 10_000)
+            );
         }
         drop(session);
         assert_eq!((root.state_bytes(), root.process_sessions()), (0, 0));
@@ -727,8 +830,9 @@ mod tests {
     #[test]
     fn many_principals_in_one_hub_cannot_reserve_the_space_that_other_hubs_need() {
         let root = MemoryBudget::new(1_000_000);
-        let held: Vec<_> =
-            (1..20_000).filter_map(|principal| root.reserve(account(0, principal), 100)).collect();
+        let held: Vec<_> = (1..20_000)
+            .filter_map(|principal| root.reserve(account(0, principal), 100))
+            .collect();
         assert!((10_000..15_000).contains(&held.len()), "{}", held.len());
         assert!(
             root.can_reserve(account(1, 1), 50_000)
@@ -756,11 +860,16 @@ mod tests {
     #[test]
     fn many_small_partial_messages_are_aborted_for_a_large_one_of_another_principal() {
         let root = Arc::new(MemoryBudget::new(10_000));
-        let flood: Vec<_> = (0..100).map(|_| partial(&root, account(0, 1), 100)).collect();
+        let flood: Vec<_> = (0..100)
+            .map(|_| partial(&root, account(0, 1), 100))
+            .collect();
         let (_socket, is_aborted) = partial(&root, account(0, 2), 2_000);
         let mut body = PartialCharge::new(&root, Account::application(HubId(0)), None);
         assert!(body.set(2_000) && !is_aborted());
-        assert_eq!(flood.iter().filter(|(_, is_aborted)| is_aborted()).count(), 40);
+        assert_eq!(
+            flood.iter().filter(|(_, is_aborted)| is_aborted()).count(),
+            40
+        );
     }
 
     #[test]

@@ -38,16 +38,26 @@ impl PartialMessages {
     /// Changes a message's size from `key.bytes` to `bytes`. A new message starts at size 0, and a size of 0
     /// removes the message. `abort` is its handle, if it can be aborted. Returns false, and changes nothing,
     /// if the message was aborted before.
-    pub fn resize(&mut self, key: PartialKey, bytes: usize, abort: Option<&Arc<dyn Abort>>) -> bool {
+    pub fn resize(
+        &mut self,
+        key: PartialKey,
+        bytes: usize,
+        abort: Option<&Arc<dyn Abort>>,
+    ) -> bool {
         if let Some(abort) = abort {
             if key.bytes > 0 && self.abortable.remove(&key).is_none() {
                 return false;
             }
             if bytes > 0 {
-                self.abortable.insert(PartialKey { bytes, ..key }, Arc::clone(abort));
+                self.abortable
+                    .insert(PartialKey { bytes, ..key }, Arc::clone(abort));
             }
         }
-        self.ledger.update(key.account, Usage::exclusive(key.bytes), Usage::exclusive(bytes));
+        self.ledger.update(
+            key.account,
+            Usage::exclusive(key.bytes),
+            Usage::exclusive(bytes),
+        );
         true
     }
 
@@ -61,10 +71,20 @@ impl PartialMessages {
     /// Aborts an account's largest abortable message and returns its size in bytes, or `None` if there is
     /// none.
     pub fn abort_largest(&mut self, account: Account) -> Option<usize> {
-        let last = PartialKey { account, bytes: usize::MAX, number: Reverse(0) };
-        let key = *self.abortable.range(..=last).next_back().filter(|(key, _)| key.account == account)?.0;
+        let last = PartialKey {
+            account,
+            bytes: usize::MAX,
+            number: Reverse(0),
+        };
+        let key = *self
+            .abortable
+            .range(..=last)
+            .next_back()
+            .filter(|(key, _)| key.account == account)?
+            .0;
         self.abortable.remove(&key)?.abort();
-        self.ledger.update(account, Usage::exclusive(key.bytes), Usage::default());
+        self.ledger
+            .update(account, Usage::exclusive(key.bytes), Usage::default());
         Some(key.bytes)
     }
 }

@@ -31,7 +31,14 @@ impl Outbox {
     /// addressed to the session, which the outbox does not know, and `imbalance`, which is derived from
     /// `owed`.
     pub fn counts(&self) -> DeliveryCounts {
-        let Departures { removed, expired, discarded, uncounted, is_foreign, .. } = self.departures;
+        let Departures {
+            removed,
+            expired,
+            discarded,
+            uncounted,
+            is_foreign,
+            ..
+        } = self.departures;
         let expired = expired.min(removed);
         let sent_elsewhere = if is_foreign { discarded } else { 0 };
         DeliveryCounts {
@@ -48,7 +55,11 @@ impl Outbox {
     /// those still in it count as delivered.
     pub fn restart_counts(&mut self) {
         let (uncounted, is_foreign) = (self.base_position(), self.departures.is_foreign);
-        self.departures = Departures { uncounted, is_foreign, ..Departures::default() };
+        self.departures = Departures {
+            uncounted,
+            is_foreign,
+            ..Departures::default()
+        };
     }
 
     /// Continues from the counts in a checkpoint. Call it after [`Outbox::restore`].
@@ -62,7 +73,10 @@ impl Outbox {
     /// Raises the number of expired messages to the `total` that the session's holder has logged, but not
     /// above the number of messages that have left this outbox by ack or expiry.
     pub fn on_expiry_logged(&mut self, total: u64) {
-        self.departures.expired = self.departures.expired.max(total.min(self.departures.removed));
+        self.departures.expired = self
+            .departures
+            .expired
+            .max(total.min(self.departures.removed));
     }
 
     /// Frees the outbox of an unreliable session that another boot serves. That boot does not log what it has

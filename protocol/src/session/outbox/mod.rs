@@ -108,27 +108,45 @@ enum ReplyContent {
 impl Reply {
     /// Returns the memory of the reply, in bytes.
     fn memory_bytes(&self) -> usize {
-        let ReplyContent::Message(message) = &self.content else { return size_of::<Self>() };
+        let ReplyContent::Message(message) = &self.content else {
+            return size_of::<Self>();
+        };
         let text_bytes = match message {
             // A replayed response shares its payload with the stored one, which is already charged.
-            Downstream::InvokeResponse(response) if response.is_duplicate => response.invocation_id.len(),
+            Downstream::InvokeResponse(response) if response.is_duplicate => {
+                response.invocation_id.len()
+            }
             Downstream::InvokeResponse(response) => {
-                let payload_bytes = response.payload.as_ref().map_or(0, |payload| payload.bytes.len());
+                let payload_bytes = response
+                    .payload
+                    .as_ref()
+                    .map_or(0, |payload| payload.bytes.len());
                 response.invocation_id.len() + payload_bytes + response.metadata.bytes()
             }
-            Downstream::Ack { error, position, .. } => {
-                let position_bytes =
-                    position.as_ref().map_or(0, |fields| size_of_val(&**fields) + fields.position.len());
+            Downstream::Ack {
+                error, position, ..
+            } => {
+                let position_bytes = position
+                    .as_ref()
+                    .map_or(0, |fields| size_of_val(&**fields) + fields.position.len());
                 error.as_ref().map_or(0, |error| error.message.len()) + position_bytes
             }
-            Downstream::InvokeFailed { invocation_id, error } => invocation_id.len() + error.message.len(),
-            Downstream::StreamAck { stream_id, .. } | Downstream::StreamClosed { stream_id, error: None } => {
-                stream_id.as_str().len()
+            Downstream::InvokeFailed {
+                invocation_id,
+                error,
+            } => invocation_id.len() + error.message.len(),
+            Downstream::StreamAck { stream_id, .. }
+            | Downstream::StreamClosed {
+                stream_id,
+                error: None,
+            } => stream_id.as_str().len(),
+            Downstream::StreamNack {
+                stream_id, error, ..
             }
-            Downstream::StreamNack { stream_id, error, .. }
-            | Downstream::StreamClosed { stream_id, error: Some(error) } => {
-                stream_id.as_str().len() + error.message.len()
-            }
+            | Downstream::StreamClosed {
+                stream_id,
+                error: Some(error),
+            } => stream_id.as_str().len() + error.message.len(),
             Downstream::Disconnected { message } => message.len(),
             Downstream::Connected { .. } | Downstream::Pong => 0,
         };
@@ -206,7 +224,11 @@ pub struct Outbox {
 
 impl Outbox {
     /// Creates an empty outbox with no socket attached.
-    pub fn new(subprotocol: Subprotocol, limits: OutboxLimits, request_limits: RequestLimits) -> Self {
+    pub fn new(
+        subprotocol: Subprotocol,
+        limits: OutboxLimits,
+        request_limits: RequestLimits,
+    ) -> Self {
         Self {
             subprotocol,
             limits,
@@ -251,8 +273,16 @@ impl Outbox {
     ) -> Self {
         let mut outbox = Self::new(subprotocol, limits, request_limits);
         outbox.ids = SequenceIdGenerator::restore(ids);
-        outbox.entries = unacknowledged.map(|(id, message)| Entry { id, message: Some(message) }).collect();
-        outbox.content_bytes = outbox.unacknowledged().map(|(_, message)| message.content_bytes()).sum();
+        outbox.entries = unacknowledged
+            .map(|(id, message)| Entry {
+                id,
+                message: Some(message),
+            })
+            .collect();
+        outbox.content_bytes = outbox
+            .unacknowledged()
+            .map(|(_, message)| message.content_bytes())
+            .sum();
         outbox.delivery_count = outbox.entries.len() as u64;
         outbox
     }
@@ -268,7 +298,8 @@ impl Outbox {
     /// Updates the memory that entries, replies and requests count against the budget. Message content is
     /// left out, because each `SharedMessage` counts its own.
     fn update_charge(&mut self) {
-        self.charge.set(self.overhead_bytes() + self.reply_bytes + self.request_bytes);
+        self.charge
+            .set(self.overhead_bytes() + self.reply_bytes + self.request_bytes);
     }
 
     /// Returns the memory of the entry buffer and the fixed cost of pending requests, in bytes.
@@ -298,7 +329,8 @@ impl Outbox {
     /// have their number yet. That number must be logged with the floor, and only an `Acked` record has a
     /// field for it. So the update is left to `take_queued_ack_floor`, whose caller builds such a record.
     pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
-        let is_pending = !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
+        let is_pending =
+            !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
         if is_pending { self.ack_floor() } else { None }
     }
 
@@ -341,12 +373,15 @@ impl Outbox {
     /// and any others that the client may already have seen. Further messages wait until the ack arrives, a
     /// timeout passes, or the outbox is half full or closing.
     pub fn start_resume_check(&mut self, should_withhold: bool) {
-        self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
+        self.resume_check
+            .get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
 
     /// Makes the resume check, if there is one, wait longer for the client's first sequence ack.
     pub fn expect_slow_ack(&mut self) {
-        self.resume_check.iter_mut().for_each(|check| check.expect_slow_ack());
+        self.resume_check
+            .iter_mut()
+            .for_each(|check| check.expect_slow_ack());
     }
 
     /// Cancels the resume check. Call it if another gateway or process may have sent messages to the client,
@@ -359,7 +394,9 @@ impl Outbox {
     /// Iterates over the unacknowledged messages, oldest first. Skips those that had expired when they were
     /// due to be sent.
     pub fn unacknowledged(&self) -> impl Iterator<Item = (SequenceId, &Arc<SharedMessage>)> {
-        self.entries.iter().filter_map(|entry| Some((entry.id, entry.message.as_ref()?)))
+        self.entries
+            .iter()
+            .filter_map(|entry| Some((entry.id, entry.message.as_ref()?)))
     }
 
     /// Returns the oldest unacknowledged message and its id.
@@ -378,7 +415,10 @@ impl Outbox {
         }
         self.content_bytes += message.content_bytes();
         let old_capacity = self.entries.capacity();
-        self.entries.push_back(Entry { id, message: Some(Arc::clone(message)) });
+        self.entries.push_back(Entry {
+            id,
+            message: Some(Arc::clone(message)),
+        });
         if self.entries.capacity() != old_capacity {
             self.update_charge();
         }
@@ -390,9 +430,10 @@ impl Outbox {
     /// Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
         let (index, after_deliveries) = match self.replies.back() {
-            Some(&Reply { after_deliveries, content: ReplyContent::Hold }) => {
-                (self.replies.len() - 1, after_deliveries)
-            }
+            Some(&Reply {
+                after_deliveries,
+                content: ReplyContent::Hold,
+            }) => (self.replies.len() - 1, after_deliveries),
             _ => (self.replies.len(), self.delivery_count),
         };
         self.insert_reply(index, after_deliveries, ReplyContent::Message(message))
@@ -416,7 +457,10 @@ impl Outbox {
 
     /// Ends the effect of `hold_messages`, if any. Returns the writer to wake, if any.
     pub fn release_messages(&mut self) -> Option<Waker> {
-        let index = self.replies.iter().rposition(|reply| matches!(reply.content, ReplyContent::Hold))?;
+        let index = self
+            .replies
+            .iter()
+            .rposition(|reply| matches!(reply.content, ReplyContent::Hold))?;
         self.reply_bytes -= self.replies.remove(index)?.memory_bytes();
         self.writer_waker.take()
     }
@@ -429,7 +473,11 @@ impl Outbox {
         }
         self.unanswered_pings = self.unanswered_pings.saturating_add(1);
         let after_deliveries = self.replies.back().map_or(0, |last| last.after_deliveries);
-        self.insert_reply(self.replies.len(), after_deliveries, ReplyContent::Ping(ping))
+        self.insert_reply(
+            self.replies.len(),
+            after_deliveries,
+            ReplyContent::Ping(ping),
+        )
     }
 
     /// Returns true if the queued messages exceed the limits, which are doubled for a while after a restart
@@ -469,7 +517,10 @@ impl Outbox {
         for (_, message) in self.unacknowledged() {
             let holders = Arc::strong_count(message);
             let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
-            usage += Usage { bytes, weight: bytes.div_ceil(holders.min(SHARED_DISCOUNT_MAX)) };
+            usage += Usage {
+                bytes,
+                weight: bytes.div_ceil(holders.min(SHARED_DISCOUNT_MAX)),
+            };
         }
         usage
     }
@@ -512,7 +563,11 @@ impl Outbox {
         self.early_ack = None;
         self.closing = None;
         self.update_charge();
-        let wakers = [self.writer_waker.take(), self.reader_waker.take(), self.blocked_writer_waker.take()];
+        let wakers = [
+            self.writer_waker.take(),
+            self.reader_waker.take(),
+            self.blocked_writer_waker.take(),
+        ];
         wakers.into_iter().flatten().for_each(Waker::wake);
     }
 
@@ -651,7 +706,9 @@ impl Outbox {
         if is_current && id > self.ids.last() {
             self.early_ack = Some(id);
         }
-        let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };
+        let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else {
+            return true;
+        };
         if !check.accepts(id) {
             return false;
         }
@@ -666,7 +723,9 @@ impl Outbox {
     /// all later acks of the socket too. Unlike [`Outbox::check_sequence_ack`], an ack that passes does not
     /// end the check.
     pub fn rejects_sequence_ack(&mut self, id: SequenceId) -> bool {
-        self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
+        self.resume_check
+            .as_mut()
+            .is_some_and(|check| !check.accepts(id))
     }
 
     /// Returns true if the client may have received `id` from this log (R12): this outbox has assigned ids up
@@ -684,8 +743,10 @@ impl Outbox {
         }
         let (messages, bytes) = (self.entries.len(), self.content_bytes);
         self.acknowledge(id);
-        let (freed_messages, freed_bytes) = (messages - self.entries.len(), bytes - self.content_bytes);
-        self.ack_floor_tracker.on_freed(freed_messages, freed_bytes, &self.limits);
+        let (freed_messages, freed_bytes) =
+            (messages - self.entries.len(), bytes - self.content_bytes);
+        self.ack_floor_tracker
+            .on_freed(freed_messages, freed_bytes, &self.limits);
     }
 
     /// Queues the response to a `ping` request from the socket `attach_id`, if that socket is still attached.
@@ -696,7 +757,10 @@ impl Outbox {
             return None;
         }
         let waiting = self.replies.range(self.replies_sent..);
-        let index = self.replies_sent + waiting.take_while(|reply| reply.after_deliveries == 0).count();
+        let index = self.replies_sent
+            + waiting
+                .take_while(|reply| reply.after_deliveries == 0)
+                .count();
         self.insert_reply(index, 0, ReplyContent::Message(Downstream::Pong))
     }
 
@@ -735,11 +799,22 @@ impl Outbox {
 
     /// Inserts a reply at `index` in `replies`, and returns the writer to wake, if any. Drops the reply if no
     /// socket is attached, or if the socket is closing or belongs to a raw client.
-    fn insert_reply(&mut self, index: usize, after_deliveries: u64, content: ReplyContent) -> Option<Waker> {
-        if !self.is_attached || self.closing.is_some() || self.subprotocol.encoding() == Encoding::Raw {
+    fn insert_reply(
+        &mut self,
+        index: usize,
+        after_deliveries: u64,
+        content: ReplyContent,
+    ) -> Option<Waker> {
+        if !self.is_attached
+            || self.closing.is_some()
+            || self.subprotocol.encoding() == Encoding::Raw
+        {
             return None;
         }
-        let reply = Reply { after_deliveries, content };
+        let reply = Reply {
+            after_deliveries,
+            content,
+        };
         self.reply_bytes += reply.memory_bytes();
         self.replies.insert(index, reply);
         self.update_charge();

@@ -24,12 +24,17 @@ pub(super) struct Observers(Vec<(u64, Box<dyn DeliveryObserver>)>);
 impl super::Outbox {
     /// Returns true if the outbox can accept another observer.
     pub fn can_add_observer(&self) -> bool {
-        self.observers.as_ref().is_none_or(|observers| observers.0.len() < OBSERVED_DELIVERIES_MAX)
+        self.observers
+            .as_ref()
+            .is_none_or(|observers| observers.0.len() < OBSERVED_DELIVERIES_MAX)
     }
 
     /// Attaches an observer to the next delivered message. Check [`Self::can_add_observer`] first.
     pub fn observe_next(&mut self, observer: Box<dyn DeliveryObserver>) {
-        self.observers.get_or_insert_default().0.push((self.delivery_count, observer));
+        self.observers
+            .get_or_insert_default()
+            .0
+            .push((self.delivery_count, observer));
     }
 
     /// Calls `on_transmitted` on each observer for whose position `is_sent` returns true. The client of an
@@ -58,13 +63,18 @@ impl super::Outbox {
         });
     }
 
-    fn retain_observers(&mut self, mut should_keep: impl FnMut(u64, &mut dyn DeliveryObserver) -> bool) {
+    fn retain_observers(
+        &mut self,
+        mut should_keep: impl FnMut(u64, &mut dyn DeliveryObserver) -> bool,
+    ) {
         let is_freed = self.is_freed;
         self.observers.take_if(|observers| {
             let Observers(observers) = &mut **observers;
             // `is_freed` means that the outbox has discarded all its messages, so drop their observers
             // without reporting an ack.
-            observers.retain_mut(|(position, observer)| !is_freed && should_keep(*position, &mut **observer));
+            observers.retain_mut(|(position, observer)| {
+                !is_freed && should_keep(*position, &mut **observer)
+            });
             observers.is_empty()
         });
     }

@@ -25,6 +25,9 @@ impl Ping {
     /// answers one of the gateway's keepalive pings.
     pub fn from_bytes(payload: &[u8]) -> Option<Self> {
         let number = u128::from_be_bytes(payload.try_into().ok()?);
-        Some(Self { through: Offset((number >> 64) as u64), sent_at: Time(number as u64) })
+        Some(Self {
+            through: Offset((number >> 64) as u64),
+            sent_at: Time(number as u64),
+        })
     }
 }

@@ -57,8 +57,16 @@ impl ResumeCheck {
     /// Starts a check. `valid_id_max` is the last id assigned so far. `should_withhold` is false if the log
     /// can't have been rolled back unnoticed.
     pub(super) fn new(valid_id_max: SequenceId, should_withhold: bool) -> Self {
-        let state = if should_withhold { State::Unsent } else { State::Passive };
-        Self { valid_id_max, state, wait_ms: FIRST_ACK_WAIT_MS }
+        let state = if should_withhold {
+            State::Unsent
+        } else {
+            State::Passive
+        };
+        Self {
+            valid_id_max,
+            state,
+            wait_ms: FIRST_ACK_WAIT_MS,
+        }
     }
 
     /// Waits longer for the first ack.

@@ -26,7 +26,11 @@ impl SequenceIdGenerator {
     /// Assigns and returns the id for a delivery with a payload of `payload_bytes` bytes.
     pub fn next(&mut self, payload_bytes: usize) -> SequenceId {
         if self.deliveries >= JUMP_DELIVERIES || self.payload_bytes >= JUMP_PAYLOAD_BYTES {
-            *self = Self { last: self.last + JUMP_SIZE, deliveries: 0, payload_bytes: 0 };
+            *self = Self {
+                last: self.last + JUMP_SIZE,
+                deliveries: 0,
+                payload_bytes: 0,
+            };
         } else {
             self.last += 1;
         }
@@ -46,7 +50,11 @@ impl SequenceIdGenerator {
 
     /// Restores the generator from a checkpoint.
     pub fn restore(stored: SequenceIdsCheckpoint) -> Self {
-        Self { last: stored.last, deliveries: stored.deliveries, payload_bytes: stored.payload_bytes }
+        Self {
+            last: stored.last,
+            deliveries: stored.deliveries,
+            payload_bytes: stored.payload_bytes,
+        }
     }
 
     /// Returns the last assigned id, or 0 if there is none yet.

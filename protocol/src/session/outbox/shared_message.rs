@@ -48,7 +48,12 @@ impl SharedMessage {
 
     /// Like `new`, for a message from a history buffer. The payload is shared with the buffer.
     pub fn from_history(kept: &HistoryMessage, budget: &Arc<MemoryBudget>) -> Arc<Self> {
-        Self::new(kept.message_ref, kept.message.clone(), kept.expires_at, budget)
+        Self::new(
+            kept.message_ref,
+            kept.message.clone(),
+            kept.expires_at,
+            budget,
+        )
     }
 
     /// Returns the message's location in the log.
@@ -63,7 +68,10 @@ impl SharedMessage {
 
     /// Returns the message and its expiry time, for a checkpoint.
     pub fn to_checkpoint(&self) -> MessageCheckpoint {
-        MessageCheckpoint { message: self.message.clone(), expires_at: self.expires_at }
+        MessageCheckpoint {
+            message: self.message.clone(),
+            expires_at: self.expires_at,
+        }
     }
 
     /// Returns the size of payload and metadata in bytes, which counts towards the outbox limit.
@@ -108,10 +116,14 @@ impl SharedMessage {
 
     /// Returns the approximate memory of the encodings created so far, in bytes.
     pub fn encoded_bytes(&self) -> usize {
-        let encodings =
-            [(Encoding::Json, &self.json), (Encoding::Protobuf, &self.protobuf), (Encoding::Raw, &self.raw)];
-        let sizes =
-            encodings.into_iter().filter_map(|(encoding, cell)| Some(extra_bytes(encoding, cell.get()?)));
+        let encodings = [
+            (Encoding::Json, &self.json),
+            (Encoding::Protobuf, &self.protobuf),
+            (Encoding::Raw, &self.raw),
+        ];
+        let sizes = encodings
+            .into_iter()
+            .filter_map(|(encoding, cell)| Some(extra_bytes(encoding, cell.get()?)));
         sizes.sum()
     }
 }
@@ -119,11 +131,18 @@ impl SharedMessage {
 /// Returns the approximate memory of a `SharedMessage` that holds `message`, excluding its encodings, in
 /// bytes.
 fn memory_bytes(message: &Message) -> usize {
-    let Message { sender, payload, metadata, .. } = message;
+    let Message {
+        sender,
+        payload,
+        metadata,
+        ..
+    } = message;
     let name_bytes = match sender {
         Sender::Group { group, user_id } => {
             allocation_bytes(group.as_str().len())
-                + user_id.as_ref().map_or(0, |user| allocation_bytes(user.as_str().len()))
+                + user_id
+                    .as_ref()
+                    .map_or(0, |user| allocation_bytes(user.as_str().len()))
         }
         Sender::Server => 0,
     };
@@ -131,20 +150,24 @@ fn memory_bytes(message: &Message) -> usize {
         + name_bytes
         + allocation_bytes(payload.bytes.len())
         + metadata.memory_bytes()
-        + message
-            .detail
-            .as_deref()
-            .map_or(0, |detail| allocation_bytes(size_of_val(detail)) + detail.text_bytes())
+        + message.detail.as_deref().map_or(0, |detail| {
+            allocation_bytes(size_of_val(detail)) + detail.text_bytes()
+        })
 }
 
 /// Returns the extra memory of an encoded body. A raw body needs none, because it shares the payload's
 /// buffer.
 fn extra_bytes(encoding: Encoding, body: &SharedBody) -> usize {
-    if encoding == Encoding::Raw { 0 } else { allocation_bytes(body.len()) }
+    if encoding == Encoding::Raw {
+        0
+    } else {
+        allocation_bytes(body.len())
+    }
 }
 
 impl Drop for SharedMessage {
     fn drop(&mut self) {
-        self.budget.release(self.message_bytes + self.encoded_bytes());
+        self.budget
+            .release(self.message_bytes + self.encoded_bytes());
     }
 }

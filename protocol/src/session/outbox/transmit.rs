@@ -93,16 +93,24 @@ impl Outbox {
                     ReplyContent::Hold => break,
                 }
                 self.replies_sent += 1;
-                sent.push(SentItem { end: out.len(), item: Item::Reply });
+                sent.push(SentItem {
+                    end: out.len(),
+                    item: Item::Reply,
+                });
                 continue;
             }
             if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
                 break;
             }
             let position = self.cursor_position();
-            let Some(entry) = self.entries.get_mut(self.cursor) else { break };
+            let Some(entry) = self.entries.get_mut(self.cursor) else {
+                break;
+            };
             let is_reliable = self.subprotocol.is_reliable();
-            match entry.message.take_if(|message| is_reliable && message.is_expired(now)) {
+            match entry
+                .message
+                .take_if(|message| is_reliable && message.is_expired(now))
+            {
                 Some(expired) => {
                     self.subtract_content(&expired);
                     self.ack_floor_tracker.on_expired(expired.content_bytes());
@@ -116,15 +124,23 @@ impl Outbox {
                             || !message.is_stream_end())
                     {
                         let id = self.subprotocol.is_reliable().then_some(entry.id);
-                        message.body(self.subprotocol.encoding()).write_message(id, out);
-                        sent.push(SentItem { end: out.len(), item: Item::Delivery(position) });
+                        message
+                            .body(self.subprotocol.encoding())
+                            .write_message(id, out);
+                        sent.push(SentItem {
+                            end: out.len(),
+                            item: Item::Delivery(position),
+                        });
                     }
                 }
             }
             self.cursor += 1;
         }
         if self.observers.is_some() {
-            self.notify_transmitted(|position| sent.iter().any(|sent| sent.item == Item::Delivery(position)));
+            self.notify_transmitted(|position| {
+                sent.iter()
+                    .any(|sent| sent.item == Item::Delivery(position))
+            });
         }
         let is_last = self.cursor == self.entries.len() && self.can_idle_after_write();
         if !out.is_empty() && !is_last {
@@ -145,26 +161,37 @@ impl Outbox {
             Some(writer) => writer.clone_from(waker),
             None => self.writer_waker = Some(waker.clone()),
         }
-        if out.is_empty() { TransmitStatus::Idle } else { TransmitStatus::LastFrames }
+        if out.is_empty() {
+            TransmitStatus::Idle
+        } else {
+            TransmitStatus::LastFrames
+        }
     }
 
     /// Returns the time until which messages wait for the client's first sequence ack, if any do. The writer
     /// must call [`Outbox::transmit`] then, even if it is not woken.
     pub fn withheld_until(&self) -> Option<Time> {
-        self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
+        self.resume_check
+            .as_ref()?
+            .deadline()
+            .filter(|_| self.cursor < self.entries.len())
     }
 
     /// Returns true if the resume check makes the next message wait for the client's first sequence ack. The
     /// wait ends early if the outbox is half full, or must be flushed before a close. An expired message
     /// never waits. Any other message that need not wait is recorded in the check as sent.
     fn should_withhold_next(&mut self, now: Time) -> bool {
-        let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
+        let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor))
+        else {
             return false;
         };
         let is_urgent = self.closing.is_some()
             || self.entries.len() > self.limits.messages_max / 2
             || self.content_bytes > self.limits.bytes_max / 2;
-        let is_sendable = entry.message.as_ref().is_some_and(|message| !message.is_expired(now));
+        let is_sendable = entry
+            .message
+            .as_ref()
+            .is_some_and(|message| !message.is_expired(now));
         is_sendable && !check.try_send(now, entry.id, is_urgent)
     }
 
@@ -172,7 +199,10 @@ impl Outbox {
     /// longer attached. If it returns false, `waker` is woken when the answer may have changed.
     pub fn should_abort_write(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
         let should_abort = !self.is_current(attach_id)
-            || matches!(self.closing, Some(CloseRequest::Now(_) | CloseRequest::Abort));
+            || matches!(
+                self.closing,
+                Some(CloseRequest::Now(_) | CloseRequest::Abort)
+            );
         if !should_abort {
             self.blocked_writer_waker = Some(waker.clone());
         }
@@ -181,11 +211,25 @@ impl Outbox {
 
     /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its
     /// shared body. Returns `None` for a reply, or for a message that the outbox no longer holds.
-    pub fn rest_of_message(&self, sent: &SentItem, remaining_bytes: usize) -> Option<UnwrittenBytes> {
-        let Item::Delivery(position) = sent.item else { return None };
-        let entry = self.entries.get(position.checked_sub(self.base_position())? as usize)?;
+    pub fn rest_of_message(
+        &self,
+        sent: &SentItem,
+        remaining_bytes: usize,
+    ) -> Option<UnwrittenBytes> {
+        let Item::Delivery(position) = sent.item else {
+            return None;
+        };
+        let entry = self
+            .entries
+            .get(position.checked_sub(self.base_position())? as usize)?;
         let id = self.subprotocol.is_reliable().then_some(entry.id);
-        Some(entry.message.as_ref()?.body(self.subprotocol.encoding()).message_remainder(id, remaining_bytes))
+        Some(
+            entry
+                .message
+                .as_ref()?
+                .body(self.subprotocol.encoding())
+                .message_remainder(id, remaining_bytes),
+        )
     }
 
     /// Requeues `unwritten`, the items of the last transmission of which no byte was written. The writer must
@@ -195,7 +239,10 @@ impl Outbox {
         if !self.is_current(attach_id) {
             return;
         }
-        let replies = unwritten.iter().filter(|sent| sent.item == Item::Reply).count();
+        let replies = unwritten
+            .iter()
+            .filter(|sent| sent.item == Item::Reply)
+            .count();
         self.replies_sent = self.replies_sent.saturating_sub(replies);
         let first = unwritten.iter().find_map(|sent| match sent.item {
             Item::Delivery(position) => Some(position),
@@ -229,7 +276,10 @@ impl Outbox {
     /// messages. Then wakes the socket's reader, which may be waiting for the space.
     fn drop_written(&mut self) {
         for _ in 0..std::mem::take(&mut self.replies_sent) {
-            self.reply_bytes -= self.replies.pop_front().map_or(0, |reply| reply.memory_bytes());
+            self.reply_bytes -= self
+                .replies
+                .pop_front()
+                .map_or(0, |reply| reply.memory_bytes());
         }
         if self.replies.is_empty() && self.replies.capacity() > 0 {
             // Free the buffer: most sessions get no reply after their `Connected` message.
@@ -249,12 +299,17 @@ impl Outbox {
     /// if there were any.
     fn drop_expired_front(&mut self) {
         let messages = self.entries.len();
-        while self.entries.front().is_some_and(|entry| entry.message.is_none()) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|entry| entry.message.is_none())
+        {
             self.drop_front();
             self.departures.removed += 1;
         }
         if self.entries.len() < messages {
-            self.ack_floor_tracker.on_freed(messages - self.entries.len(), 0, &self.limits);
+            self.ack_floor_tracker
+                .on_freed(messages - self.entries.len(), 0, &self.limits);
             self.shrink_if_empty();
         }
     }

@@ -73,11 +73,16 @@ impl Permissions {
     /// affect which ones are ignored.
     pub fn from_roles(roles: &[String]) -> Self {
         let subscriptions = SubscriptionAccess::from_roles(roles).map(Box::new);
-        let mut permissions = Self { subscriptions, ..Self::default() };
+        let mut permissions = Self {
+            subscriptions,
+            ..Self::default()
+        };
         let mut sorted: Vec<&str> = roles.iter().map(String::as_str).collect();
         sorted.sort_unstable();
         for role in sorted {
-            let Some(name) = role.strip_prefix("webpubsub.") else { continue };
+            let Some(name) = role.strip_prefix("webpubsub.") else {
+                continue;
+            };
             if let Some(target) = name.strip_prefix("joinLeaveGroup") {
                 permissions.join_leave.add_role(target);
             } else if let Some(target) = name.strip_prefix("sendToGroup") {
@@ -89,7 +94,11 @@ impl Permissions {
 
     /// Returns true if `role` is a valid role that grants something.
     pub fn is_role(role: &str) -> bool {
-        let Self { join_leave, send, subscriptions } = Self::from_roles(&[role.to_owned()]);
+        let Self {
+            join_leave,
+            send,
+            subscriptions,
+        } = Self::from_roles(&[role.to_owned()]);
         let grants = |rules: &Rules| rules.allows_all || rules.group_rules.is_some();
         grants(&join_leave) || grants(&send) || subscriptions.is_some()
     }
@@ -98,7 +107,9 @@ impl Permissions {
     pub fn to_checkpoint(&self, permission: Permission) -> PermissionRulesCheckpoint {
         let rules = self.rules(permission);
         let literals = |allow: bool| {
-            let matching = rules.literals().filter(move |(_, allows)| **allows == allow);
+            let matching = rules
+                .literals()
+                .filter(move |(_, allows)| **allows == allow);
             matching.map(|(group, _)| group.clone()).collect()
         };
         PermissionRulesCheckpoint {
@@ -111,12 +122,17 @@ impl Permissions {
 
     /// Returns the roles that give access to subscriptions, for a checkpoint.
     pub fn subscription_roles(&self) -> Vec<String> {
-        self.subscriptions.as_deref().map(SubscriptionAccess::to_roles).unwrap_or_default()
+        self.subscriptions
+            .as_deref()
+            .map(SubscriptionAccess::to_roles)
+            .unwrap_or_default()
     }
 
     /// Returns true if the session may receive and settle the messages of this subscription.
     pub fn allows_subscription(&self, name: &SubscriptionName) -> bool {
-        self.subscriptions.as_ref().is_some_and(|access| access.allows(name))
+        self.subscriptions
+            .as_ref()
+            .is_some_and(|access| access.allows(name))
     }
 
     /// Restores the permissions from a checkpoint. Invalid patterns are ignored.
@@ -141,27 +157,35 @@ impl Permissions {
     /// holds the session's open streams, because a stream's later requests don't name its group.
     pub(super) fn match_cost_steps(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
         let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
-            patterns.iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()
+            patterns
+                .iter()
+                .map(|pattern| pattern.cost_steps(group.as_str().len()))
+                .sum()
         };
         match request {
             Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
                 cost(self.join_leave.patterns(), group)
             }
             Upstream::SendToGroup { group, .. } => cost(self.send.patterns(), group),
-            Upstream::Stream { action: StreamAction::Start(options), .. } => {
-                cost(self.send.patterns(), &options.group)
-            }
+            Upstream::Stream {
+                action: StreamAction::Start(options),
+                ..
+            } => cost(self.send.patterns(), &options.group),
             Upstream::Stream { stream_id, .. } => {
                 // A stream that starts in the same batch is not in `open` yet. Its group is unknown here, so
                 // assume the longest possible group name.
-                let name_bytes = open.get(stream_id).map(|open| open.stream.options.group.as_str().len());
-                let cost =
-                    |pattern: &GroupPattern| pattern.cost_steps(name_bytes.unwrap_or(GROUP_NAME_UTF16_MAX));
+                let name_bytes = open
+                    .get(stream_id)
+                    .map(|open| open.stream.options.group.as_str().len());
+                let cost = |pattern: &GroupPattern| {
+                    pattern.cost_steps(name_bytes.unwrap_or(GROUP_NAME_UTF16_MAX))
+                };
                 self.send.patterns().iter().map(cost).sum()
             }
-            Upstream::Transaction { messages, .. } => {
-                messages.iter().map(|message| cost(self.send.patterns(), &message.group)).sum()
-            }
+            Upstream::Transaction { messages, .. } => messages
+                .iter()
+                .map(|message| cost(self.send.patterns(), &message.group))
+                .sum(),
             _ => 0,
         }
     }
@@ -202,7 +226,10 @@ impl Permissions {
 
     /// Returns the approximate heap memory of the permissions, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let subscription_bytes = self.subscriptions.as_deref().map_or(0, SubscriptionAccess::memory_bytes);
+        let subscription_bytes = self
+            .subscriptions
+            .as_deref()
+            .map_or(0, SubscriptionAccess::memory_bytes);
         self.join_leave.memory_bytes() + self.send.memory_bytes() + subscription_bytes
     }
 
@@ -227,28 +254,43 @@ impl Rules {
         let denied = stored.denied.into_iter().map(|group| (group, false));
         let literals: BTreeMap<GroupName, bool> = allowed.chain(denied).collect();
         let group_rules = GroupRules {
-            patterns: stored.patterns.iter().filter_map(|text| GroupPattern::parse(text)).collect(),
+            patterns: stored
+                .patterns
+                .iter()
+                .filter_map(|text| GroupPattern::parse(text))
+                .collect(),
             name_bytes: group_name_bytes(literals.keys()),
             literals,
         };
         let is_empty = group_rules.patterns.is_empty() && group_rules.literals.is_empty();
-        Self { allows_all: stored.allows_all, group_rules: (!is_empty).then(|| Box::new(group_rules)) }
+        Self {
+            allows_all: stored.allows_all,
+            group_rules: (!is_empty).then(|| Box::new(group_rules)),
+        }
     }
 
     fn memory_bytes(&self) -> usize {
         self.group_rules.as_ref().map_or(0, |rules| {
             let patterns: usize = rules.patterns.iter().map(GroupPattern::memory_bytes).sum();
-            size_of::<GroupRules>() + patterns + rules.name_bytes + rules.literals.len() * LITERAL_BYTES
+            size_of::<GroupRules>()
+                + patterns
+                + rules.name_bytes
+                + rules.literals.len() * LITERAL_BYTES
         })
     }
 
     fn patterns(&self) -> &[GroupPattern] {
-        self.group_rules.as_ref().map_or(&[], |rules| &rules.patterns)
+        self.group_rules
+            .as_ref()
+            .map_or(&[], |rules| &rules.patterns)
     }
 
     fn literals(&self) -> impl ExactSizeIterator<Item = (&GroupName, &bool)> {
         static EMPTY: BTreeMap<GroupName, bool> = BTreeMap::new();
-        self.group_rules.as_ref().map_or(&EMPTY, |rules| &rules.literals).iter()
+        self.group_rules
+            .as_ref()
+            .map_or(&EMPTY, |rules| &rules.literals)
+            .iter()
     }
 
     /// Returns the group's entry, if it has one: true allows, false denies.
@@ -266,7 +308,10 @@ impl Rules {
             if self.patterns().len() < PERMISSION_PATTERNS_MAX
                 && let Some(pattern) = GroupPattern::parse(pattern)
             {
-                self.group_rules.get_or_insert_default().patterns.push(pattern);
+                self.group_rules
+                    .get_or_insert_default()
+                    .patterns
+                    .push(pattern);
             }
         } else if let Some(literal) = target.strip_prefix('.')
             && self.literals().len() < PERMISSION_LITERALS_MAX
@@ -286,7 +331,8 @@ impl Rules {
     }
 
     fn allows(&self, group: &GroupName) -> bool {
-        self.literal(group).unwrap_or_else(|| self.roles_allow(group))
+        self.literal(group)
+            .unwrap_or_else(|| self.roles_allow(group))
     }
 
     /// Returns true if a role for all groups or a pattern allows the group. Ignores entries.
@@ -325,12 +371,30 @@ mod tests {
     fn singular_roles_are_literal_and_grant_one_permission() {
         assert!(!may_send(&[], "x"));
         assert!(may_send(&["webpubsub.sendToGroup"], "x"));
-        assert!(!is_allowed(&["webpubsub.sendToGroup"], Permission::JoinLeaveGroup, "x"));
-        assert!(is_allowed(&["webpubsub.joinLeaveGroup.a.b"], Permission::JoinLeaveGroup, "a.b"));
-        assert!(!is_allowed(&["webpubsub.joinLeaveGroup.a.b"], Permission::JoinLeaveGroup, "a"));
+        assert!(!is_allowed(
+            &["webpubsub.sendToGroup"],
+            Permission::JoinLeaveGroup,
+            "x"
+        ));
+        assert!(is_allowed(
+            &["webpubsub.joinLeaveGroup.a.b"],
+            Permission::JoinLeaveGroup,
+            "a.b"
+        ));
+        assert!(!is_allowed(
+            &["webpubsub.joinLeaveGroup.a.b"],
+            Permission::JoinLeaveGroup,
+            "a"
+        ));
         assert!(may_send(&["webpubsub.sendToGroup.*"], "*"));
-        assert!(!may_send(&["WebPubSub.sendToGroup"], "x"), "roles are compared with regard to case");
-        assert!(!may_send(&["webpubsub.sendToGroupx", "webpubsub.other"], "x"));
+        assert!(
+            !may_send(&["WebPubSub.sendToGroup"], "x"),
+            "roles are compared with regard to case"
+        );
+        assert!(!may_send(
+            &["webpubsub.sendToGroupx", "webpubsub.other"],
+            "x"
+        ));
     }
 
     #[test]
@@ -350,7 +414,11 @@ mod tests {
             ("a?c", vec!["abc", "aéc"], vec!["a.c", "ac", "abbc"]),
             ("a*", vec!["a", "abc"], vec!["a.b", "ba"]),
             ("**", vec!["a", "a.b.c", "."], vec![]),
-            ("a.**.z", vec!["a..z", "a.b.z", "a.b.c.z"], vec!["a.z", "a.b"]),
+            (
+                "a.**.z",
+                vec!["a..z", "a.b.z", "a.b.c.z"],
+                vec!["a.z", "a.b"],
+            ),
             ("a**z", vec!["az", "a.z", "abz"], vec!["a", "az."]),
             (r"\*\?\\", vec![r"*?\"], vec!["ab\\"]),
             ("*-*", vec!["a-b", "-", "a-b-c"], vec!["a.b-c", "ab"]),
@@ -367,8 +435,9 @@ mod tests {
 
     #[test]
     fn patterns_beyond_the_limit_are_ignored() {
-        let roles: Vec<String> =
-            (0..=PERMISSION_PATTERNS_MAX).map(|n| format!("webpubsub.sendToGroups.g{n:02}*")).collect();
+        let roles: Vec<String> = (0..=PERMISSION_PATTERNS_MAX)
+            .map(|n| format!("webpubsub.sendToGroups.g{n:02}*"))
+            .collect();
         let roles: Vec<&str> = roles.iter().rev().map(String::as_str).collect();
         assert!(may_send(&roles, "g09x"));
         assert!(!may_send(&roles, "g10x"));
@@ -383,7 +452,10 @@ mod tests {
         assert!(permissions.allows(Permission::SendToGroup, &GroupName::new("other").unwrap()));
         permissions.grant(Permission::SendToGroup, &group);
         assert!(permissions.allows(Permission::SendToGroup, &group));
-        assert!(permissions.send.literals().len() == 0, "the grant only took the denial away");
+        assert!(
+            permissions.send.literals().len() == 0,
+            "the grant only took the denial away"
+        );
 
         let mut permissions = Permissions::from_roles(&["webpubsub.sendToGroup.ops".to_owned()]);
         permissions.revoke(Permission::SendToGroup, &group);
@@ -399,7 +471,10 @@ mod tests {
         let mut permissions = Permissions::default();
         let group = |n: usize| GroupName::new(&format!("g{n}")).unwrap();
         for n in 0..PERMISSION_LITERALS_MAX {
-            assert_eq!(permissions.check_change(Permission::SendToGroup, &group(n), true, 0), Ok(()));
+            assert_eq!(
+                permissions.check_change(Permission::SendToGroup, &group(n), true, 0),
+                Ok(())
+            );
             permissions.grant(Permission::SendToGroup, &group(n));
         }
         let one_more = group(PERMISSION_LITERALS_MAX);
@@ -408,13 +483,25 @@ mod tests {
             Err(PermissionError::TooManyPermissionEntries)
         );
         permissions.revoke(Permission::SendToGroup, &group(0));
-        assert_eq!(permissions.check_change(Permission::SendToGroup, &one_more, true, 0), Ok(()));
+        assert_eq!(
+            permissions.check_change(Permission::SendToGroup, &one_more, true, 0),
+            Ok(())
+        );
         assert_eq!(
             permissions.check_change(Permission::SendToGroup, &one_more, true, 1),
             Err(PermissionError::TooManyPermissionEntries)
         );
-        assert_eq!(permissions.check_change(Permission::SendToGroup, &group(1), false, 1), Ok(()));
-        assert_eq!(permissions.check_change(Permission::SendToGroup, &one_more, false, 0), Ok(()));
-        assert_eq!(permissions.check_change(Permission::JoinLeaveGroup, &one_more, true, 0), Ok(()));
+        assert_eq!(
+            permissions.check_change(Permission::SendToGroup, &group(1), false, 1),
+            Ok(())
+        );
+        assert_eq!(
+            permissions.check_change(Permission::SendToGroup, &one_more, false, 0),
+            Ok(())
+        );
+        assert_eq!(
+            permissions.check_change(Permission::JoinLeaveGroup, &one_more, true, 0),
+            Ok(())
+        );
     }
 }

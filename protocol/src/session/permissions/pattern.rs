@@ -11,7 +11,9 @@ use crate::wire::limits::{PATTERN_ASTERISKS_MAX, PATTERN_CHARS_MAX};
 /// Returns true if any of the patterns matches `name`.
 pub(super) fn any_matches(patterns: &[GroupPattern], name: &str) -> bool {
     let mut name_index = None;
-    patterns.iter().any(|pattern| pattern.matches(name_index.get_or_insert_with(|| NameIndex::new(name))))
+    patterns
+        .iter()
+        .any(|pattern| pattern.matches(name_index.get_or_insert_with(|| NameIndex::new(name))))
 }
 
 /// A wildcard pattern for group names.
@@ -54,14 +56,22 @@ impl GroupPattern {
                         run += 1;
                     }
                     asterisks += run;
-                    if run == 1 { Token::AnyRunExceptDot } else { Token::AnyRun }
+                    if run == 1 {
+                        Token::AnyRunExceptDot
+                    } else {
+                        Token::AnyRun
+                    }
                 }
                 literal => Token::Literal(literal),
             });
         }
-        let is_fixed = |token: &&Token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot);
+        let is_fixed =
+            |token: &&Token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot);
         let fixed_chars = tokens.iter().filter(is_fixed).count();
-        (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
+        (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self {
+            tokens: tokens.into(),
+            fixed_chars,
+        })
     }
 
     /// Returns true if the pattern matches `name`.
@@ -90,7 +100,9 @@ impl GroupPattern {
 
     /// Returns true if the pattern can match more than one name.
     pub fn has_wildcard(&self) -> bool {
-        self.tokens.iter().any(|token| !matches!(token, Token::Literal(_)))
+        self.tokens
+            .iter()
+            .any(|token| !matches!(token, Token::Literal(_)))
     }
 
     /// Returns false if the pattern certainly matches no name that ends in `suffix`. Only the pattern's
@@ -131,7 +143,9 @@ impl GroupPattern {
     /// `spare_chars` characters: the name's length minus `fixed_chars`. The pattern matches if bit
     /// `spare_chars` is set after the last token.
     fn matches(&self, name: &NameIndex) -> bool {
-        let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else { return false };
+        let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else {
+            return false;
+        };
         let mut alternatives = vec![0_u64; spare_chars / 64 + 1];
         alternatives[0] = 1;
         let mut consumed = 0;
@@ -192,10 +206,13 @@ impl NameIndex {
         let char_count = name.chars().count();
         // One extra word, because `match_masks` combines each word with the next.
         let words_per_row = char_count / 64 + 2;
-        let (mut words, mut ascii_rows, mut other_rows) = (vec![0; words_per_row], [0; 128], BTreeMap::new());
+        let (mut words, mut ascii_rows, mut other_rows) =
+            (vec![0; words_per_row], [0; 128], BTreeMap::new());
         let mut rows = 0;
         for (position, ch) in name.chars().enumerate() {
-            let row = ascii_rows.get_mut(ch as usize).unwrap_or_else(|| other_rows.entry(ch).or_default());
+            let row = ascii_rows
+                .get_mut(ch as usize)
+                .unwrap_or_else(|| other_rows.entry(ch).or_default());
             if *row == 0 {
                 rows += 1;
                 *row = rows;
@@ -203,7 +220,13 @@ impl NameIndex {
             }
             words[usize::from(*row) * words_per_row + position / 64] |= 1 << (position % 64);
         }
-        Self { char_count, words_per_row, words, ascii_rows, other_rows }
+        Self {
+            char_count,
+            words_per_row,
+            words,
+            ascii_rows,
+            other_rows,
+        }
     }
 
     /// Returns one bit per character of the name, starting at position `from`, set where `token` matches. The
@@ -214,14 +237,18 @@ impl NameIndex {
             Token::AnyCharExceptDot | Token::AnyRunExceptDot => (self.row_of('.'), u64::MAX),
             Token::AnyRun => (0, u64::MAX),
         };
-        let pairs = self.words[row * self.words_per_row..][from / 64..self.words_per_row].windows(2);
+        let pairs =
+            self.words[row * self.words_per_row..][from / 64..self.words_per_row].windows(2);
         pairs.map(move |pair| {
             ((u128::from(pair[1]) << 64 | u128::from(pair[0])) >> (from % 64)) as u64 ^ inverted
         })
     }
 
     fn row_of(&self, ch: char) -> usize {
-        let row = self.ascii_rows.get(ch as usize).or_else(|| self.other_rows.get(&ch));
+        let row = self
+            .ascii_rows
+            .get(ch as usize)
+            .or_else(|| self.other_rows.get(&ch));
         row.copied().map_or(0, usize::from)
     }
 }
@@ -251,12 +278,15 @@ mod tests {
         // `matched[n]` is true if the tokens so far match the first `n` characters.
         let mut matched: Vec<bool> = (0..=name.len()).map(|length| length == 0).collect();
         for token in tokens {
-            let mut next = vec![matched[0] && matches!(token, Token::AnyRun | Token::AnyRunExceptDot)];
+            let mut next =
+                vec![matched[0] && matches!(token, Token::AnyRun | Token::AnyRunExceptDot)];
             for (position, ch) in name.iter().enumerate() {
                 next.push(match token {
                     Token::Literal(literal) => matched[position] && ch == literal,
                     Token::AnyCharExceptDot => matched[position] && *ch != '.',
-                    Token::AnyRunExceptDot => matched[position + 1] || (next[position] && *ch != '.'),
+                    Token::AnyRunExceptDot => {
+                        matched[position + 1] || (next[position] && *ch != '.')
+                    }
                     Token::AnyRun => matched[position + 1] || next[position],
                 });
             }
@@ -319,17 +349,36 @@ mod tests {
 
     #[test]
     fn patterns_round_trip_through_their_text() {
-        for text in
-            ["a?c", "a*", "**", "a.**.z", r"\*\?\\", "*-*", "ü**ü*", "*****", &"a".repeat(PATTERN_CHARS_MAX)]
-        {
+        for text in [
+            "a?c",
+            "a*",
+            "**",
+            "a.**.z",
+            r"\*\?\\",
+            "*-*",
+            "ü**ü*",
+            "*****",
+            &"a".repeat(PATTERN_CHARS_MAX),
+        ] {
             let pattern = GroupPattern::parse(text).unwrap();
-            assert_eq!(GroupPattern::parse(&pattern.to_string()).unwrap().tokens, pattern.tokens, "{text}");
+            assert_eq!(
+                GroupPattern::parse(&pattern.to_string()).unwrap().tokens,
+                pattern.tokens,
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn invalid_patterns_are_rejected() {
-        for pattern in [r"a\", r"a\b", "", "******", "a*b*c*d*e*f*", &"a".repeat(PATTERN_CHARS_MAX + 1)] {
+        for pattern in [
+            r"a\",
+            r"a\b",
+            "",
+            "******",
+            "a*b*c*d*e*f*",
+            &"a".repeat(PATTERN_CHARS_MAX + 1),
+        ] {
             assert!(GroupPattern::parse(pattern).is_none(), "{pattern}");
         }
         assert!(GroupPattern::parse("*****").is_some());

@@ -24,9 +24,11 @@ impl SubscriptionAccess {
         if roles.iter().any(|role| role == ROLE) {
             return Some(Self::All);
         }
-        let name = |role: &String| SubscriptionName::new(role.strip_prefix(ROLE)?.strip_prefix('.')?).ok();
+        let name =
+            |role: &String| SubscriptionName::new(role.strip_prefix(ROLE)?.strip_prefix('.')?).ok();
         let sorted: BTreeSet<_> = roles.iter().filter_map(name).collect();
-        (!sorted.is_empty()).then(|| Self::Named(sorted.into_iter().take(PERMISSION_LITERALS_MAX).collect()))
+        (!sorted.is_empty())
+            .then(|| Self::Named(sorted.into_iter().take(PERMISSION_LITERALS_MAX).collect()))
     }
 
     /// Returns the roles that give this access.
@@ -78,7 +80,10 @@ mod tests {
 
     #[test]
     fn the_names_that_sort_last_are_ignored_beyond_the_limit() {
-        let roles: Vec<_> = (0..=PERMISSION_LITERALS_MAX).rev().map(|n| format!("{ROLE}.s{n:04}")).collect();
+        let roles: Vec<_> = (0..=PERMISSION_LITERALS_MAX)
+            .rev()
+            .map(|n| format!("{ROLE}.s{n:04}"))
+            .collect();
         assert!(allows(&roles, "s0999"));
         assert!(!allows(&roles, "s1000"));
     }

@@ -95,7 +95,10 @@ impl Throttle {
 
     /// Records that a socket has resumed the session, whose last request was executed at `last_active_at`.
     pub fn on_resume(&mut self, now: Time, last_active_at: Time) {
-        self.outage = Some(Outage { since: last_active_at, resumed_at: now });
+        self.outage = Some(Outage {
+            since: last_active_at,
+            resumed_at: now,
+        });
     }
 
     /// Adds a request to the end of the delayed requests.
@@ -163,18 +166,31 @@ impl Throttle {
                 if self.was_overfull && self.is_overfull(request_limits) {
                     return Backlog::TooLong;
                 }
-                let outage =
-                    self.outage.filter(|outage| arrival.time <= outage.resumed_at.plus_ms(CATCH_UP_MS));
+                let outage = self
+                    .outage
+                    .filter(|outage| arrival.time <= outage.resumed_at.plus_ms(CATCH_UP_MS));
                 let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
-                let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
+                let rates = SessionRates {
+                    limits,
+                    users,
+                    user: self.user.as_ref(),
+                    retention_ms,
+                    outage_ms,
+                };
                 let deadline = arrival.time.plus_ms(RATE_WAIT_MS_MAX).max(now);
                 self.ready_at = self
                     .ready_at
                     .or_else(|| rates.charge(&mut self.buckets, now, Cost::of(request), deadline));
-                let Some(ready_at) = self.ready_at else { return Backlog::TooLong };
+                let Some(ready_at) = self.ready_at else {
+                    return Backlog::TooLong;
+                };
                 if ready_at > now {
                     self.was_overfull = self.is_overfull(request_limits);
-                    return if self.was_overfull { Backlog::TooLong } else { Backlog::Until(ready_at) };
+                    return if self.was_overfull {
+                        Backlog::TooLong
+                    } else {
+                        Backlog::Until(ready_at)
+                    };
                 }
                 self.free_duplicates = self.free_duplicates.saturating_sub(1);
             }
@@ -194,15 +210,26 @@ impl Throttle {
         (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
         joins: u64,
     ) {
-        let outage = self.outage.filter(|outage| now <= outage.resumed_at.plus_ms(CATCH_UP_MS));
+        let outage = self
+            .outage
+            .filter(|outage| now <= outage.resumed_at.plus_ms(CATCH_UP_MS));
         let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
-        let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
+        let rates = SessionRates {
+            limits,
+            users,
+            user: self.user.as_ref(),
+            retention_ms,
+            outage_ms,
+        };
         // Skip the charge if it would delay the client by more than half of the longest wait. A burst of
         // rewinds could otherwise add up to a wait that ends the session.
         rates.charge(
             &mut self.buckets,
             now,
-            Cost { joins, ..Cost::default() },
+            Cost {
+                joins,
+                ..Cost::default()
+            },
             now.plus_ms(RATE_WAIT_MS_MAX / 2),
         );
     }
@@ -219,9 +246,16 @@ impl Throttle {
 
     /// Removes and returns the first request that has an ack id, and all requests after it.
     pub fn take_from_first_ack_id(&mut self) -> Vec<Request> {
-        let keep_count =
-            self.delayed.iter().take_while(|(_, request)| request.message.ack_id().is_none()).count();
-        let removed: Vec<_> = self.delayed.drain(keep_count..).map(|(_, request)| request).collect();
+        let keep_count = self
+            .delayed
+            .iter()
+            .take_while(|(_, request)| request.message.ack_id().is_none())
+            .count();
+        let removed: Vec<_> = self
+            .delayed
+            .drain(keep_count..)
+            .map(|(_, request)| request)
+            .collect();
         self.delayed_bytes -= removed.iter().map(|request| request.bytes).sum::<usize>();
         if keep_count == 0 {
             (self.ready_at, self.was_overfull) = (None, false);
@@ -234,17 +268,28 @@ impl Throttle {
     /// error is `TooManyRequests`, unless the request's ack id is in `window`. Then it is `Duplicate`, or
     /// `PayloadMismatch` if the request differs from the one that was executed with that id.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
-        let message = "The client sends faster than it may. The request was not executed.".to_owned();
-        let error = AckError { name: ErrorName::TooManyRequests, message };
+        let message =
+            "The client sends faster than it may. The request was not executed.".to_owned();
+        let error = AckError {
+            name: ErrorName::TooManyRequests,
+            message,
+        };
         if let Upstream::Invoke { invocation_id, .. } = &request.message {
-            return Some(Downstream::InvokeFailed { invocation_id: invocation_id.clone(), error });
+            return Some(Downstream::InvokeFailed {
+                invocation_id: invocation_id.clone(),
+                error,
+            });
         }
         let ack_id = request.message.ack_id()?;
         let error = match ack_id_status(request, window) {
             AckIdStatus::New => error,
             status => reused_ack_id_error(ack_id, status),
         };
-        Some(Downstream::Ack { ack_id, error: Some(error), position: None })
+        Some(Downstream::Ack {
+            ack_id,
+            error: Some(error),
+            position: None,
+        })
     }
 
     /// Returns true if several requests are delayed and they exceed half of a socket's limit on pending
@@ -258,5 +303,7 @@ impl Throttle {
 }
 
 fn ack_id_status(Request { message, .. }: &Request, window: &AckWindow) -> AckIdStatus {
-    message.ack_id().map_or(AckIdStatus::New, |ack_id| window.lookup(ack_id, Fingerprint::of(message)))
+    message.ack_id().map_or(AckIdStatus::New, |ack_id| {
+        window.lookup(ack_id, Fingerprint::of(message))
+    })
 }

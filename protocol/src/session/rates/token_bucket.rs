@@ -93,16 +93,29 @@ impl Bucket {
     ///   is taken from future refills, so it delays later requests.
     /// * Otherwise, returns the time at which the bucket holds that many tokens.
     fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
-        let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
+        let BurstPolicy {
+            burst_seconds,
+            saved_ms_max,
+            outage_ms,
+        } = policy;
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
         if self.per_second != per_second {
             let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
-            *self = Self { full_at_ns: ns(full_since), per_second, saved_ns: 0 };
+            *self = Self {
+                full_at_ns: ns(full_since),
+                per_second,
+                saved_ns: 0,
+            };
         }
         // After a resume, only the time offline (the outage) adds to the savings. Before the outage, the
         // client may have been sending through another gateway, which this bucket has not seen.
-        let unused_ns = ns(now.0).saturating_sub(self.full_at_ns).min(outage_ms.map_or(u64::MAX, ns));
-        self.saved_ns = self.saved_ns.saturating_add(unused_ns).min(ns(saved_ms_max));
+        let unused_ns = ns(now.0)
+            .saturating_sub(self.full_at_ns)
+            .min(outage_ms.map_or(u64::MAX, ns));
+        self.saved_ns = self
+            .saved_ns
+            .saturating_add(unused_ns)
+            .min(ns(saved_ms_max));
         self.full_at_ns = self.full_at_ns.max(ns(now.0));
         if amount == 0 || per_second == 0 {
             return now;
@@ -112,7 +125,9 @@ impl Bucket {
             self.saved_ns -= cost_ns;
             return now;
         }
-        let spare_ns = burst_seconds.saturating_mul(NS_PER_SECOND).saturating_sub(cost_ns);
+        let spare_ns = burst_seconds
+            .saturating_mul(NS_PER_SECOND)
+            .saturating_sub(cost_ns);
         let ready_at_ns = self.full_at_ns.saturating_sub(spare_ns);
         self.full_at_ns = self.full_at_ns.saturating_add(cost_ns);
         now.max(Time(ready_at_ns.div_ceil(NS_PER_MS)))
@@ -142,21 +157,32 @@ impl Cost {
             | Upstream::LeaveGroup { .. }
             | Upstream::Subscribe { .. }
             | Upstream::Unsubscribe { .. } => (0, 1),
-            Upstream::Transaction { messages, settlements, .. } => {
-                (messages.len().max(settlements.len()).max(1) as u64, 0)
-            }
+            Upstream::Transaction {
+                messages,
+                settlements,
+                ..
+            } => (messages.len().max(settlements.len()).max(1) as u64, 0),
             _ => (1, 0),
         };
-        Self { messages, bytes: request.bytes as u64, joins }
+        Self {
+            messages,
+            bytes: request.bytes as u64,
+            joins,
+        }
     }
 }
 
 impl Buckets {
     /// Charges a request to the buckets, and returns the time at which it may proceed.
     fn take(&mut self, now: Time, cost: Cost, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
-        let messages = self.messages.take(now, cost.messages, rates.messages, policy);
+        let messages = self
+            .messages
+            .take(now, cost.messages, rates.messages, policy);
         let joins = self.joins.take(now, cost.joins, rates.joins, policy);
-        self.bytes.take(now, cost.bytes, rates.bytes, policy).max(messages).max(joins)
+        self.bytes
+            .take(now, cost.bytes, rates.bytes, policy)
+            .max(messages)
+            .max(joins)
     }
 
     /// Discards the saved allowance of all three buckets.
@@ -168,7 +194,11 @@ impl Buckets {
 
     /// Returns the time at which all three buckets are full.
     fn full_at(&self) -> Time {
-        let full_at_ns = self.messages.full_at_ns.max(self.bytes.full_at_ns).max(self.joins.full_at_ns);
+        let full_at_ns = self
+            .messages
+            .full_at_ns
+            .max(self.bytes.full_at_ns)
+            .max(self.joins.full_at_ns);
         Time(full_at_ns.div_ceil(NS_PER_MS))
     }
 }
@@ -238,10 +268,17 @@ impl SessionRates<'_> {
         cost: Cost,
         deadline: Time,
     ) -> Option<Time> {
-        let RateLimits { session, user: user_limits, burst_seconds } = *self.limits;
+        let RateLimits {
+            session,
+            user: user_limits,
+            burst_seconds,
+        } = *self.limits;
         let within_deadline = |ready_at: Time| (ready_at <= deadline).then_some(ready_at);
-        let policy =
-            BurstPolicy { burst_seconds, saved_ms_max: self.retention_ms, outage_ms: self.outage_ms };
+        let policy = BurstPolicy {
+            burst_seconds,
+            saved_ms_max: self.retention_ms,
+            outage_ms: self.outage_ms,
+        };
         let mut updated = *session_buckets;
         let mut ready_at = within_deadline(updated.take(now, cost, session, policy))?;
         if self.outage_ms.is_none() {
@@ -249,14 +286,26 @@ impl SessionRates<'_> {
             // savings stay, because another of the user's sessions may need them.
             updated.forfeit_savings();
         }
-        if let Some(user) = self.user.filter(|_| user_limits != RatesPerSecond::default()) {
+        if let Some(user) = self
+            .user
+            .filter(|_| user_limits != RatesPerSecond::default())
+        {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
-            ready_at = ready_at.max(within_deadline(user_buckets.take(now, cost, user_limits, policy))?);
+            ready_at = ready_at.max(within_deadline(user_buckets.take(
+                now,
+                cost,
+                user_limits,
+                policy,
+            ))?);
             // Keep a user's full buckets for one retention period. A bucket that is created for a resumed
             // session starts with savings for the whole outage. So if the buckets were dropped sooner, each
             // resuming session of the user could claim those savings again.
-            users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
+            users.store(
+                Time(now.0.saturating_sub(self.retention_ms)),
+                user,
+                user_buckets,
+            );
         }
         *session_buckets = updated;
         Some(ready_at)
@@ -269,7 +318,11 @@ mod tests {
 
     fn full_at(ms: u64) -> Buckets {
         Buckets {
-            bytes: Bucket { full_at_ns: ms * NS_PER_MS, per_second: 1, saved_ns: 0 },
+            bytes: Bucket {
+                full_at_ns: ms * NS_PER_MS,
+                per_second: 1,
+                saved_ns: 0,
+            },
             ..Buckets::default()
         }
     }
@@ -286,7 +339,10 @@ mod tests {
         assert!(users.buckets.contains_key(&name(0)));
         for n in 1..=capacity / SWEPT_PER_REQUEST {
             users.store(Time(5), &name(0), full_at(9 + n as u64));
-            assert_eq!(users.buckets.len(), (capacity - n * SWEPT_PER_REQUEST).max(1));
+            assert_eq!(
+                users.buckets.len(),
+                (capacity - n * SWEPT_PER_REQUEST).max(1)
+            );
         }
         assert_eq!((users.by_full_at.len(), users.bytes), (1, 16_384));
     }
@@ -294,11 +350,20 @@ mod tests {
     #[test]
     fn a_rate_that_does_not_divide_a_second_is_enforced_exactly() {
         for rate in [3, 7, 1_500] {
-            let (mut bucket, policy) =
-                (Bucket::default(), BurstPolicy { burst_seconds: 2, ..BurstPolicy::default() });
-            let ready_at: Vec<_> =
-                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, policy).0 - 50_000).collect();
-            assert_eq!(ready_at.iter().filter(|ms| **ms == 0).count() as u64, rate * 2);
+            let (mut bucket, policy) = (
+                Bucket::default(),
+                BurstPolicy {
+                    burst_seconds: 2,
+                    ..BurstPolicy::default()
+                },
+            );
+            let ready_at: Vec<_> = (0..rate * 12)
+                .map(|_| bucket.take(Time(50_000), 1, rate, policy).0 - 50_000)
+                .collect();
+            assert_eq!(
+                ready_at.iter().filter(|ms| **ms == 0).count() as u64,
+                rate * 2
+            );
             assert_eq!(ready_at.last(), Some(&10_000));
         }
     }

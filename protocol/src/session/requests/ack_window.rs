@@ -58,13 +58,22 @@ struct Entry {
 impl AckWindow {
     /// Creates an empty window for up to `capacity` ids.
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, in_order: VecDeque::new(), out_of_order: None, insertion_count: 0 }
+        Self {
+            capacity,
+            in_order: VecDeque::new(),
+            out_of_order: None,
+            insertion_count: 0,
+        }
     }
 
     /// Creates a window that contains `keys`, given oldest first.
     pub fn restore(capacity: usize, keys: &[AckKey]) -> Self {
         let mut window = Self::new(capacity);
-        for AckKey { ack_id, fingerprint } in keys {
+        for AckKey {
+            ack_id,
+            fingerprint,
+        } in keys
+        {
             window.insert(*ack_id, *fingerprint);
         }
         window
@@ -78,24 +87,45 @@ impl AckWindow {
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let buffer_bytes = |entries: &VecDeque<Entry>| entries.capacity() * size_of::<Entry>();
-        let out_of_order_bytes = self.out_of_order.as_deref().map_or(0, |OutOfOrder { entries, .. }| {
-            size_of::<OutOfOrder>() + buffer_bytes(entries) + entries.len() * INDEX_ENTRY_BYTES
-        });
+        let out_of_order_bytes =
+            self.out_of_order
+                .as_deref()
+                .map_or(0, |OutOfOrder { entries, .. }| {
+                    size_of::<OutOfOrder>()
+                        + buffer_bytes(entries)
+                        + entries.len() * INDEX_ENTRY_BYTES
+                });
         buffer_bytes(&self.in_order) + out_of_order_bytes
     }
 
     /// Iterates over the entries, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = AckKey> {
-        let out_of_order = self.out_of_order.iter().flat_map(|out_of_order| &out_of_order.entries);
-        let (mut in_order, mut out_of_order) = (self.in_order.iter().peekable(), out_of_order.peekable());
+        let out_of_order = self
+            .out_of_order
+            .iter()
+            .flat_map(|out_of_order| &out_of_order.entries);
+        let (mut in_order, mut out_of_order) =
+            (self.in_order.iter().peekable(), out_of_order.peekable());
         std::iter::from_fn(move || {
             let is_out_of_order_next = match (in_order.peek(), out_of_order.peek()) {
-                (Some(next), Some(out_of_order)) => out_of_order.insertion_number < next.insertion_number,
+                (Some(next), Some(out_of_order)) => {
+                    out_of_order.insertion_number < next.insertion_number
+                }
                 (next, _) => next.is_none(),
             };
-            let Entry { ack_id, fingerprint, .. } =
-                *if is_out_of_order_next { out_of_order.next() } else { in_order.next() }?;
-            Some(AckKey { ack_id, fingerprint })
+            let Entry {
+                ack_id,
+                fingerprint,
+                ..
+            } = *if is_out_of_order_next {
+                out_of_order.next()
+            } else {
+                in_order.next()
+            }?;
+            Some(AckKey {
+                ack_id,
+                fingerprint,
+            })
         })
     }
 
@@ -125,14 +155,20 @@ impl AckWindow {
     }
 
     fn find(&self, ack_id: AckId) -> Option<&Entry> {
-        if self.in_order.back().is_none_or(|last| last.ack_id < ack_id) && self.out_of_order.is_none() {
+        if self.in_order.back().is_none_or(|last| last.ack_id < ack_id)
+            && self.out_of_order.is_none()
+        {
             return None;
         }
-        if let Ok(position) = self.in_order.binary_search_by_key(&ack_id, |entry| entry.ack_id) {
+        if let Ok(position) = self
+            .in_order
+            .binary_search_by_key(&ack_id, |entry| entry.ack_id)
+        {
             return self.in_order.get(position);
         }
         let OutOfOrder { entries, index } = self.out_of_order.as_deref()?;
-        let position = entries.binary_search_by_key(index.get(&ack_id)?, |entry| entry.insertion_number);
+        let position =
+            entries.binary_search_by_key(index.get(&ack_id)?, |entry| entry.insertion_number);
         entries.get(position.ok()?)
     }
 
@@ -145,9 +181,16 @@ impl AckWindow {
         if self.len() == self.capacity {
             self.evict_oldest();
         }
-        let entry = Entry { ack_id, fingerprint, insertion_number: self.insertion_count };
+        let entry = Entry {
+            ack_id,
+            fingerprint,
+            insertion_number: self.insertion_count,
+        };
         self.insertion_count += 1;
-        let is_out_of_order = self.in_order.back().is_some_and(|last| last.ack_id > ack_id);
+        let is_out_of_order = self
+            .in_order
+            .back()
+            .is_some_and(|last| last.ack_id > ack_id);
         let free_slots = self.capacity - self.len();
         let ring = if is_out_of_order {
             let out_of_order = self.out_of_order.get_or_insert_default();
@@ -164,14 +207,22 @@ impl AckWindow {
     }
 
     fn len(&self) -> usize {
-        self.in_order.len() + self.out_of_order.as_ref().map_or(0, |out_of_order| out_of_order.entries.len())
+        self.in_order.len()
+            + self
+                .out_of_order
+                .as_ref()
+                .map_or(0, |out_of_order| out_of_order.entries.len())
     }
 
     fn evict_oldest(&mut self) {
-        let first_out_of_order =
-            self.out_of_order.as_ref().and_then(|out_of_order| out_of_order.entries.front());
+        let first_out_of_order = self
+            .out_of_order
+            .as_ref()
+            .and_then(|out_of_order| out_of_order.entries.front());
         let is_out_of_order = match (self.in_order.front(), first_out_of_order) {
-            (Some(first), Some(out_of_order)) => out_of_order.insertion_number < first.insertion_number,
+            (Some(first), Some(out_of_order)) => {
+                out_of_order.insertion_number < first.insertion_number
+            }
             (first, _) => first.is_none(),
         };
         if !is_out_of_order {
@@ -195,7 +246,11 @@ mod tests {
 
     fn fingerprint(variant: u8) -> Fingerprint {
         let group = GroupName::new(&format!("g{variant}")).unwrap();
-        Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None, rewind: None })
+        Fingerprint::of(&Upstream::JoinGroup {
+            group,
+            ack_id: None,
+            rewind: None,
+        })
     }
 
     #[test]
@@ -216,7 +271,10 @@ mod tests {
         window.insert(9, fingerprint(0));
         assert!(window.contains(9));
         window.insert(7, fingerprint(0));
-        assert!(!window.contains(9), "inserting it again did not renew its place");
+        assert!(
+            !window.contains(9),
+            "inserting it again did not renew its place"
+        );
         assert!(window.contains(1) && window.contains(5) && window.contains(7));
     }
 
@@ -231,9 +289,13 @@ mod tests {
     #[test]
     fn out_of_order_ids_leak_no_memory() {
         let mut window = AckWindow::new(100);
-        (0..10_000u64).for_each(|n| window.insert(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), fingerprint(0)));
+        (0..10_000u64)
+            .for_each(|n| window.insert(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), fingerprint(0)));
         let out_of_order = window.out_of_order.as_ref().unwrap();
-        assert_eq!((window.iter().count(), out_of_order.index.len()), (100, out_of_order.entries.len()));
+        assert_eq!(
+            (window.iter().count(), out_of_order.index.len()),
+            (100, out_of_order.entries.len())
+        );
         let out_of_order_bytes = size_of::<OutOfOrder>() + 100 * INDEX_ENTRY_BYTES;
         assert!(window.memory_bytes() <= 100 * 2 * size_of::<Entry>() + out_of_order_bytes);
         (1..=100).for_each(|id| window.insert(u64::MAX - 100 + id, fingerprint(0)));

@@ -193,7 +193,9 @@ impl RequestQueue {
     /// Removes and returns all requests that are not in a batch yet, and the invocations that have not
     /// started.
     pub fn take_queued(&mut self) -> impl Iterator<Item = Request> + use<> {
-        let queued = std::mem::take(&mut self.queue).into_iter().map(|(_, request)| request);
+        let queued = std::mem::take(&mut self.queue)
+            .into_iter()
+            .map(|(_, request)| request);
         queued.chain(std::mem::take(&mut self.invocations))
     }
 
@@ -252,7 +254,11 @@ impl RequestQueue {
         self.batch_arrival = self.oldest_arrival().unwrap_or_default();
         let mut call = None;
         let is_from_worker = |(_, request): &(Arrival, Request)| request.message.is_from_worker();
-        let only_from_worker = self.queue.front().filter(|_| self.may_be_full).map(is_from_worker);
+        let only_from_worker = self
+            .queue
+            .front()
+            .filter(|_| self.may_be_full)
+            .map(is_from_worker);
         let mut batch_bytes = 0;
         while !self.is_paused()
             && let Some((arrival, Request { message, bytes })) = self.queue.front()
@@ -268,23 +274,41 @@ impl RequestQueue {
                 self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;
             }
             if self.queue.len() > BULK_QUEUE_LEN
-                && matches!(message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. })
+                && matches!(
+                    message,
+                    Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. }
+                )
             {
-                self.steps += if self.has_paused { MEMBERSHIP_STEPS } else { FIRST_MEMBERSHIP_STEPS };
+                self.steps += if self.has_paused {
+                    MEMBERSHIP_STEPS
+                } else {
+                    FIRST_MEMBERSHIP_STEPS
+                };
             }
             let slot = classify(message, arrival.time, &ack_ids, &self.queue);
             let is_call = matches!(slot, Slot::Call(_));
             if is_call && !self.batch.is_empty() {
                 break;
             }
-            let Some((_, Request { message, bytes })) = self.queue.pop_front() else { break };
+            let Some((_, Request { message, bytes })) = self.queue.pop_front() else {
+                break;
+            };
             let mut is_last = false;
             if let Slot::Append { record, .. } = &slot {
-                is_last = record.body.rewind().is_some_and(|(plan, _)| plan.is_wanted())
+                is_last = record
+                    .body
+                    .rewind()
+                    .is_some_and(|(plan, _)| plan.is_wanted())
                     || matches!(&record.body, Body::Streamed(streamed) if streamed.is_end());
                 // Only later requests of the batch look at `ack_ids`. Skip the insertion if none is queued,
                 // so that the usual batch of one request allocates no set.
-                ack_ids.extend(record.key.ack.filter(|_| !self.queue.is_empty()).map(|ack| ack.ack_id));
+                ack_ids.extend(
+                    record
+                        .key
+                        .ack
+                        .filter(|_| !self.queue.is_empty())
+                        .map(|ack| ack.ack_id),
+                );
                 records.push(Arc::clone(record));
             }
             self.batch.push_back((slot, bytes));
@@ -313,7 +337,16 @@ impl RequestQueue {
 
     /// Returns true if the first request of the batch waits for its append.
     pub fn is_awaiting_append(&self) -> bool {
-        matches!(self.batch.front(), Some((Slot::Append { outcome: AppendOutcome::Pending, .. }, _)))
+        matches!(
+            self.batch.front(),
+            Some((
+                Slot::Append {
+                    outcome: AppendOutcome::Pending,
+                    ..
+                },
+                _
+            ))
+        )
     }
 
     /// Returns true if the batch is waiting for an event handler.
@@ -333,7 +366,11 @@ impl RequestQueue {
     /// Replaces the slot of the user event that waits for its handler with the result of `resolve`, which
     /// gets the event's ack id and fingerprint, if any. Does nothing unless `batch_number` is the current
     /// batch and is still waiting for its handler.
-    pub fn complete_call(&mut self, batch_number: u64, resolve: impl FnOnce(Option<AckKey>) -> Slot) {
+    pub fn complete_call(
+        &mut self,
+        batch_number: u64,
+        resolve: impl FnOnce(Option<AckKey>) -> Slot,
+    ) {
         if self.batch_number != batch_number {
             return;
         }
@@ -347,7 +384,10 @@ impl RequestQueue {
     /// Iterates over the batch's records whose outcome is not known yet.
     pub fn unresolved_records(&self) -> impl Iterator<Item = &Arc<Record>> {
         self.batch.iter().filter_map(|(slot, _)| match slot {
-            Slot::Append { record, outcome: AppendOutcome::Pending } => Some(record),
+            Slot::Append {
+                record,
+                outcome: AppendOutcome::Pending,
+            } => Some(record),
             _ => None,
         })
     }
@@ -363,14 +403,19 @@ impl RequestQueue {
     /// Sets the outcome of the record with this key. Returns true if the batch was waiting for that record.
     pub fn set_outcome(&mut self, key: &AppendKey, new_outcome: AppendOutcome) -> bool {
         for (slot, _) in &mut self.batch {
-            if let Slot::Append { record, outcome: outcome @ AppendOutcome::Pending } = slot
+            if let Slot::Append {
+                record,
+                outcome: outcome @ AppendOutcome::Pending,
+            } = slot
                 && record.key.append == *key
             {
                 *outcome = new_outcome;
                 if self.may_be_full && new_outcome == AppendOutcome::Applied {
                     self.may_be_full = record.body.info().class != ReserveClass::Ordinary;
                 }
-                if let (AppendOutcome::Rejected(why, original), Some(ack)) = (new_outcome, record.key.ack) {
+                if let (AppendOutcome::Rejected(why, original), Some(ack)) =
+                    (new_outcome, record.key.ack)
+                {
                     self.reject_duplicates(ack, why, original);
                 }
                 return true;
@@ -395,7 +440,10 @@ impl RequestQueue {
     pub fn resolve_next(&mut self, window: &AckWindow) -> Option<ResolvedRequest> {
         if matches!(
             self.batch.front()?.0,
-            Slot::Append { outcome: AppendOutcome::Pending, .. } | Slot::Call(_)
+            Slot::Append {
+                outcome: AppendOutcome::Pending,
+                ..
+            } | Slot::Call(_)
         ) {
             return None;
         }
@@ -410,15 +458,24 @@ impl RequestQueue {
             }
             // Not reached: a pending call returns early above.
             Slot::Call(_) => None,
-            Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
-                AppendOutcome::Failed => {
-                    Downstream::Ack { ack_id, error: Some(append_failed_error()), position: None }
-                }
-                AppendOutcome::Rejected(why, original) => why.to_ack(ack_id, original),
-                AppendOutcome::RewindRefused(error) => rewind_refusal(ack_id, error),
-                AppendOutcome::Applied | AppendOutcome::Pending => ack_for_applied(ack_id, &record.body),
-            }),
-            Slot::Duplicate(AckKey { ack_id, fingerprint }) => {
+            Slot::Append { record, outcome } => {
+                record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
+                    AppendOutcome::Failed => Downstream::Ack {
+                        ack_id,
+                        error: Some(append_failed_error()),
+                        position: None,
+                    },
+                    AppendOutcome::Rejected(why, original) => why.to_ack(ack_id, original),
+                    AppendOutcome::RewindRefused(error) => rewind_refusal(ack_id, error),
+                    AppendOutcome::Applied | AppendOutcome::Pending => {
+                        ack_for_applied(ack_id, &record.body)
+                    }
+                })
+            }
+            Slot::Duplicate(AckKey {
+                ack_id,
+                fingerprint,
+            }) => {
                 let status = window.lookup(ack_id, fingerprint);
                 Some(Downstream::Ack {
                     ack_id,
@@ -431,7 +488,12 @@ impl RequestQueue {
         if self.batch.is_empty() {
             self.reservation = None;
         }
-        Some(ResolvedRequest { response, stream_response, bytes, has_record })
+        Some(ResolvedRequest {
+            response,
+            stream_response,
+            bytes,
+            has_record,
+        })
     }
 }
 
@@ -443,7 +505,11 @@ pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
         name: ErrorName::Duplicate,
         message: "The same request was already executed before the connection dropped.".to_owned(),
     });
-    Downstream::Ack { ack_id, error, position: None }
+    Downstream::Ack {
+        ack_id,
+        error,
+        position: None,
+    }
 }
 
 /// Returns the ack for a join that is refused because of its rewind.
@@ -451,12 +517,19 @@ pub(super) fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
     let (name, position) = match error {
         RewindError::Compacted(first) => (
             ErrorName::Compacted,
-            Some(Box::new(PositionFields { position: first.to_string(), rewind: None })),
+            Some(Box::new(PositionFields {
+                position: first.to_string(),
+                rewind: None,
+            })),
         ),
         _ => (ErrorName::BadRequest, None),
     };
     let message = format!("The group was not joined: {error}.");
-    Downstream::Ack { ack_id, error: Some(AckError { name, message }), position }
+    Downstream::Ack {
+        ack_id,
+        error: Some(AckError { name, message }),
+        position,
+    }
 }
 
 /// Returns the error for a reused ack id, given the id's `status` in the ack window. `AckIdStatus::New` means
@@ -469,7 +542,9 @@ pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckErro
         },
         AckIdStatus::Mismatch => AckError {
             name: ErrorName::PayloadMismatch,
-            message: format!("Another request was already executed with ack id {ack_id}; this one was not."),
+            message: format!(
+                "Another request was already executed with ack id {ack_id}; this one was not."
+            ),
         },
         AckIdStatus::New => append_failed_error(),
     }
@@ -478,6 +553,7 @@ pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckErro
 fn append_failed_error() -> AckError {
     AckError {
         name: ErrorName::InternalServerError,
-        message: "The request could not be stored. It may be sent again with the same ack id.".to_owned(),
+        message: "The request could not be stored. It may be sent again with the same ack id."
+            .to_owned(),
     }
 }

@@ -82,28 +82,42 @@ impl Attempt {
     /// Creates the attempt of the request `ack_id`, whose record has this `body`. Returns `None` unless the
     /// record is a publish, or a transaction that settles nothing.
     pub fn new(ack_id: AckId, body: &Body, batch_number: u64) -> Option<Self> {
-        let hash =
-            |seed, group: &str, payload: &[u8]| xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()));
+        let hash = |seed, group: &str, payload: &[u8]| {
+            xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()))
+        };
         let content_hash = match body {
-            Body::Published(published) => {
-                hash(0, published.groups.first()?.as_str(), &published.payload.bytes)
-            }
+            Body::Published(published) => hash(
+                0,
+                published.groups.first()?.as_str(),
+                &published.payload.bytes,
+            ),
             Body::Transaction(transaction) if transaction.settlements.is_empty() => {
                 let seed = transaction.sequence_id.unwrap_or_default();
-                transaction.items.iter().fold(seed, |seed, item| match &item.message.selection.audience {
-                    Audience::Group(group) => hash(seed, group.as_str(), &item.message.payload.bytes),
-                    _ => seed,
+                transaction.items.iter().fold(seed, |seed, item| {
+                    match &item.message.selection.audience {
+                        Audience::Group(group) => {
+                            hash(seed, group.as_str(), &item.message.payload.bytes)
+                        }
+                        _ => seed,
+                    }
                 })
             }
             _ => return None,
         };
-        Some(Self { ack_id, content_hash, batch_number })
+        Some(Self {
+            ack_id,
+            content_hash,
+            batch_number,
+        })
     }
 
     /// Returns this attempt with its content hash replaced by its ack id, so that only an equal ack id counts
     /// as a retry. Use it for a client that always retries under the same ack id.
     pub fn ignoring_content(self) -> Self {
-        Self { content_hash: self.ack_id, ..self }
+        Self {
+            content_hash: self.ack_id,
+            ..self
+        }
     }
 
     /// Returns true if this is a retry of `earlier`: it has the same ack id, or the same content and is in
@@ -111,7 +125,8 @@ impl Attempt {
     /// answered.
     fn is_retry_of(&self, earlier: &Self) -> bool {
         self.ack_id == earlier.ack_id
-            || (self.content_hash == earlier.content_hash && self.batch_number != earlier.batch_number)
+            || (self.content_hash == earlier.content_hash
+                && self.batch_number != earlier.batch_number)
     }
 }
 
@@ -135,7 +150,10 @@ impl RetryOrder {
     /// order, because any publishes that `admit` has refused were sent after them. Also restarts the timeout
     /// and resets `early_retries_left`.
     pub fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
-        attempts.into_iter().rev().for_each(|attempt| self.expected_retries.push_front(attempt));
+        attempts
+            .into_iter()
+            .rev()
+            .for_each(|attempt| self.expected_retries.push_front(attempt));
         self.expected_retries.truncate(RETRIES_MAX);
         self.expected_retries.shrink_to(RETRIES_MAX);
         self.early_retries_left = EARLY_RETRIES_MAX * self.expected_retries.len() as i64;
@@ -153,8 +171,9 @@ impl RetryOrder {
     pub fn refusal(&self) -> AckError {
         self.backlog_error.clone().unwrap_or_else(|| AckError {
             name: ErrorName::InternalServerError,
-            message: "An earlier message could not be stored. Send that one again first, then this one."
-                .to_owned(),
+            message:
+                "An earlier message could not be stored. Send that one again first, then this one."
+                    .to_owned(),
         })
     }
 
@@ -162,13 +181,20 @@ impl RetryOrder {
     /// order, which is then no longer expected. A refused publish keeps its place in the order, or is added
     /// at the end if it is new and fewer than `RETRIES_MAX` retries are expected.
     pub fn admit(&mut self, attempt: Attempt) -> bool {
-        let Some(first) = self.expected_retries.front() else { return true };
+        let Some(first) = self.expected_retries.front() else {
+            return true;
+        };
         if attempt.is_retry_of(first) {
-            self.is_retry_in_flight |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
+            self.is_retry_in_flight |=
+                attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
             self.expected_retries.pop_front();
             return true;
         }
-        match self.expected_retries.iter().find(|earlier| attempt.is_retry_of(earlier)) {
+        match self
+            .expected_retries
+            .iter()
+            .find(|earlier| attempt.is_retry_of(earlier))
+        {
             Some(earlier) => self.early_retries_left -= i64::from(earlier.ack_id != attempt.ack_id),
             None if self.expected_retries.len() < RETRIES_MAX => {
                 self.expected_retries.push_back(attempt);
@@ -189,7 +215,8 @@ impl RetryOrder {
 
     /// Stops expecting the retry with this ack id, because it has been refused for good.
     pub fn forget(&mut self, ack_id: AckId) {
-        self.expected_retries.retain(|attempt| attempt.ack_id != ack_id);
+        self.expected_retries
+            .retain(|attempt| attempt.ack_id != ack_id);
     }
 
     /// Returns true if the order can be forgotten: all retries have been admitted, the timeout has passed, or
@@ -219,7 +246,11 @@ impl RetryOrder {
 
     /// Restarts the timeout at its full length. A paused timeout stays paused.
     fn extend_deadline(&mut self, now: Time) {
-        let wait_ms = if self.strict_socket.is_some() { STRICT_RETRY_WAIT_MS } else { RETRY_WAIT_MS };
+        let wait_ms = if self.strict_socket.is_some() {
+            STRICT_RETRY_WAIT_MS
+        } else {
+            RETRY_WAIT_MS
+        };
         self.deadline = self.paused_at.unwrap_or(now).plus_ms(wait_ms);
     }
 }

@@ -16,7 +16,13 @@ fn a_batch_takes_the_whole_queue_and_later_requests_wait_for_the_next() {
         assert!(requests.resolve_next(&AckWindow::new(9)).is_some());
     }
     assert!(!requests.has_batch() && !requests.is_empty());
-    assert_eq!((requests.next_batch(|_| 0, append_all()).records.len(), requests.batch_number()), (1, 2));
+    assert_eq!(
+        (
+            requests.next_batch(|_| 0, append_all()).records.len(),
+            requests.batch_number()
+        ),
+        (1, 2)
+    );
 }
 
 #[test]
@@ -35,7 +41,10 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
     assert!(requests.set_outcome(&records[1].key.append, AppendOutcome::Applied));
     assert_eq!(resolve_all(&mut requests), Vec::<String>::new());
     assert!(requests.set_outcome(&records[0].key.append, AppendOutcome::Failed));
-    assert_eq!(resolve_all(&mut requests), ["ack 2 InternalServerError", "pong", "ack 4"]);
+    assert_eq!(
+        resolve_all(&mut requests),
+        ["ack 2 InternalServerError", "pong", "ack 4"]
+    );
     assert!(requests.is_empty());
 }
 
@@ -44,7 +53,10 @@ fn an_outcome_is_set_only_once_and_only_for_its_own_record() {
     let mut requests = RequestQueue::default();
     push(&mut requests, [Some(1)]);
     let records = requests.next_batch(|_| 0, append_all()).records;
-    let other = AppendKey { counter: 99, ..records[0].key.append };
+    let other = AppendKey {
+        counter: 99,
+        ..records[0].key.append
+    };
     assert!(!requests.set_outcome(&other, AppendOutcome::Applied));
     assert!(requests.set_outcome(&records[0].key.append, AppendOutcome::Applied));
     assert!(!requests.set_outcome(&records[0].key.append, AppendOutcome::Failed));
@@ -76,8 +88,16 @@ fn classify_receives_the_ack_ids_already_in_the_batch() {
 fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
     for (outcome, duplicate_fingerprint, expected) in [
         (AppendOutcome::Applied, fingerprint(1), "ack 1 Duplicate"),
-        (AppendOutcome::Applied, fingerprint(2), "ack 1 PayloadMismatch"),
-        (AppendOutcome::Failed, fingerprint(1), "ack 1 InternalServerError"),
+        (
+            AppendOutcome::Applied,
+            fingerprint(2),
+            "ack 1 PayloadMismatch",
+        ),
+        (
+            AppendOutcome::Failed,
+            fingerprint(1),
+            "ack 1 InternalServerError",
+        ),
     ] {
         let mut requests = RequestQueue::default();
         push(&mut requests, [Some(1), Some(1)]);
@@ -86,7 +106,10 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
             |_| 0,
             |message, _, batch_ack_ids, _| {
                 if batch_ack_ids.contains(&1) {
-                    Slot::Duplicate(AckKey { ack_id: 1, fingerprint: duplicate_fingerprint })
+                    Slot::Duplicate(AckKey {
+                        ack_id: 1,
+                        fingerprint: duplicate_fingerprint,
+                    })
                 } else {
                     append(message, Time(0), batch_ack_ids, &QueuedRequests::new())
                 }
@@ -108,15 +131,23 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
 fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response() {
     let mut requests = RequestQueue::default();
     for (ack_id, bytes) in [(None, 5), (Some(1), 7)] {
-        requests.push(Arrival::default(), Request { message: join(ack_id), bytes });
+        requests.push(
+            Arrival::default(),
+            Request {
+                message: join(ack_id),
+                bytes,
+            },
+        );
     }
     for record in requests.next_batch(|_| 0, append_all()).records {
         requests.set_outcome(&record.key.append, AppendOutcome::Applied);
     }
     let resolved: Vec<ResolvedRequest> =
         std::iter::from_fn(|| requests.resolve_next(&AckWindow::new(9))).collect();
-    let resolved: Vec<_> =
-        resolved.iter().map(|resolved| (resolved.response.is_some(), resolved.bytes)).collect();
+    let resolved: Vec<_> = resolved
+        .iter()
+        .map(|resolved| (resolved.response.is_some(), resolved.bytes))
+        .collect();
     assert_eq!(resolved, [(false, 5), (true, 7)]);
 }
 
@@ -150,17 +181,30 @@ fn queue_memory_is_released_after_a_burst() {
         requests.end_pause();
     }
     assert_eq!(responses, 1_000);
-    assert!(requests.queue.capacity() <= IDLE_CAPACITY_MAX && requests.batch.capacity() <= IDLE_CAPACITY_MAX);
+    assert!(
+        requests.queue.capacity() <= IDLE_CAPACITY_MAX
+            && requests.batch.capacity() <= IDLE_CAPACITY_MAX
+    );
 }
 
 fn join(ack_id: Option<AckId>) -> Upstream {
-    Upstream::JoinGroup { group: GroupName::new("g").unwrap(), ack_id, rewind: None }
+    Upstream::JoinGroup {
+        group: GroupName::new("g").unwrap(),
+        ack_id,
+        rewind: None,
+    }
 }
 
 fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<AckId>>) {
-    ack_ids
-        .into_iter()
-        .for_each(|ack_id| requests.push(Arrival::default(), Request { message: join(ack_id), bytes: 1 }));
+    ack_ids.into_iter().for_each(|ack_id| {
+        requests.push(
+            Arrival::default(),
+            Request {
+                message: join(ack_id),
+                bytes: 1,
+            },
+        )
+    });
 }
 
 /// Returns a validator that appends every request, each under a new key.
@@ -168,17 +212,36 @@ fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests
     let mut counter = 0;
     move |message, _, _, _| {
         counter += 1;
-        let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 1 };
-        let ack = message.ack_id().map(|ack_id| AckKey { ack_id, fingerprint: fingerprint(1) });
-        let body = Body::Joined { connection_id: ConnectionId::new("c"), groups: vec![], rewind: None };
+        let boot = AppendKey {
+            boot: BootId(1),
+            shard: 0,
+            counter,
+            resolved_below: 1,
+        };
+        let ack = message.ack_id().map(|ack_id| AckKey {
+            ack_id,
+            fingerprint: fingerprint(1),
+        });
+        let body = Body::Joined {
+            connection_id: ConnectionId::new("c"),
+            groups: vec![],
+            rewind: None,
+        };
         let record = Record {
-            key: Key { append: boot, ack, request: None },
+            key: Key {
+                append: boot,
+                ack,
+                request: None,
+            },
             time: Time(0),
             sequence_ack: None,
             body,
             producer: None,
         };
-        Slot::Append { record: Arc::new(record), outcome: AppendOutcome::Pending }
+        Slot::Append {
+            record: Arc::new(record),
+            outcome: AppendOutcome::Pending,
+        }
     }
 }
 
@@ -192,13 +255,23 @@ fn fingerprint(variant: u8) -> Fingerprint {
 
 fn resolve_all(requests: &mut RequestQueue) -> Vec<String> {
     let resolved = std::iter::from_fn(|| requests.resolve_next(&AckWindow::new(9)));
-    resolved.map(|resolved| summarize(resolved.response.as_ref())).collect()
+    resolved
+        .map(|resolved| summarize(resolved.response.as_ref()))
+        .collect()
 }
 
 fn summarize(response: Option<&Downstream>) -> String {
     match response {
-        Some(Downstream::Ack { ack_id, error: None, .. }) => format!("ack {ack_id}"),
-        Some(Downstream::Ack { ack_id, error: Some(error), .. }) => {
+        Some(Downstream::Ack {
+            ack_id,
+            error: None,
+            ..
+        }) => format!("ack {ack_id}"),
+        Some(Downstream::Ack {
+            ack_id,
+            error: Some(error),
+            ..
+        }) => {
             format!("ack {ack_id} {}", error.name.as_str())
         }
         Some(Downstream::Pong) => "pong".to_owned(),

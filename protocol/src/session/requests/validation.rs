@@ -14,8 +14,8 @@ use crate::session::{
 };
 use crate::wire::limits::{GROUP_NAMES_BYTES_MAX, TRANSACTION_MESSAGES_MAX};
 use crate::wire::{
-    AckError, AckId, Close, Downstream, ErrorName, GroupName, PositionFields, SequenceId, TransactionMessage,
-    Upstream,
+    AckError, AckId, Close, Downstream, ErrorName, GroupName, PositionFields, SequenceId,
+    TransactionMessage, Upstream,
 };
 
 /// The reason why a request is not executed, found by checking it against the hub's message ids, producers,
@@ -46,24 +46,39 @@ pub enum Rejection {
 impl Rejection {
     /// Returns the request's ack. `original` is the position of the earlier message that the request repeats,
     /// if any.
-    pub(in crate::session) fn to_ack(self, ack_id: AckId, original: Option<Position>) -> Downstream {
-        let position = original.map(|at| Box::new(PositionFields { position: at.to_text(), rewind: None }));
-        Downstream::Ack { ack_id, error: Some(self.to_ack_error()), position }
+    pub(in crate::session) fn to_ack(
+        self,
+        ack_id: AckId,
+        original: Option<Position>,
+    ) -> Downstream {
+        let position = original.map(|at| {
+            Box::new(PositionFields {
+                position: at.to_text(),
+                rewind: None,
+            })
+        });
+        Downstream::Ack {
+            ack_id,
+            error: Some(self.to_ack_error()),
+            position,
+        }
     }
 
     /// Returns the error for the request's ack.
     pub fn to_ack_error(self) -> AckError {
         let (name, message) = match self {
-            Self::DuplicateMessage => {
-                (ErrorName::Duplicate, "The message with this id was already published.")
-            }
+            Self::DuplicateMessage => (
+                ErrorName::Duplicate,
+                "The message with this id was already published.",
+            ),
             Self::MessageIdConflict => (
                 ErrorName::PayloadMismatch,
                 "Another message was already published with this id; this one was not.",
             ),
-            Self::Fenced => {
-                (ErrorName::Stale, "This producer has been replaced or removed. Nothing was published.")
-            }
+            Self::Fenced => (
+                ErrorName::Stale,
+                "This producer has been replaced or removed. Nothing was published.",
+            ),
             Self::StreamOutOfStep => (ErrorName::StreamNotFound, "The stream has ended."),
             Self::NoMemory => (
                 ErrorName::InternalServerError,
@@ -75,14 +90,24 @@ impl Rejection {
                     SubscriptionError::TooManyWorkers => ErrorName::TooManyRequests,
                     _ => ErrorName::BadRequest,
                 };
-                return AckError { name, message: error.to_string() };
+                return AckError {
+                    name,
+                    message: error.to_string(),
+                };
             }
-            Self::CompanionGroup => (ErrorName::Forbidden, "Clients can't publish to a presence group."),
-            Self::BelowLevel => {
-                (ErrorName::BadRequest, "The hub has not reached the feature level that this request needs.")
-            }
+            Self::CompanionGroup => (
+                ErrorName::Forbidden,
+                "Clients can't publish to a presence group.",
+            ),
+            Self::BelowLevel => (
+                ErrorName::BadRequest,
+                "The hub has not reached the feature level that this request needs.",
+            ),
         };
-        AckError { name, message: message.to_owned() }
+        AckError {
+            name,
+            message: message.to_owned(),
+        }
     }
 }
 
@@ -161,13 +186,23 @@ pub struct PendingGroups<'a> {
 impl<'a> PendingGroups<'a> {
     pub fn new(applied: &'a Memberships) -> Self {
         let (len, name_bytes) = (applied.len(), applied.name_bytes());
-        Self { applied, changes: BTreeMap::new(), len, name_bytes, reservation: None }
+        Self {
+            applied,
+            changes: BTreeMap::new(),
+            len,
+            name_bytes,
+            reservation: None,
+        }
     }
 
     /// Adds a group and reserves its memory. Fails if the groups would be too many, their names too long in
     /// total, or if memory is short. Joining a group again always succeeds.
     pub fn join(&mut self, group: &GroupName, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
-        let JoinLimits { groups_max, budget, principal } = join_limits;
+        let JoinLimits {
+            groups_max,
+            budget,
+            principal,
+        } = join_limits;
         if self.contains(group) {
             return Ok(());
         }
@@ -197,7 +232,10 @@ impl<'a> PendingGroups<'a> {
     }
 
     pub fn contains(&self, group: &GroupName) -> bool {
-        self.changes.get(group).copied().unwrap_or_else(|| self.applied.contains(group))
+        self.changes
+            .get(group)
+            .copied()
+            .unwrap_or_else(|| self.applied.contains(group))
     }
 }
 
@@ -219,14 +257,25 @@ impl RequestValidator<'_> {
     ///   equal, and `PayloadMismatch` if not.
     /// * If an earlier record of this batch has the id, the slot is `Slot::Duplicate`, which waits for the
     ///   outcome of that record.
-    pub fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
-        let AckKey { ack_id, fingerprint } = ack;
+    pub fn check_reused_ack_id(
+        &self,
+        ack: AckKey,
+        ack_ids_in_batch: &BTreeSet<AckId>,
+    ) -> Option<Slot> {
+        let AckKey {
+            ack_id,
+            fingerprint,
+        } = ack;
         match self.ack_window.lookup(ack_id, fingerprint) {
             AckIdStatus::New if ack_ids_in_batch.contains(&ack_id) => Some(Slot::Duplicate(ack)),
             AckIdStatus::New => None,
             status => {
                 let error = Some(reused_ack_id_error(ack_id, status));
-                Some(Slot::Response(Some(Downstream::Ack { ack_id, error, position: None })))
+                Some(Slot::Response(Some(Downstream::Ack {
+                    ack_id,
+                    error,
+                    position: None,
+                })))
             }
         }
     }
@@ -238,18 +287,35 @@ impl RequestValidator<'_> {
     /// returns `Err(None)` for the kinds of request that are handled elsewhere, such as events and streams.
     pub fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.identity.connection_id.clone();
-        let worker = WorkerValidator { identity: self.identity, permissions: self.permissions };
+        let worker = WorkerValidator {
+            identity: self.identity,
+            permissions: self.permissions,
+        };
         let refuse = |error| refusal(message, error);
         match message {
             Upstream::JoinGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
-                Ok(Body::Joined { connection_id: connection_id(), groups: vec![group.clone()], rewind: None })
+                Ok(Body::Joined {
+                    connection_id: connection_id(),
+                    groups: vec![group.clone()],
+                    rewind: None,
+                })
             }
             Upstream::LeaveGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "leave group")?;
-                Ok(Body::Left { connection_id: connection_id(), groups: vec![group.clone()] })
+                Ok(Body::Left {
+                    connection_id: connection_id(),
+                    groups: vec![group.clone()],
+                })
             }
-            Upstream::SendToGroup { group, payload, metadata, no_echo, ttl_seconds, .. } => {
+            Upstream::SendToGroup {
+                group,
+                payload,
+                metadata,
+                no_echo,
+                ttl_seconds,
+                ..
+            } => {
                 self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
                 Ok(Body::Published(Published {
                     publisher: Some(connection_id()),
@@ -262,21 +328,44 @@ impl RequestValidator<'_> {
                 }))
             }
             Upstream::GroupState { .. } => Err(refusal(message, unsupported_error("Group state"))),
-            Upstream::Subscribe { subscription, credit, .. } => {
-                worker.subscribe(subscription, *credit, self.outbox.lock().limits()).map_err(refuse)
+            Upstream::Subscribe {
+                subscription,
+                credit,
+                ..
+            } => worker
+                .subscribe(subscription, *credit, self.outbox.lock().limits())
+                .map_err(refuse),
+            Upstream::Unsubscribe { subscription, .. } => {
+                worker.unsubscribe(subscription).map_err(refuse)
             }
-            Upstream::Unsubscribe { subscription, .. } => worker.unsubscribe(subscription).map_err(refuse),
             Upstream::Settle { settle, .. } => Ok(Body::Transaction(Transaction {
                 publisher: Some(connection_id()),
-                settlements: worker.settlements(std::slice::from_ref(settle)).map_err(refuse)?,
+                settlements: worker
+                    .settlements(std::slice::from_ref(settle))
+                    .map_err(refuse)?,
                 ..Transaction::default()
             })),
-            Upstream::Transaction { messages, sequence_id, settlements, .. } => {
+            Upstream::Transaction {
+                messages,
+                sequence_id,
+                settlements,
+                ..
+            } => {
                 self.check_transaction(messages.len(), *sequence_id, settlements.len())
-                    .map_err(|message| refuse(AckError { name: ErrorName::BadRequest, message }))?;
+                    .map_err(|message| {
+                        refuse(AckError {
+                            name: ErrorName::BadRequest,
+                            message,
+                        })
+                    })?;
                 let settlements = worker.settlements(settlements).map_err(refuse)?;
                 for TransactionMessage { group, .. } in messages {
-                    self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
+                    self.require_permission(
+                        message,
+                        Permission::SendToGroup,
+                        group,
+                        "send to group",
+                    )?;
                 }
                 Ok(Body::Transaction(Transaction {
                     publisher: Some(connection_id()),
@@ -310,18 +399,18 @@ impl RequestValidator<'_> {
     ) -> Result<(), String> {
         let last_id = || self.outbox.lock().sequence_ids().last;
         match sequence_id {
-            _ if messages > TRANSACTION_MESSAGES_MAX => {
-                Err(format!("A transaction may have at most {TRANSACTION_MESSAGES_MAX} messages."))
-            }
+            _ if messages > TRANSACTION_MESSAGES_MAX => Err(format!(
+                "A transaction may have at most {TRANSACTION_MESSAGES_MAX} messages."
+            )),
             None if messages + settlements == 0 => {
                 Err("A transaction needs a message, a settlement or a sequence id.".to_owned())
             }
             Some(_) if !self.identity.subprotocol.is_reliable() => {
                 Err("This subprotocol has no sequence ids to acknowledge.".to_owned())
             }
-            Some(id) if id > last_id() => {
-                Err(format!("No message with sequence id {id} has been delivered."))
-            }
+            Some(id) if id > last_id() => Err(format!(
+                "No message with sequence id {id} has been delivered."
+            )),
             _ => Ok(()),
         }
     }
@@ -339,20 +428,44 @@ impl RequestValidator<'_> {
             return Ok(());
         }
         let message_text = format!("The client does not have permission to {verb} '{group}'.");
-        Err(refusal(message, AckError { name: ErrorName::Forbidden, message: message_text }))
+        Err(refusal(
+            message,
+            AckError {
+                name: ErrorName::Forbidden,
+                message: message_text,
+            },
+        ))
     }
 }
 
 /// Converts a message of a transaction request into its form in the log record.
 fn into_item(message: TransactionMessage) -> TransactionItem {
-    let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } = message;
+    let TransactionMessage {
+        group,
+        payload,
+        metadata,
+        no_echo,
+        ttl_seconds,
+    } = message;
     let selection = Selection::unfiltered(Audience::Group(group));
-    TransactionItem { message: Sent { selection, ttl_seconds, payload, metadata }, no_echo }
+    TransactionItem {
+        message: Sent {
+            selection,
+            ttl_seconds,
+            payload,
+            metadata,
+        },
+        no_echo,
+    }
 }
 
 /// Returns an ack with this error, or `None` if the request has no ack id.
 pub fn refusal(message: &Upstream, error: AckError) -> Option<Downstream> {
-    message.ack_id().map(|ack_id| Downstream::Ack { ack_id, error: Some(error), position: None })
+    message.ack_id().map(|ack_id| Downstream::Ack {
+        ack_id,
+        error: Some(error),
+        position: None,
+    })
 }
 
 /// Returns the close frame that reports a refused request to a raw client, which receives no acks.
@@ -364,13 +477,19 @@ pub fn raw_refusal_close(message: &Upstream) -> Close {
 }
 
 fn unsupported_error(feature: &str) -> AckError {
-    AckError { name: ErrorName::BadRequest, message: format!("{feature}: not offered by this gateway.") }
+    AckError {
+        name: ErrorName::BadRequest,
+        message: format!("{feature}: not offered by this gateway."),
+    }
 }
 
 /// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
 fn low_memory_error() -> AckError {
     let message = "The gateway is short of memory: no group can be joined now.".to_owned();
-    AckError { name: ErrorName::InternalServerError, message }
+    AckError {
+        name: ErrorName::InternalServerError,
+        message,
+    }
 }
 
 fn too_many_groups_error(groups_max: usize) -> AckError {
@@ -387,5 +506,8 @@ fn group_names_too_long_error() -> AckError {
         "The names of the connection's groups would take more than {GROUP_NAMES_BYTES_MAX} bytes, the most that the \
          gateway allows."
     );
-    AckError { name: ErrorName::BadRequest, message }
+    AckError {
+        name: ErrorName::BadRequest,
+        message,
+    }
 }

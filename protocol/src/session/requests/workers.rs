@@ -18,7 +18,12 @@ impl WorkerValidator<'_> {
     /// Validates a `subscribe` request, and returns its record. `credit` is the number of leases that the
     /// client asks for, and `outbox` holds the limits of the session's outbox. The record lets the worker
     /// lease at most half as many messages, and half as many bytes, as the outbox can hold.
-    pub fn subscribe(&self, name: &str, credit: u32, outbox: OutboxLimits) -> Result<Body, AckError> {
+    pub fn subscribe(
+        &self,
+        name: &str,
+        credit: u32,
+        outbox: OutboxLimits,
+    ) -> Result<Body, AckError> {
         let subscription = parse_name(name)?;
         if !self.identity.subprotocol.is_reliable() {
             return Err(bad_request("A worker needs a reliable subprotocol."));
@@ -28,11 +33,16 @@ impl WorkerValidator<'_> {
         }
         self.require_access(&subscription)?;
         // Leases may fill half of the outbox, so that a large credit does not overflow it.
-        let OutboxLimits { messages_max, bytes_max } = outbox;
+        let OutboxLimits {
+            messages_max,
+            bytes_max,
+        } = outbox;
         Ok(Body::Worker(WorkerChange::Join {
             subscription,
             connection_id: Some(self.identity.connection_id.clone()),
-            credit: credit.min(u32::try_from(messages_max / 2).unwrap_or(u32::MAX)).max(1),
+            credit: credit
+                .min(u32::try_from(messages_max / 2).unwrap_or(u32::MAX))
+                .max(1),
             bytes_max: bytes_max as u64 / 2,
         }))
     }
@@ -42,15 +52,23 @@ impl WorkerValidator<'_> {
         let subscription = parse_name(name)?;
         self.require_access(&subscription)?;
         let connection_id = self.identity.connection_id.clone();
-        Ok(Body::Worker(WorkerChange::Unsubscribe { subscription, connection_id }))
+        Ok(Body::Worker(WorkerChange::Unsubscribe {
+            subscription,
+            connection_id,
+        }))
     }
 
     /// Parses and validates the settlements of a `settle` request or a transaction, for its record. Fails if
     /// one is invalid, or names a subscription to which the session has no access.
     pub fn settlements(&self, requests: &[Settle]) -> Result<Vec<Settlement>, AckError> {
-        let settlements = requests.iter().map(parse_settlement).collect::<Result<Vec<_>, _>>()?;
+        let settlements = requests
+            .iter()
+            .map(parse_settlement)
+            .collect::<Result<Vec<_>, _>>()?;
         Settlement::validate_all(&settlements).map_err(|error| bad_request(error.to_string()))?;
-        settlements.iter().try_for_each(|settlement| self.require_access(&settlement.subscription))?;
+        settlements
+            .iter()
+            .try_for_each(|settlement| self.require_access(&settlement.subscription))?;
         Ok(settlements)
     }
 
@@ -58,8 +76,12 @@ impl WorkerValidator<'_> {
         if self.permissions.allows_subscription(subscription) {
             return Ok(());
         }
-        let message = format!("The client does not have the role 'oncewire.subscribe.{subscription}'.");
-        Err(AckError { name: ErrorName::Forbidden, message })
+        let message =
+            format!("The client does not have the role 'oncewire.subscribe.{subscription}'.");
+        Err(AckError {
+            name: ErrorName::Forbidden,
+            message,
+        })
     }
 }
 
@@ -74,9 +96,13 @@ fn parse_settlement(settle: &Settle) -> Result<Settlement, AckError> {
 }
 
 fn parse_name(name: &str) -> Result<SubscriptionName, AckError> {
-    SubscriptionName::new(name).map_err(|error| bad_request(format!("'subscription' is not valid: {error}.")))
+    SubscriptionName::new(name)
+        .map_err(|error| bad_request(format!("'subscription' is not valid: {error}.")))
 }
 
 fn bad_request(message: impl Into<String>) -> AckError {
-    AckError { name: ErrorName::BadRequest, message: message.into() }
+    AckError {
+        name: ErrorName::BadRequest,
+        message: message.into(),
+    }
 }

@@ -9,14 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{SessionStreams, stream_closed};
-use crate::log::{Body, OpenStreamsById, Permission, SessionIdentity, Stream, StreamChange, Streamed, Time};
+use crate::log::{
+    Body, OpenStreamsById, Permission, SessionIdentity, Stream, StreamChange, Streamed, Time,
+};
 use crate::session::{Arrival, AttachId, Permissions, Rejection, Slot};
 use crate::wire::limits::{
     OPEN_STREAMS_MAX, STREAM_ERROR_BYTES_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_RANGE,
 };
 use crate::wire::{
-    AckError, AckId, Downstream, ErrorName, GroupName, Payload, StreamAction, StreamError, StreamId,
-    StreamOptions, Upstream,
+    AckError, AckId, Downstream, ErrorName, GroupName, Payload, StreamAction, StreamError,
+    StreamId, StreamOptions, Upstream,
 };
 
 /// The maximum total payload of consecutive parts that share a record, in bytes. A larger part gets a record
@@ -60,7 +62,15 @@ impl<'a> StreamBatch<'a> {
         now: Time,
     ) -> Self {
         let refusal = refusal.map(|AckError { name, message }| StreamError::new(name, message));
-        Self { identity, permissions, open, pending: BTreeMap::new(), refusal, socket, now }
+        Self {
+            identity,
+            permissions,
+            open,
+            pending: BTreeMap::new(),
+            refusal,
+            socket,
+            now,
+        }
     }
 
     /// Validates a request, given as its stream id, action, ack id and arrival time, and returns its record
@@ -76,18 +86,30 @@ impl<'a> StreamBatch<'a> {
         check: impl FnOnce(&Body) -> Result<(), Rejection>,
     ) -> StreamStep {
         let Some((stream, next_number)) = self.find(id) else {
-            let start = Arrival { time: arrived_at, socket: self.socket };
+            let start = Arrival {
+                time: arrived_at,
+                socket: self.socket,
+            };
             let ended = streams.ended.iter().find(|ended| ended.stream.id == *id);
             let error = match (action, ended) {
                 (StreamAction::End(_), Some(ended)) => ended.stream.error.clone(),
                 (StreamAction::Start(_), Some(ended)) if ended.is_repeated_by(start) => {
-                    let error = AckError { name: ErrorName::Duplicate, message: REPEATED.to_owned() };
-                    return respond_closed(id, ended.stream.error.as_ref(), ack(ack_id, Some(error)));
+                    let error = AckError {
+                        name: ErrorName::Duplicate,
+                        message: REPEATED.to_owned(),
+                    };
+                    return respond_closed(
+                        id,
+                        ended.stream.error.as_ref(),
+                        ack(ack_id, Some(error)),
+                    );
                 }
-                (StreamAction::Start(options), _) => match self.start(streams, id, options, check) {
-                    Ok(body) => return StreamStep::Append(body),
-                    Err(error) => Some(error),
-                },
+                (StreamAction::Start(options), _) => {
+                    match self.start(streams, id, options, check) {
+                        Ok(body) => return StreamStep::Append(body),
+                        Err(error) => Some(error),
+                    }
+                }
                 (StreamAction::UnsupportedStart, _) => Some(bad_request(UNSUPPORTED)),
                 _ => Some(not_found_error()),
             };
@@ -113,11 +135,23 @@ impl<'a> StreamBatch<'a> {
             StreamAction::Part { number, .. } if *number != next_number => {
                 progress.highest_refused = progress.highest_refused.max(*number);
                 let message = format!("Part {number} is out of order, and was not published.");
-                let error = AckError { name: ErrorName::InvalidSequenceId, message };
-                let response = Box::new(Downstream::StreamNack { stream_id: id.clone(), next_number, error });
-                return StreamStep::Respond(Slot::Stream { response, ack: None });
+                let error = AckError {
+                    name: ErrorName::InvalidSequenceId,
+                    message,
+                };
+                let response = Box::new(Downstream::StreamNack {
+                    stream_id: id.clone(),
+                    next_number,
+                    error,
+                });
+                return StreamStep::Respond(Slot::Stream {
+                    response,
+                    ack: None,
+                });
             }
-            _ if !self.may_publish(&stream.options.group) => Err(forbidden_error(&stream.options.group)),
+            _ if !self.may_publish(&stream.options.group) => {
+                Err(forbidden_error(&stream.options.group))
+            }
             StreamAction::Part { number, payload } => self.check_accepts_messages().map(|()| {
                 (progress.active_at, progress.owes_ack) = (Some(self.now), true);
                 StreamChange::Parts(collect_parts(id, *number, payload, later))
@@ -126,12 +160,13 @@ impl<'a> StreamBatch<'a> {
                 progress.active_at = Some(self.now);
                 return StreamStep::Respond(Slot::Response(None));
             }
-            StreamAction::End(None) if progress.highest_refused >= next_number => {
-                Err(bad_request(format!("The stream was ended while its part {next_number} was missing.")))
-            }
-            StreamAction::End(error) => {
-                Ok(StreamChange::End { error: error.as_deref().map(shorten), start_offset: None })
-            }
+            StreamAction::End(None) if progress.highest_refused >= next_number => Err(bad_request(
+                format!("The stream was ended while its part {next_number} was missing."),
+            )),
+            StreamAction::End(error) => Ok(StreamChange::End {
+                error: error.as_deref().map(shorten),
+                start_offset: None,
+            }),
             StreamAction::Start(options) if **options == stream.options => {
                 progress.owes_ack = true;
                 if ack_id.is_none() {
@@ -144,11 +179,22 @@ impl<'a> StreamBatch<'a> {
             StreamAction::Start(_) | StreamAction::UnsupportedStart => Err(bad_request(CONFLICT)),
         };
         match change {
-            Ok(change) => StreamStep::Append(self.push(Streamed { stream, number: next_number, change })),
+            Ok(change) => StreamStep::Append(self.push(Streamed {
+                stream,
+                number: next_number,
+                change,
+            })),
             Err(error) => {
                 streams.refusal = ack(ack_id, Some(error.to_ack_error()));
-                let change = StreamChange::End { error: Some(error), start_offset: None };
-                StreamStep::Abort(self.push(Streamed { stream, number: next_number, change }))
+                let change = StreamChange::End {
+                    error: Some(error),
+                    start_offset: None,
+                };
+                StreamStep::Abort(self.push(Streamed {
+                    stream,
+                    number: next_number,
+                    change,
+                }))
             }
         }
     }
@@ -161,17 +207,32 @@ impl<'a> StreamBatch<'a> {
     /// * If the stream is open, a duplicate also gets a `StreamAck` once the batch is resolved.
     /// * If the stream is not open, the request also gets a `StreamClosed`. For a duplicate, that says how
     ///   the stream ended, if the session remembers it. Otherwise it has the error `StreamNotFound`.
-    pub fn answer_reused_ack_id(&self, streams: &mut SessionStreams, id: &StreamId, slot: Slot) -> Slot {
-        let Slot::Response(Some(ack)) = slot else { return slot };
-        let is_duplicate =
-            matches!(&ack, Downstream::Ack { error: Some(error), .. } if error.name == ErrorName::Duplicate);
+    pub fn answer_reused_ack_id(
+        &self,
+        streams: &mut SessionStreams,
+        id: &StreamId,
+        slot: Slot,
+    ) -> Slot {
+        let Slot::Response(Some(ack)) = slot else {
+            return slot;
+        };
+        let is_duplicate = matches!(&ack, Downstream::Ack { error: Some(error), .. } if error.name == ErrorName::Duplicate);
         if self.find(id).is_some() {
             streams.progress(id).owes_ack |= is_duplicate;
             return Slot::Response(Some(ack));
         }
-        let ended = streams.ended.iter().find(|ended| is_duplicate && ended.stream.id == *id);
-        let error = ended.map_or_else(|| Some(not_found_error()), |ended| ended.stream.error.clone());
-        Slot::Stream { response: Box::new(stream_closed(id, error.as_ref())), ack: Some(Box::new(ack)) }
+        let ended = streams
+            .ended
+            .iter()
+            .find(|ended| is_duplicate && ended.stream.id == *id);
+        let error = ended.map_or_else(
+            || Some(not_found_error()),
+            |ended| ended.stream.error.clone(),
+        );
+        Slot::Stream {
+            response: Box::new(stream_closed(id, error.as_ref())),
+            ack: Some(Box::new(ack)),
+        }
     }
 
     /// Returns the record that opens a new stream, and counts the stream as open for the rest of the batch.
@@ -184,7 +245,9 @@ impl<'a> StreamBatch<'a> {
         check: impl FnOnce(&Body) -> Result<(), Rejection>,
     ) -> Result<Body, StreamError> {
         if id.as_str().len() > STREAM_ID_BYTES_MAX {
-            return Err(bad_request(format!("A stream id may have at most {STREAM_ID_BYTES_MAX} bytes.")));
+            return Err(bad_request(format!(
+                "A stream id may have at most {STREAM_ID_BYTES_MAX} bytes."
+            )));
         }
         if !STREAM_IDLE_MS_RANGE.contains(&options.idle_timeout_ms) {
             let (min, max) = STREAM_IDLE_MS_RANGE.into_inner();
@@ -195,14 +258,33 @@ impl<'a> StreamBatch<'a> {
         if !self.may_publish(&options.group) {
             return Err(forbidden_error(&options.group));
         }
-        let starting = self.pending.keys().filter(|id| !self.open.contains_key(*id)).count();
+        let starting = self
+            .pending
+            .keys()
+            .filter(|id| !self.open.contains_key(*id))
+            .count();
         if self.open.len() + starting >= OPEN_STREAMS_MAX {
-            return Err(bad_request(format!("The connection already has {OPEN_STREAMS_MAX} open streams.")));
+            return Err(bad_request(format!(
+                "The connection already has {OPEN_STREAMS_MAX} open streams."
+            )));
         }
         self.check_accepts_messages()?;
-        let SessionIdentity { connection_id, user_id, .. } = self.identity.clone();
-        let stream = Arc::new(Stream { connection_id, user_id, id: id.clone(), options: options.clone() });
-        let start = Streamed { stream, number: 1, change: StreamChange::Start };
+        let SessionIdentity {
+            connection_id,
+            user_id,
+            ..
+        } = self.identity.clone();
+        let stream = Arc::new(Stream {
+            connection_id,
+            user_id,
+            id: id.clone(),
+            options: options.clone(),
+        });
+        let start = Streamed {
+            stream,
+            number: 1,
+            change: StreamChange::Start,
+        };
         check(&Body::Streamed(start.clone()))
             .map_err(Rejection::to_ack_error)
             .map_err(|AckError { name, message }| StreamError::new(name, message))?;
@@ -216,14 +298,21 @@ impl<'a> StreamBatch<'a> {
 
     /// Returns the open stream with this id, and its next number, counting the batch's records as applied.
     fn find(&self, id: &StreamId) -> Option<(Arc<Stream>, u64)> {
-        let applied = || self.open.get(id).map(|open| (Arc::clone(&open.stream), open.next_number));
+        let applied = || {
+            self.open
+                .get(id)
+                .map(|open| (Arc::clone(&open.stream), open.next_number))
+        };
         self.pending.get(id).cloned().or_else(applied)
     }
 
     /// Notes the stream's next number after this record in `pending`, and returns the record's body.
     fn push(&mut self, streamed: Streamed) -> Body {
         let next_number = streamed.number + streamed.message_count() as u64;
-        self.pending.insert(streamed.stream.id.clone(), (Arc::clone(&streamed.stream), next_number));
+        self.pending.insert(
+            streamed.stream.id.clone(),
+            (Arc::clone(&streamed.stream), next_number),
+        );
         Body::Streamed(streamed)
     }
 
@@ -246,7 +335,11 @@ fn collect_parts<'a>(
 ) -> Vec<Payload> {
     let mut bytes = first.bytes.len();
     let following = later.zip(number + 1..).map_while(|(request, next_number)| {
-        let Upstream::Stream { stream_id, action: StreamAction::Part { number, payload }, .. } = request
+        let Upstream::Stream {
+            stream_id,
+            action: StreamAction::Part { number, payload },
+            ..
+        } = request
         else {
             return None;
         };
@@ -265,15 +358,30 @@ fn shorten(error: &StreamError) -> StreamError {
         text[..end.unwrap_or_default()].to_owned()
     };
     let user_error_code = error.user_error_code.as_deref().map(cut);
-    StreamError { name: error.name, message: cut(&error.message), user_error_code }
+    StreamError {
+        name: error.name,
+        message: cut(&error.message),
+        user_error_code,
+    }
 }
 
-fn respond_closed(id: &StreamId, error: Option<&StreamError>, ack: Option<Downstream>) -> StreamStep {
-    StreamStep::Respond(Slot::Stream { response: Box::new(stream_closed(id, error)), ack: ack.map(Box::new) })
+fn respond_closed(
+    id: &StreamId,
+    error: Option<&StreamError>,
+    ack: Option<Downstream>,
+) -> StreamStep {
+    StreamStep::Respond(Slot::Stream {
+        response: Box::new(stream_closed(id, error)),
+        ack: ack.map(Box::new),
+    })
 }
 
 fn ack(ack_id: Option<AckId>, error: Option<AckError>) -> Option<Downstream> {
-    ack_id.map(|ack_id| Downstream::Ack { ack_id, error, position: None })
+    ack_id.map(|ack_id| Downstream::Ack {
+        ack_id,
+        error,
+        position: None,
+    })
 }
 
 const REPEATED: &str = "The stream was already published, and has ended.";
@@ -285,7 +393,10 @@ fn bad_request(message: impl Into<String>) -> StreamError {
 }
 
 fn not_found_error() -> StreamError {
-    StreamError::new(ErrorName::StreamNotFound, "The connection has no open stream with this id.")
+    StreamError::new(
+        ErrorName::StreamNotFound,
+        "The connection has no open stream with this id.",
+    )
 }
 
 fn forbidden_error(group: &GroupName) -> StreamError {

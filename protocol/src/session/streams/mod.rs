@@ -104,13 +104,18 @@ impl SessionStreams {
     /// Restores the ended streams of a checkpoint, oldest first. Returns `None` if there are none.
     pub fn restore(ended: Vec<EndedStream>) -> Option<Box<Self>> {
         let mut streams: Option<Box<Self>> = None;
-        ended.into_iter().for_each(|stream| streams.get_or_insert_default().apply_end(stream));
+        ended
+            .into_iter()
+            .for_each(|stream| streams.get_or_insert_default().apply_end(stream));
         streams
     }
 
     /// Returns the ended streams, oldest first.
     pub fn to_checkpoint(&self) -> Vec<EndedStream> {
-        self.ended.iter().map(|ended| ended.stream.clone()).collect()
+        self.ended
+            .iter()
+            .map(|ended| ended.stream.clone())
+            .collect()
     }
 
     /// Returns the approximate size in memory, in bytes.
@@ -134,7 +139,11 @@ impl SessionStreams {
         if self.ended.len() >= ENDED_STREAMS_MAX {
             self.ended.pop_front();
         }
-        self.ended.push_back(Ended { stream, report: Report::Unknown, socket: None });
+        self.ended.push_back(Ended {
+            stream,
+            report: Report::Unknown,
+            socket: None,
+        });
     }
 
     /// Returns this gateway's view of a stream that is open or being started. Creates the view if there is
@@ -150,7 +159,9 @@ impl SessionStreams {
 
     /// Stops each stream's idle timeout, until the caller sets its `active_at` again.
     pub fn reset_idle_timeouts(&mut self) {
-        self.progress.values_mut().for_each(|progress| progress.active_at = None);
+        self.progress
+            .values_mut()
+            .for_each(|progress| progress.active_at = None);
     }
 
     /// Call this after `apply_end` if this gateway holds the session. It marks the end of that stream as due
@@ -159,8 +170,9 @@ impl SessionStreams {
     pub fn on_ended_here(&mut self, progress: &StreamProgress, now: Time) {
         if let Some(ended) = self.ended.back_mut() {
             ended.socket = progress.socket;
-            ended.report =
-                progress.reported_to.map_or(Report::Due, |socket| Report::Sent { socket, at: now });
+            ended.report = progress
+                .reported_to
+                .map_or(Report::Due, |socket| Report::Sent { socket, at: now });
         }
     }
 
@@ -170,14 +182,18 @@ impl SessionStreams {
     pub fn confirm_old_ends(&mut self, time: Time) {
         for ended in &mut self.ended {
             if matches!(ended.report, Report::Unknown) && ended.stream.time < time {
-                ended.report = Report::Confirmed { repeats_until: None };
+                ended.report = Report::Confirmed {
+                    repeats_until: None,
+                };
             }
         }
     }
 
     /// Returns true if a stream has ended, and the client may not have learned of that.
     pub fn has_unconfirmed_end(&self) -> bool {
-        self.ended.iter().any(|ended| !matches!(ended.report, Report::Confirmed { .. }))
+        self.ended
+            .iter()
+            .any(|ended| !matches!(ended.report, Report::Confirmed { .. }))
     }
 
     /// Calls `send` with a `StreamClosed` message for each unconfirmed end that has not been reported to
@@ -189,15 +205,21 @@ impl SessionStreams {
         now: Time,
         mut send: impl FnMut(Downstream),
     ) -> Option<Time> {
-        let sent_times = self.ended.iter_mut().filter_map(|ended| match ended.report {
-            Report::Confirmed { .. } => None,
-            Report::Sent { socket: sent_to, at } if sent_to == socket => Some(at),
-            Report::Unknown | Report::Due | Report::Sent { .. } => {
-                send(stream_closed(&ended.stream.id, ended.stream.error.as_ref()));
-                ended.report = Report::Sent { socket, at: now };
-                Some(now)
-            }
-        });
+        let sent_times = self
+            .ended
+            .iter_mut()
+            .filter_map(|ended| match ended.report {
+                Report::Confirmed { .. } => None,
+                Report::Sent {
+                    socket: sent_to,
+                    at,
+                } if sent_to == socket => Some(at),
+                Report::Unknown | Report::Due | Report::Sent { .. } => {
+                    send(stream_closed(&ended.stream.id, ended.stream.error.as_ref()));
+                    ended.report = Report::Sent { socket, at: now };
+                    Some(now)
+                }
+            });
         sent_times.min()
     }
 
@@ -231,11 +253,17 @@ impl SessionStreams {
 
 /// Returns the message that acknowledges all applied parts of a stream.
 pub fn stream_ack(open: &OpenStream) -> Downstream {
-    Downstream::StreamAck { stream_id: open.stream.id.clone(), next_number: open.next_number }
+    Downstream::StreamAck {
+        stream_id: open.stream.id.clone(),
+        next_number: open.next_number,
+    }
 }
 
 /// Returns the message that tells a publisher that its stream has ended or was refused. `error` is `None` for
 /// a normal end.
 pub fn stream_closed(id: &StreamId, error: Option<&StreamError>) -> Downstream {
-    Downstream::StreamClosed { stream_id: id.clone(), error: error.map(StreamError::to_ack_error) }
+    Downstream::StreamClosed {
+        stream_id: id.clone(),
+        error: error.map(StreamError::to_ack_error),
+    }
 }

@@ -9,63 +9,89 @@ use bytes::Bytes;
 use super::data_type;
 use super::object::{Object, Property, unescape, unescape_lossy};
 use crate::wire::limits::{
-    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX,
-    TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
+    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT,
+    TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
 };
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
-    InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind, PositionFields,
-    ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamOptions,
-    StreamPart, TransactionMessage, Upstream, UserId,
+    InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind,
+    PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError,
+    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
 };
 
 /// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     let mut object = Object::default();
     object.parse(frame)?;
-    let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
+    let kind = object
+        .string(Property::Type)
+        .ok()
+        .flatten()
+        .ok_or(DecodeError::Malformed)?;
     match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
         RequestKind::JoinGroup => {
             // A `rewind` that is not a string becomes an empty string, which is not a valid rewind either.
             // Only the join is then refused, when it is validated. A decoding error would end the whole
             // session.
-            let rewind = object.string(Property::Rewind).unwrap_or(Some("".into())).map(Into::into);
-            Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)?, rewind })
+            let rewind = object
+                .string(Property::Rewind)
+                .unwrap_or(Some("".into()))
+                .map(Into::into);
+            Ok(Upstream::JoinGroup {
+                group: group(&object)?,
+                ack_id: ack_id(&object)?,
+                rewind,
+            })
         }
-        RequestKind::LeaveGroup => {
-            Ok(Upstream::LeaveGroup { group: group(&object)?, ack_id: ack_id(&object)? })
-        }
+        RequestKind::LeaveGroup => Ok(Upstream::LeaveGroup {
+            group: group(&object)?,
+            ack_id: ack_id(&object)?,
+        }),
         RequestKind::SendToGroup => send_to_group(frame, &object),
         RequestKind::Transaction => transaction(frame, &object),
         RequestKind::Subscribe => Ok(Upstream::Subscribe {
             subscription: subscription(&object)?,
-            credit: object.saturating_u32(Property::Credit)?.unwrap_or(CREDIT_DEFAULT),
+            credit: object
+                .saturating_u32(Property::Credit)?
+                .unwrap_or(CREDIT_DEFAULT),
             ack_id: ack_id(&object)?,
         }),
-        RequestKind::Unsubscribe => {
-            Ok(Upstream::Unsubscribe { subscription: subscription(&object)?, ack_id: ack_id(&object)? })
-        }
-        RequestKind::Settle => Ok(Upstream::Settle { settle: settle(&object)?, ack_id: ack_id(&object)? }),
+        RequestKind::Unsubscribe => Ok(Upstream::Unsubscribe {
+            subscription: subscription(&object)?,
+            ack_id: ack_id(&object)?,
+        }),
+        RequestKind::Settle => Ok(Upstream::Settle {
+            settle: settle(&object)?,
+            ack_id: ack_id(&object)?,
+        }),
         RequestKind::Event => event(frame, &object),
         RequestKind::SequenceAck => sequence_ack(&object),
         // An early draft of the reliable subprotocol used the type `ack` for sequence acks.
-        RequestKind::Ack if object.non_null_text(Property::AckId).is_none() => sequence_ack(&object),
+        RequestKind::Ack if object.non_null_text(Property::AckId).is_none() => {
+            sequence_ack(&object)
+        }
         RequestKind::Ack => Err(DecodeError::UnknownType),
         RequestKind::Ping => Ok(Upstream::Ping),
         RequestKind::Invoke => invoke(frame, &object),
-        RequestKind::CancelInvocation => {
-            Ok(Upstream::CancelInvocation { invocation_id: operation_id(&object, Property::InvocationId)? })
-        }
+        RequestKind::CancelInvocation => Ok(Upstream::CancelInvocation {
+            invocation_id: operation_id(&object, Property::InvocationId)?,
+        }),
         RequestKind::StreamData => stream_request(&object, stream_data(frame, &object)?, None),
         RequestKind::StreamEnd => {
-            let error =
-                object.object(Property::Error)?.map(|error| stream_error(&error, ErrorName::UserError));
-            stream_request(&object, StreamAction::End(error.transpose()?.map(Box::new)), None)
+            let error = object
+                .object(Property::Error)?
+                .map(|error| stream_error(&error, ErrorName::UserError));
+            stream_request(
+                &object,
+                StreamAction::End(error.transpose()?.map(Box::new)),
+                None,
+            )
         }
-        RequestKind::GroupState => {
-            Ok(Upstream::GroupState { group: group(&object)?, ack_id: ack_id(&object)? })
-        }
+        RequestKind::GroupState => Ok(Upstream::GroupState {
+            group: group(&object)?,
+            ack_id: ack_id(&object)?,
+        }),
     }
 }
 
@@ -73,28 +99,38 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     let mut object = Object::default();
     object.parse(frame)?;
-    let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
+    let kind = object
+        .string(Property::Type)
+        .ok()
+        .flatten()
+        .ok_or(DecodeError::Malformed)?;
     match &*kind {
         "message" => message(frame, &object),
         "system" => system(&object),
         "ack" => Ok(ServerMessage::Control(Downstream::Ack {
             ack_id: object.required_integer(Property::AckId)?,
-            error: if succeeded(&object)? { None } else { Some(required_error(&object)?) },
+            error: if succeeded(&object)? {
+                None
+            } else {
+                Some(required_error(&object)?)
+            },
             position: position(&object)?,
         })),
         "pong" => Ok(ServerMessage::Control(Downstream::Pong)),
-        "invokeResponse" if !succeeded(&object)? => Ok(ServerMessage::Control(Downstream::InvokeFailed {
-            invocation_id: object.required_string(Property::InvocationId)?.into_owned(),
-            error: required_error(&object)?,
-        })),
-        "invokeResponse" => {
-            Ok(ServerMessage::Control(Downstream::InvokeResponse(Box::new(InvokeResponse {
+        "invokeResponse" if !succeeded(&object)? => {
+            Ok(ServerMessage::Control(Downstream::InvokeFailed {
+                invocation_id: object.required_string(Property::InvocationId)?.into_owned(),
+                error: required_error(&object)?,
+            }))
+        }
+        "invokeResponse" => Ok(ServerMessage::Control(Downstream::InvokeResponse(
+            Box::new(InvokeResponse {
                 invocation_id: object.required_string(Property::InvocationId)?.into_owned(),
                 payload: payload(frame, &object)?,
                 metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
                 is_duplicate: object.boolean(Property::Duplicate)?.unwrap_or(false),
-            }))))
-        }
+            }),
+        ))),
         "streamAck" => Ok(ServerMessage::Control(Downstream::StreamAck {
             stream_id: stream_id(&object)?,
             next_number: object.required_integer(Property::ExpectedSequenceId)?,
@@ -106,7 +142,11 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         })),
         "streamClosed" => Ok(ServerMessage::Control(Downstream::StreamClosed {
             stream_id: stream_id(&object)?,
-            error: object.object(Property::Error)?.as_ref().map(ack_error).transpose()?,
+            error: object
+                .object(Property::Error)?
+                .as_ref()
+                .map(ack_error)
+                .transpose()?,
         })),
         _ => Ok(ServerMessage::Unknown),
     }
@@ -158,7 +198,10 @@ impl RequestKind {
             ("subscribeGroupState", RequestKind::GroupState),
             ("unsubscribeGroupState", RequestKind::GroupState),
         ];
-        TYPES.into_iter().find(|(type_name, _)| type_name.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
+        TYPES
+            .into_iter()
+            .find(|(type_name, _)| type_name.eq_ignore_ascii_case(name))
+            .map(|(_, kind)| kind)
     }
 }
 
@@ -168,18 +211,40 @@ fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeE
     if let Some(stream) = object.object(Property::Stream)? {
         return stream_request(&stream, stream_start(object, &stream, group)?, ack_id);
     }
-    let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } =
-        publish(frame, object, group)?;
-    Ok(Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds })
+    let TransactionMessage {
+        group,
+        payload,
+        metadata,
+        no_echo,
+        ttl_seconds,
+    } = publish(frame, object, group)?;
+    Ok(Upstream::SendToGroup {
+        group,
+        payload,
+        metadata,
+        ack_id,
+        no_echo,
+        ttl_seconds,
+    })
 }
 
 /// Reads the payload, metadata, `noEcho` and `ttlSeconds` of a `sendToGroup` request, or of a message in a
 /// transaction.
-fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<TransactionMessage, DecodeError> {
+fn publish(
+    frame: &Bytes,
+    object: &Object<'_>,
+    group: GroupName,
+) -> Result<TransactionMessage, DecodeError> {
     let (payload, metadata) = content(frame, object)?;
     let ttl_seconds = ttl_seconds(object)?;
     let no_echo = object.boolean(Property::NoEcho)?.unwrap_or(false);
-    Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds })
+    Ok(TransactionMessage {
+        group,
+        payload,
+        metadata,
+        no_echo,
+        ttl_seconds,
+    })
 }
 
 /// Decodes the payload, the metadata and the time-to-live (in seconds) of a JSON object that has the same
@@ -195,11 +260,19 @@ pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), 
     // function decodes the application's messages, and the application may. For example, it may publish a
     // dead letter again whose payload is `null`. So handle that payload here.
     let is_null = object.text(Property::Data) == Some("null")
-        && object.string(Property::DataType)?.and_then(|name| kind_from_name(&name))
+        && object
+            .string(Property::DataType)?
+            .and_then(|name| kind_from_name(&name))
             == Some(PayloadKind::Json);
     let (payload, metadata) = if is_null {
-        let payload = Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"null") };
-        (payload, object.metadata(Property::Metadata)?.unwrap_or_default())
+        let payload = Payload {
+            kind: PayloadKind::Json,
+            bytes: Bytes::from_static(b"null"),
+        };
+        (
+            payload,
+            object.metadata(Property::Metadata)?.unwrap_or_default(),
+        )
     } else {
         content(message, &object)?
     };
@@ -234,7 +307,12 @@ fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeErr
         Ok(())
     })?;
     let sequence_id = object.integer(Property::SequenceId)?;
-    Ok(Upstream::Transaction { messages, sequence_id, settlements, ack_id: ack_id(object)? })
+    Ok(Upstream::Transaction {
+        messages,
+        sequence_id,
+        settlements,
+        ack_id: ack_id(object)?,
+    })
 }
 
 /// Reads a `settle` request, or an entry of a transaction's `settle` array.
@@ -254,7 +332,9 @@ fn subscription(object: &Object<'_>) -> Result<String, DecodeError> {
 
 /// Reads the property `delivery` of a published message.
 fn delivery(object: &Object<'_>) -> Result<Option<Delivery>, DecodeError> {
-    let Some(delivery) = object.object(Property::Delivery)? else { return Ok(None) };
+    let Some(delivery) = object.object(Property::Delivery)? else {
+        return Ok(None);
+    };
     let number = |property: Property| delivery.saturating_u32(property)?.ok_or(property.invalid());
     Ok(Some(Delivery {
         id: delivery.required_string(Property::Id)?.into_owned(),
@@ -270,7 +350,11 @@ fn stream_request(
     action: StreamAction,
     ack_id: Option<u64>,
 ) -> Result<Upstream, DecodeError> {
-    Ok(Upstream::Stream { stream_id: stream_id(stream)?, action, ack_id })
+    Ok(Upstream::Stream {
+        stream_id: stream_id(stream)?,
+        action,
+        ack_id,
+    })
 }
 
 /// Reads the start of a stream. `object` is a `sendToGroup` request, and `stream` is the value of its
@@ -295,12 +379,21 @@ fn stream_start(
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         idle_timeout_ms,
     };
-    let has_data = object.non_null_text(Property::Data).is_some_and(|data| data != r#""""#);
-    Ok(if has_data { StreamAction::UnsupportedStart } else { StreamAction::Start(Box::new(options)) })
+    let has_data = object
+        .non_null_text(Property::Data)
+        .is_some_and(|data| data != r#""""#);
+    Ok(if has_data {
+        StreamAction::UnsupportedStart
+    } else {
+        StreamAction::Start(Box::new(options))
+    })
 }
 
 fn stream_data(frame: &Bytes, object: &Object<'_>) -> Result<StreamAction, DecodeError> {
-    match (object.integer(Property::StreamSequenceId)?, payload(frame, object)?) {
+    match (
+        object.integer(Property::StreamSequenceId)?,
+        payload(frame, object)?,
+    ) {
         (Some(number), Some(payload)) => Ok(StreamAction::Part { number, payload }),
         (None, None) => Ok(StreamAction::KeepAlive),
         (Some(_), None) => Err(Property::Data.invalid()),
@@ -310,8 +403,12 @@ fn stream_data(frame: &Bytes, object: &Object<'_>) -> Result<StreamAction, Decod
 
 /// Reads the property `stream` of a published message.
 fn stream_part(object: &Object<'_>) -> Result<Option<StreamPart>, DecodeError> {
-    let Some(stream) = object.object(Property::Stream)? else { return Ok(None) };
-    let error = stream.object(Property::Error)?.map(|error| stream_error(&error, ack_error(&error)?.name));
+    let Some(stream) = object.object(Property::Stream)? else {
+        return Ok(None);
+    };
+    let error = stream
+        .object(Property::Error)?
+        .map(|error| stream_error(&error, ack_error(&error)?.name));
     Ok(Some(StreamPart {
         stream_id: stream_id(&stream)?,
         number: stream.required_integer(Property::StreamSequenceId)?,
@@ -321,7 +418,10 @@ fn stream_part(object: &Object<'_>) -> Result<Option<StreamPart>, DecodeError> {
 }
 
 fn stream_error(error: &Object<'_>, name: ErrorName) -> Result<StreamError, DecodeError> {
-    let message = error.string(Property::Message)?.unwrap_or_default().into_owned();
+    let message = error
+        .string(Property::Message)?
+        .unwrap_or_default()
+        .into_owned();
     Ok(StreamError {
         name,
         message,
@@ -338,11 +438,18 @@ fn event(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
         return stream_request(&stream, StreamAction::UnsupportedStart, ack_id(object)?);
     }
     let (payload, metadata) = content(frame, object)?;
-    Ok(Upstream::Event { event: event_name(object)?, payload, metadata, ack_id: ack_id(object)? })
+    Ok(Upstream::Event {
+        event: event_name(object)?,
+        payload,
+        metadata,
+        ack_id: ack_id(object)?,
+    })
 }
 
 fn sequence_ack(object: &Object<'_>) -> Result<Upstream, DecodeError> {
-    Ok(Upstream::SequenceAck { sequence_id: object.required_integer(Property::SequenceId)? })
+    Ok(Upstream::SequenceAck {
+        sequence_id: object.required_integer(Property::SequenceId)?,
+    })
 }
 
 fn invoke(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
@@ -364,18 +471,26 @@ fn invoke(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
 fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
     let user_id = user_id(object, Property::FromUserId)?;
     let sender = match &*object.required_string(Property::From)? {
-        "group" => Sender::Group { group: group(object)?, user_id },
+        "group" => Sender::Group {
+            group: group(object)?,
+            user_id,
+        },
         "server" => Sender::Server,
         _ => return Ok(ServerMessage::Unknown),
     };
     let message = Message {
         sender,
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
-        metadata: object.delivered_metadata(Property::Metadata)?.unwrap_or_default(),
+        metadata: object
+            .delivered_metadata(Property::Metadata)?
+            .unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
         detail: MessageDetail::decode(stream_part(object)?, delivery(object)?),
     };
-    Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
+    Ok(ServerMessage::Message {
+        message,
+        sequence_id: object.integer(Property::SequenceId)?,
+    })
 }
 
 /// Decodes a `connected` or `disconnected` system message.
@@ -390,7 +505,10 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
             position: position(object)?,
         },
         "disconnected" => Downstream::Disconnected {
-            message: object.string(Property::Message)?.unwrap_or_default().into_owned(),
+            message: object
+                .string(Property::Message)?
+                .unwrap_or_default()
+                .into_owned(),
         },
         _ => return Ok(ServerMessage::Unknown),
     };
@@ -398,7 +516,10 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
 }
 
 fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeError> {
-    let rewound = object.integer(Property::Rewound)?.map(u32::try_from).transpose();
+    let rewound = object
+        .integer(Property::Rewound)?
+        .map(u32::try_from)
+        .transpose();
     Ok(PositionFields::decode(
         object.string(Property::Position)?.map(Cow::into_owned),
         rewound.map_err(|_| Property::Rewound.invalid())?,
@@ -416,7 +537,9 @@ fn event_name(object: &Object<'_>) -> Result<EventName, DecodeError> {
 
 /// Reads a user id. `null`, an empty string and a missing property all mean no user.
 fn user_id(object: &Object<'_>, property: Property) -> Result<Option<UserId>, DecodeError> {
-    let user_id = object.string(property)?.filter(|user_id| !user_id.is_empty());
+    let user_id = object
+        .string(property)?
+        .filter(|user_id| !user_id.is_empty());
     Ok(user_id.map(|user_id| UserId::new(&user_id)))
 }
 
@@ -434,25 +557,37 @@ fn operation_id(object: &Object<'_>, property: Property) -> Result<String, Decod
 }
 
 fn succeeded(object: &Object<'_>) -> Result<bool, DecodeError> {
-    object.boolean(Property::Success)?.ok_or(Property::Success.invalid())
+    object
+        .boolean(Property::Success)?
+        .ok_or(Property::Success.invalid())
 }
 
 fn required_error(object: &Object<'_>) -> Result<AckError, DecodeError> {
-    ack_error(&object.object(Property::Error)?.ok_or(Property::Error.invalid())?)
+    ack_error(
+        &object
+            .object(Property::Error)?
+            .ok_or(Property::Error.invalid())?,
+    )
 }
 
 fn ack_error(error: &Object<'_>) -> Result<AckError, DecodeError> {
     let name = error.required_string(Property::Name)?;
     Ok(AckError {
         name: ErrorName::from_wire(&name),
-        message: error.string(Property::Message)?.unwrap_or_default().into_owned(),
+        message: error
+            .string(Property::Message)?
+            .unwrap_or_default()
+            .into_owned(),
     })
 }
 
 /// Reads a request's payload and metadata, at least one of which must be present. A missing payload becomes
 /// empty text.
 fn content(frame: &Bytes, object: &Object<'_>) -> Result<(Payload, Metadata), DecodeError> {
-    match (payload(frame, object)?, object.metadata(Property::Metadata)?) {
+    match (
+        payload(frame, object)?,
+        object.metadata(Property::Metadata)?,
+    ) {
         (Some(payload), metadata) => Ok((payload, metadata.unwrap_or_default())),
         (None, Some(metadata)) => Ok((Payload::empty_text(), metadata)),
         (None, None) => Err(Property::Data.invalid()),
@@ -466,7 +601,9 @@ fn payload(frame: &Bytes, object: &Object<'_>) -> Result<Option<Payload>, Decode
         Some(name) => kind_from_name(&name).ok_or(Property::DataType.invalid())?,
         None => PayloadKind::Json,
     };
-    let Some(data) = object.text(Property::Data) else { return Ok(None) };
+    let Some(data) = object.text(Property::Data) else {
+        return Ok(None);
+    };
     let invalid = Property::Data.invalid();
     let bytes = match kind {
         PayloadKind::Json if data == "null" => return Err(invalid),
@@ -484,9 +621,14 @@ fn payload(frame: &Bytes, object: &Object<'_>) -> Result<Option<Payload>, Decode
 }
 
 fn kind_from_name(name: &str) -> Option<PayloadKind> {
-    [PayloadKind::Text, PayloadKind::Json, PayloadKind::Binary, PayloadKind::Any]
-        .into_iter()
-        .find(|kind| data_type(*kind).eq_ignore_ascii_case(name))
+    [
+        PayloadKind::Text,
+        PayloadKind::Json,
+        PayloadKind::Binary,
+        PayloadKind::Any,
+    ]
+    .into_iter()
+    .find(|kind| data_type(*kind).eq_ignore_ascii_case(name))
 }
 
 /// Converts `part`, which must be a slice of `frame`, to `Bytes`. The result shares the frame's buffer if

@@ -12,15 +12,21 @@ pub(in crate::wire) fn is_payload(text: &[u8]) -> bool {
 
 /// Returns true if `text` is valid JSON and shallow enough to be embedded in a message.
 pub(in crate::wire) fn is_document(text: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(text) else { return false };
+    let Ok(text) = std::str::from_utf8(text) else {
+        return false;
+    };
     // The enclosing message object adds one level.
-    serde_json::from_str::<&RawValue>(text).is_ok() && !exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX - 1)
+    serde_json::from_str::<&RawValue>(text).is_ok()
+        && !exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX - 1)
 }
 
 /// Returns true if arrays and objects are nested more than `depth_max` levels deep. The result is unspecified
 /// for invalid JSON.
 pub(super) fn exceeds_depth(text: &[u8], depth_max: usize) -> bool {
-    if memchr::memchr2_iter(b'[', b'{', text).nth(depth_max).is_none() {
+    if memchr::memchr2_iter(b'[', b'{', text)
+        .nth(depth_max)
+        .is_none()
+    {
         return false;
     }
     let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
@@ -64,7 +70,9 @@ mod tests {
         for good in ["1", " [ null ] ", "\"\\ud800\"", "{\"a\":1,\"a\":2}"] {
             assert!(is_payload(good.as_bytes()), "{good}");
         }
-        for bad in ["", "null", "\tnull\n", "nul", "1 2", "{a:1}", "[1,]", "\"\n\""] {
+        for bad in [
+            "", "null", "\tnull\n", "nul", "1 2", "{a:1}", "[1,]", "\"\n\"",
+        ] {
             assert!(!is_payload(bad.as_bytes()), "{bad}");
         }
         assert!(!is_payload(b"\"\xff\""));

@@ -7,18 +7,24 @@ use bytes::{Bytes, BytesMut};
 use super::data_type;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, Message, MessageDetail, Metadata, Opcode, Payload, PayloadKind,
-    PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError, StreamId, StreamPart, Upstream,
-    write_frame_header,
+    AckError, AckId, Delivery, Downstream, Message, MessageDetail, Metadata, Opcode, Payload,
+    PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError, StreamId,
+    StreamPart, Upstream, write_frame_header,
 };
 
 /// Appends the frame of a successful ack without a position to `out`. Nearly every reply is such an ack, so
 /// it is written directly, without a temporary buffer.
 pub(in crate::wire) fn write_success_ack(ack_id: AckId, out: &mut BytesMut) {
     let mut digits = itoa::Buffer::new();
-    let parts = [r#"{"type":"ack","ackId":"#, digits.format(ack_id), r#","success":true}"#];
+    let parts = [
+        r#"{"type":"ack","ackId":"#,
+        digits.format(ack_id),
+        r#","success":true}"#,
+    ];
     write_frame_header(Opcode::Text, parts.iter().map(|part| part.len()).sum(), out);
-    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    parts
+        .iter()
+        .for_each(|part| out.extend_from_slice(part.as_bytes()));
 }
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
@@ -30,7 +36,9 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     let mut object = ObjectWriter::new("message", payload_bytes + 2 * message.metadata.bytes());
     match &message.sender {
         Sender::Group { group, user_id } => {
-            object.string("from", "group").string("group", group.as_str());
+            object
+                .string("from", "group")
+                .string("group", group.as_str());
             if let Some(user_id) = user_id {
                 object.string("fromUserId", user_id.as_str());
             }
@@ -52,7 +60,11 @@ pub fn encode_rest_message(message: &Message, time: &str) -> Bytes {
     if let (Sender::Group { group, .. }, Some(_)) = (&message.sender, message.delivery()) {
         object.string("group", group.as_str());
     }
-    if let Sender::Group { user_id: Some(user_id), .. } = &message.sender {
+    if let Sender::Group {
+        user_id: Some(user_id),
+        ..
+    } = &message.sender
+    {
         object.string("fromUserId", user_id.as_str());
     }
     object.content(message).finish()
@@ -61,7 +73,12 @@ pub fn encode_rest_message(message: &Message, time: &str) -> Bytes {
 /// Encodes a control message from the gateway, such as an ack.
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     match message {
-        Downstream::Connected { connection_id, user_id, reconnection_token, position } => {
+        Downstream::Connected {
+            connection_id,
+            user_id,
+            reconnection_token,
+            position,
+        } => {
             let mut object = ObjectWriter::new("system", 0);
             object.string("event", "connected");
             match user_id {
@@ -74,10 +91,15 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             }
             object.position(position.as_deref()).finish()
         }
-        Downstream::Disconnected { message } => {
-            ObjectWriter::new("system", 0).string("event", "disconnected").string("message", message).finish()
-        }
-        Downstream::Ack { ack_id, error, position } => ObjectWriter::new("ack", 0)
+        Downstream::Disconnected { message } => ObjectWriter::new("system", 0)
+            .string("event", "disconnected")
+            .string("message", message)
+            .finish(),
+        Downstream::Ack {
+            ack_id,
+            error,
+            position,
+        } => ObjectWriter::new("ack", 0)
             .integer("ackId", *ack_id)
             .outcome(error.as_ref())
             .position(position.as_deref())
@@ -85,9 +107,13 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
         Downstream::Pong => ObjectWriter::new("pong", 0).finish(),
         Downstream::InvokeResponse(response) => {
             let payload = response.wire_payload();
-            let mut object =
-                ObjectWriter::new("invokeResponse", payload.map_or(0, |payload| payload.bytes.len()));
-            object.string("invocationId", &response.invocation_id).outcome(None);
+            let mut object = ObjectWriter::new(
+                "invokeResponse",
+                payload.map_or(0, |payload| payload.bytes.len()),
+            );
+            object
+                .string("invocationId", &response.invocation_id)
+                .outcome(None);
             if let Some(payload) = payload {
                 object.payload(payload);
             }
@@ -96,15 +122,25 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             }
             object.metadata(&response.metadata).finish()
         }
-        Downstream::InvokeFailed { invocation_id, error } => ObjectWriter::new("invokeResponse", 0)
+        Downstream::InvokeFailed {
+            invocation_id,
+            error,
+        } => ObjectWriter::new("invokeResponse", 0)
             .string("invocationId", invocation_id)
             .outcome(Some(error))
             .finish(),
-        Downstream::StreamAck { stream_id, next_number } => ObjectWriter::new("streamAck", 0)
+        Downstream::StreamAck {
+            stream_id,
+            next_number,
+        } => ObjectWriter::new("streamAck", 0)
             .stream_id(stream_id)
             .integer("expectedSequenceId", *next_number)
             .finish(),
-        Downstream::StreamNack { stream_id, next_number, error } => ObjectWriter::new("streamNack", 0)
+        Downstream::StreamNack {
+            stream_id,
+            next_number,
+            error,
+        } => ObjectWriter::new("streamNack", 0)
             .stream_id(stream_id)
             .integer("expectedSequenceId", *next_number)
             .string("name", error.name.as_str())
@@ -112,7 +148,10 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             .finish(),
         Downstream::StreamClosed { stream_id, error } => {
             let mut object = ObjectWriter::new("streamClosed", 0);
-            error.iter().fold(object.stream_id(stream_id), ObjectWriter::error).finish()
+            error
+                .iter()
+                .fold(object.stream_id(stream_id), ObjectWriter::error)
+                .finish()
         }
     }
 }
@@ -120,7 +159,11 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
 /// Encodes a request as a client sends it.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     match message {
-        Upstream::JoinGroup { group, ack_id, rewind } => {
+        Upstream::JoinGroup {
+            group,
+            ack_id,
+            rewind,
+        } => {
             let mut object = ObjectWriter::new("joinGroup", 0);
             object.string("group", group.as_str()).ack_id(*ack_id);
             if let Some(rewind) = rewind {
@@ -128,50 +171,92 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             }
             object.finish()
         }
-        Upstream::LeaveGroup { group, ack_id } => {
-            ObjectWriter::new("leaveGroup", 0).string("group", group.as_str()).ack_id(*ack_id).finish()
-        }
-        Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds } => {
+        Upstream::LeaveGroup { group, ack_id } => ObjectWriter::new("leaveGroup", 0)
+            .string("group", group.as_str())
+            .ack_id(*ack_id)
+            .finish(),
+        Upstream::SendToGroup {
+            group,
+            payload,
+            metadata,
+            ack_id,
+            no_echo,
+            ttl_seconds,
+        } => {
             let mut object = ObjectWriter::new("sendToGroup", payload.bytes.len());
-            object.string("group", group.as_str()).ack_id(*ack_id).payload(payload);
-            object.publish_options(*no_echo, *ttl_seconds).metadata(metadata).finish()
+            object
+                .string("group", group.as_str())
+                .ack_id(*ack_id)
+                .payload(payload);
+            object
+                .publish_options(*no_echo, *ttl_seconds)
+                .metadata(metadata)
+                .finish()
         }
-        Upstream::Transaction { messages, sequence_id, settlements, ack_id } => {
+        Upstream::Transaction {
+            messages,
+            sequence_id,
+            settlements,
+            ack_id,
+        } => {
             let mut object = ObjectWriter::new("transaction", 0);
-            object.ack_id(*ack_id).array("messages", messages, |item, message| {
-                item.string("group", message.group.as_str()).payload(&message.payload);
-                item.publish_options(message.no_echo, message.ttl_seconds).metadata(&message.metadata);
-            });
+            object
+                .ack_id(*ack_id)
+                .array("messages", messages, |item, message| {
+                    item.string("group", message.group.as_str())
+                        .payload(&message.payload);
+                    item.publish_options(message.no_echo, message.ttl_seconds)
+                        .metadata(&message.metadata);
+                });
             if let Some(sequence_id) = sequence_id {
                 object.integer("sequenceId", *sequence_id);
             }
-            object.array("settle", settlements, |entry, settle| _ = entry.settle(settle));
+            object.array("settle", settlements, |entry, settle| {
+                _ = entry.settle(settle)
+            });
             object.finish()
         }
-        Upstream::Subscribe { subscription, credit, ack_id } => ObjectWriter::new("subscribe", 0)
+        Upstream::Subscribe {
+            subscription,
+            credit,
+            ack_id,
+        } => ObjectWriter::new("subscribe", 0)
             .string("subscription", subscription)
             .integer("credit", (*credit).into())
             .ack_id(*ack_id)
             .finish(),
-        Upstream::Unsubscribe { subscription, ack_id } => {
-            ObjectWriter::new("unsubscribe", 0).string("subscription", subscription).ack_id(*ack_id).finish()
-        }
-        Upstream::Settle { settle, ack_id } => {
-            ObjectWriter::new("settle", 0).settle(settle).ack_id(*ack_id).finish()
-        }
-        Upstream::Event { event, payload, metadata, ack_id } => {
-            ObjectWriter::new("event", payload.bytes.len())
-                .string("event", event.as_str())
-                .ack_id(*ack_id)
-                .payload(payload)
-                .metadata(metadata)
-                .finish()
-        }
-        Upstream::SequenceAck { sequence_id } => {
-            ObjectWriter::new("sequenceAck", 0).integer("sequenceId", *sequence_id).finish()
-        }
+        Upstream::Unsubscribe {
+            subscription,
+            ack_id,
+        } => ObjectWriter::new("unsubscribe", 0)
+            .string("subscription", subscription)
+            .ack_id(*ack_id)
+            .finish(),
+        Upstream::Settle { settle, ack_id } => ObjectWriter::new("settle", 0)
+            .settle(settle)
+            .ack_id(*ack_id)
+            .finish(),
+        Upstream::Event {
+            event,
+            payload,
+            metadata,
+            ack_id,
+        } => ObjectWriter::new("event", payload.bytes.len())
+            .string("event", event.as_str())
+            .ack_id(*ack_id)
+            .payload(payload)
+            .metadata(metadata)
+            .finish(),
+        Upstream::SequenceAck { sequence_id } => ObjectWriter::new("sequenceAck", 0)
+            .integer("sequenceId", *sequence_id)
+            .finish(),
         Upstream::Ping => ObjectWriter::new("ping", 0).finish(),
-        Upstream::Invoke { invocation_id, event, payload, metadata } => {
+        Upstream::Invoke {
+            invocation_id,
+            event,
+            payload,
+            metadata,
+        } => {
             let mut object = ObjectWriter::new("invoke", 0);
             object
                 .string("invocationId", invocation_id)
@@ -182,10 +267,14 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             }
             object.metadata(metadata).finish()
         }
-        Upstream::CancelInvocation { invocation_id } => {
-            ObjectWriter::new("cancelInvocation", 0).string("invocationId", invocation_id).finish()
-        }
-        Upstream::Stream { stream_id, action, ack_id } => stream_request(stream_id, action, *ack_id),
+        Upstream::CancelInvocation { invocation_id } => ObjectWriter::new("cancelInvocation", 0)
+            .string("invocationId", invocation_id)
+            .finish(),
+        Upstream::Stream {
+            stream_id,
+            action,
+            ack_id,
+        } => stream_request(stream_id, action, *ack_id),
         Upstream::GroupState { group, ack_id } => ObjectWriter::new("subscribeGroupState", 0)
             .string("group", group.as_str())
             .ack_id(*ack_id)
@@ -205,11 +294,13 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
                 ms => stream.stream_id(id).integer("idleTimeoutMs", ms.into()),
             })
             .finish(),
-        StreamAction::Part { number, payload } => ObjectWriter::new("streamData", payload.bytes.len())
-            .stream_id(id)
-            .integer("streamSequenceId", *number)
-            .payload(payload)
-            .finish(),
+        StreamAction::Part { number, payload } => {
+            ObjectWriter::new("streamData", payload.bytes.len())
+                .stream_id(id)
+                .integer("streamSequenceId", *number)
+                .payload(payload)
+                .finish()
+        }
         StreamAction::KeepAlive => ObjectWriter::new("streamData", 0).stream_id(id).finish(),
         StreamAction::End(None) => ObjectWriter::new("streamEnd", 0).stream_id(id).finish(),
         StreamAction::End(Some(error)) => ObjectWriter::new("streamEnd", 0)
@@ -237,7 +328,9 @@ impl ObjectWriter {
 
     /// Starts an object whose `type` is `kind`. `content_bytes` is the expected size of payload and metadata.
     fn new(kind: &str, content_bytes: usize) -> Self {
-        let mut object = Self { out: Vec::with_capacity(Self::ENVELOPE_BYTES + content_bytes) };
+        let mut object = Self {
+            out: Vec::with_capacity(Self::ENVELOPE_BYTES + content_bytes),
+        };
         object.out.push(b'{');
         object.string("type", kind);
         object
@@ -340,15 +433,20 @@ impl ObjectWriter {
     /// Writes `position`, and also `rewound` and `complete` if `fields` has the outcome of a rewind. Writes
     /// nothing for `None`.
     fn position(&mut self, fields: Option<&PositionFields>) -> &mut Self {
-        let Some(PositionFields { position, rewind }) = fields else { return self };
+        let Some(PositionFields { position, rewind }) = fields else {
+            return self;
+        };
         self.string("position", position);
         let Some(rewind) = rewind else { return self };
-        self.integer("rewound", rewind.rewound.into()).boolean("complete", rewind.is_complete)
+        self.integer("rewound", rewind.rewound.into())
+            .boolean("complete", rewind.is_complete)
     }
 
     fn error(&mut self, error: &AckError) -> &mut Self {
         self.nested("error", |object| {
-            object.string("name", error.name.as_str()).string("message", &error.message)
+            object
+                .string("name", error.name.as_str())
+                .string("message", &error.message)
         })
     }
 
@@ -357,18 +455,28 @@ impl ObjectWriter {
     }
 
     fn stream_part(&mut self, part: &StreamPart) -> &mut Self {
-        self.stream_id(&part.stream_id).integer("streamSequenceId", part.number);
+        self.stream_id(&part.stream_id)
+            .integer("streamSequenceId", part.number);
         if part.is_end {
             self.boolean("endOfStream", true);
         }
-        let Some(error) = &part.error else { return self };
-        self.nested("error", |object| object.string("name", error.name.as_str()).stream_error_texts(error))
+        let Some(error) = &part.error else {
+            return self;
+        };
+        self.nested("error", |object| {
+            object
+                .string("name", error.name.as_str())
+                .stream_error_texts(error)
+        })
     }
 
     /// Writes the error's `message`, and its `userErrorCode` if it has one.
     fn stream_error_texts(&mut self, error: &StreamError) -> &mut Self {
         self.string("message", &error.message);
-        error.user_error_code.iter().fold(self, |object, code| object.string("userErrorCode", code))
+        error
+            .user_error_code
+            .iter()
+            .fold(self, |object, code| object.string("userErrorCode", code))
     }
 
     /// Writes all properties of a message except those of its sender.
@@ -380,20 +488,44 @@ impl ObjectWriter {
         self.payload(&message.payload).metadata(&message.metadata);
         match message.detail.as_deref() {
             None => self,
-            Some(MessageDetail::Stream(part)) => self.nested("stream", |stream| stream.stream_part(part)),
-            Some(MessageDetail::Delivery(lease)) => self.nested("delivery", |object| object.delivery(lease)),
+            Some(MessageDetail::Stream(part)) => {
+                self.nested("stream", |stream| stream.stream_part(part))
+            }
+            Some(MessageDetail::Delivery(lease)) => {
+                self.nested("delivery", |object| object.delivery(lease))
+            }
         }
     }
 
-    fn delivery(&mut self, Delivery { id, subscription, attempt, wait_seconds }: &Delivery) -> &mut Self {
+    fn delivery(
+        &mut self,
+        Delivery {
+            id,
+            subscription,
+            attempt,
+            wait_seconds,
+        }: &Delivery,
+    ) -> &mut Self {
         self.string("id", id).string("subscription", subscription);
-        self.integer("attempt", (*attempt).into()).integer("waitSeconds", (*wait_seconds).into())
+        self.integer("attempt", (*attempt).into())
+            .integer("waitSeconds", (*wait_seconds).into())
     }
 
-    fn settle(&mut self, Settle { subscription, delivery, outcome, delay_seconds }: &Settle) -> &mut Self {
-        self.string("subscription", subscription).string("delivery", delivery);
+    fn settle(
+        &mut self,
+        Settle {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds,
+        }: &Settle,
+    ) -> &mut Self {
+        self.string("subscription", subscription)
+            .string("delivery", delivery);
         self.string("outcome", outcome.as_str());
-        let Some(seconds) = *delay_seconds else { return self };
+        let Some(seconds) = *delay_seconds else {
+            return self;
+        };
         self.integer("delaySeconds", seconds.into())
     }
 

@@ -121,7 +121,9 @@ impl<'a> Object<'a> {
             return Err(DecodeError::Malformed);
         }
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let parsed = deserializer.deserialize_map(ObjectVisitor(self)).and_then(|()| deserializer.end());
+        let parsed = deserializer
+            .deserialize_map(ObjectVisitor(self))
+            .and_then(|()| deserializer.end());
         if parsed.is_err() || (must_be_transaction && !self.is_transaction()) {
             return Err(DecodeError::Malformed);
         }
@@ -143,7 +145,9 @@ impl<'a> Object<'a> {
     }
 
     pub(super) fn string(&self, property: Property) -> Result<Option<Cow<'a, str>>, DecodeError> {
-        let Some(text) = self.non_null_text(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else {
+            return Ok(None);
+        };
         unescape(text).map(Some).ok_or(property.invalid())
     }
 
@@ -153,7 +157,9 @@ impl<'a> Object<'a> {
 
     /// Reads an unsigned 64-bit integer. Only digits are accepted: no sign, fraction or exponent.
     pub(super) fn integer(&self, property: Property) -> Result<Option<u64>, DecodeError> {
-        let Some(text) = self.non_null_text(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else {
+            return Ok(None);
+        };
         text.parse().map(Some).map_err(|_| property.invalid())
     }
 
@@ -163,17 +169,25 @@ impl<'a> Object<'a> {
 
     /// Reads an integer as `integer` does, but a number above `u32::MAX` becomes `u32::MAX`.
     pub(super) fn saturating_u32(&self, property: Property) -> Result<Option<u32>, DecodeError> {
-        Ok(self.integer(property)?.map(|number| u32::try_from(number).unwrap_or(u32::MAX)))
+        Ok(self
+            .integer(property)?
+            .map(|number| u32::try_from(number).unwrap_or(u32::MAX)))
     }
 
     pub(super) fn boolean(&self, property: Property) -> Result<Option<bool>, DecodeError> {
-        let Some(text) = self.non_null_text(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else {
+            return Ok(None);
+        };
         text.parse().map(Some).map_err(|_| property.invalid())
     }
 
     pub(super) fn object(&self, property: Property) -> Result<Option<Object<'a>>, DecodeError> {
-        let Some(text) = self.non_null_text(property) else { return Ok(None) };
-        serde_json::from_str(text).map(Some).map_err(|_| property.invalid())
+        let Some(text) = self.non_null_text(property) else {
+            return Ok(None);
+        };
+        serde_json::from_str(text)
+            .map(Some)
+            .map_err(|_| property.invalid())
     }
 
     /// Calls `visit` for each element of an array of objects, one at a time, so that a long array needs no
@@ -183,9 +197,13 @@ impl<'a> Object<'a> {
         property: Property,
         visit: impl FnMut(&Object<'a>) -> Result<(), DecodeError>,
     ) -> Result<(), DecodeError> {
-        let Some(text) = self.non_null_text(property) else { return Ok(()) };
+        let Some(text) = self.non_null_text(property) else {
+            return Ok(());
+        };
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        deserializer.deserialize_seq(ElementVisitor(visit)).map_err(|_| property.invalid())?
+        deserializer
+            .deserialize_seq(ElementVisitor(visit))
+            .map_err(|_| property.invalid())?
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
@@ -194,7 +212,10 @@ impl<'a> Object<'a> {
 
     /// Like `metadata`, for a message that a client receives. It allows larger values and a larger total than
     /// a publisher may send, because the gateway adds entries to the metadata of a dead letter.
-    pub(super) fn delivered_metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
+    pub(super) fn delivered_metadata(
+        &self,
+        property: Property,
+    ) -> Result<Option<Metadata>, DecodeError> {
         self.build_metadata(property, MetadataBuilder::delivered())
     }
 
@@ -203,10 +224,13 @@ impl<'a> Object<'a> {
         property: Property,
         builder: MetadataBuilder,
     ) -> Result<Option<Metadata>, DecodeError> {
-        let Some(text) = self.non_null_text(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else {
+            return Ok(None);
+        };
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let metadata =
-            deserializer.deserialize_map(MetadataVisitor(builder)).map_err(|_| property.invalid())?;
+        let metadata = deserializer
+            .deserialize_map(MetadataVisitor(builder))
+            .map_err(|_| property.invalid())?;
         Ok(Some(metadata?))
     }
 }
@@ -294,7 +318,9 @@ impl<'de> Visitor<'de> for ObjectVisitor<'_, 'de> {
         let Self(Object(texts)) = self;
         while let Some(Name(property)) = map.next_key()? {
             match property {
-                Some(property) => texts[property as usize] = Some(map.next_value::<&RawValue>()?.get()),
+                Some(property) => {
+                    texts[property as usize] = Some(map.next_value::<&RawValue>()?.get())
+                }
                 None => drop(map.next_value::<IgnoredAny>()?),
             }
         }
@@ -381,7 +407,10 @@ mod tests {
 
     #[test]
     fn strings_are_borrowed_unless_they_hold_an_escape() {
-        assert!(matches!(unescape(r#""plain é""#), Some(Cow::Borrowed("plain é"))));
+        assert!(matches!(
+            unescape(r#""plain é""#),
+            Some(Cow::Borrowed("plain é"))
+        ));
         assert!(matches!(unescape(r#""a\u002Fb\n""#), Some(Cow::Owned(text)) if text == "a/b\n"));
         assert_eq!(unescape(r#""\ud83d\ude00""#).as_deref(), Some("\u{1F600}"));
         for not_a_string in [r#""\ud83d""#, "1", "null", "{}"] {

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use super::{decode_downstream, decode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, GROUP_NAME_UTF16_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
-    AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, MetadataError, NameError,
-    Payload, PayloadKind, ServerMessage, Upstream,
+    AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, MetadataError,
+    NameError, Payload, PayloadKind, ServerMessage, Upstream,
 };
 
 fn decode_request(text: &str) -> Result<Upstream, DecodeError> {
@@ -19,7 +19,10 @@ fn decode_response(text: &str) -> Result<ServerMessage, DecodeError> {
 }
 
 fn payload(kind: PayloadKind, bytes: &'static [u8]) -> Payload {
-    Payload { kind, bytes: Bytes::from_static(bytes) }
+    Payload {
+        kind,
+        bytes: Bytes::from_static(bytes),
+    }
 }
 
 fn payload_of(frame: &Bytes) -> Bytes {
@@ -51,13 +54,22 @@ fn send_to_group_decodes_all_its_fields() {
 #[test]
 fn each_payload_kind_decodes_to_its_bytes() {
     for (fields, expected) in [
-        (r#""data":"é\n""#, payload(PayloadKind::Json, "\"é\\n\"".as_bytes())),
-        (r#""dataType":"text","data":"é\n""#, payload(PayloadKind::Text, "é\n".as_bytes())),
+        (
+            r#""data":"é\n""#,
+            payload(PayloadKind::Json, "\"é\\n\"".as_bytes()),
+        ),
+        (
+            r#""dataType":"text","data":"é\n""#,
+            payload(PayloadKind::Text, "é\n".as_bytes()),
+        ),
         (
             r#""dataType":"Binary","data":"AAH\u002f\u002b\/8=""#,
             payload(PayloadKind::Binary, b"\x00\x01\xff\xfb\xff"),
         ),
-        (r#""dataType":"protobuf","data":"CgASAA==""#, payload(PayloadKind::Any, b"\x0a\x00\x12\x00")),
+        (
+            r#""dataType":"protobuf","data":"CgASAA==""#,
+            payload(PayloadKind::Any, b"\x0a\x00\x12\x00"),
+        ),
         (r#""metadata":{}"#, payload(PayloadKind::Text, b"")),
     ] {
         let decoded = decode_request(&format!(r#"{{"type":"event","event":"e",{fields}}}"#));
@@ -65,7 +77,12 @@ fn each_payload_kind_decodes_to_its_bytes() {
         let metadata = Metadata::default();
         assert_eq!(
             decoded,
-            Ok(Upstream::Event { event, payload: expected, metadata, ack_id: None }),
+            Ok(Upstream::Event {
+                event,
+                payload: expected,
+                metadata,
+                ack_id: None
+            }),
             "{fields}"
         );
     }
@@ -81,13 +98,31 @@ fn decode_errors_identify_the_problem() {
         (r#"{"type":"nope"}"#, UnknownType),
         (r#"{"type":"ack","ackId":1,"sequenceId":2}"#, UnknownType),
         (r#"{"type":"joinGroup"}"#, Property("group")),
-        (r#"{"type":"joinGroup","group":" "}"#, Name(NameError::Blank)),
-        (r#"{"type":"joinGroup","group":"a","ackId":"1"}"#, Property("ackId")),
-        (r#"{"type":"event","event":"1st","data":1}"#, Name(EventName::new("1st").unwrap_err())),
+        (
+            r#"{"type":"joinGroup","group":" "}"#,
+            Name(NameError::Blank),
+        ),
+        (
+            r#"{"type":"joinGroup","group":"a","ackId":"1"}"#,
+            Property("ackId"),
+        ),
+        (
+            r#"{"type":"event","event":"1st","data":1}"#,
+            Name(EventName::new("1st").unwrap_err()),
+        ),
         (r#"{"type":"event","event":"e"}"#, Property("data")),
-        (r#"{"type":"event","event":"e","data":null}"#, Property("data")),
-        (r#"{"type":"event","event":"e","dataType":"xml","data":1}"#, Property("dataType")),
-        (r#"{"type":"sendToGroup","group":"a","data":1,"ttlSeconds":301}"#, Property("ttlSeconds")),
+        (
+            r#"{"type":"event","event":"e","data":null}"#,
+            Property("data"),
+        ),
+        (
+            r#"{"type":"event","event":"e","dataType":"xml","data":1}"#,
+            Property("dataType"),
+        ),
+        (
+            r#"{"type":"sendToGroup","group":"a","data":1,"ttlSeconds":301}"#,
+            Property("ttlSeconds"),
+        ),
         (r#"{"type":"sequenceAck"}"#, Property("sequenceId")),
         (
             r#"{"type":"event","event":"e","metadata":{"k":"1","k":"2"}}"#,
@@ -115,8 +150,12 @@ fn group_length_counts_utf16_units_after_unescaping() {
 
 #[test]
 fn invocation_and_stream_ids_are_limited_in_length() {
-    for (kind, property) in [("cancelInvocation", "invocationId"), ("streamEnd", "streamId")] {
-        let request = |id: &str| decode_request(&format!(r#"{{"type":"{kind}","{property}":"{id}"}}"#));
+    for (kind, property) in [
+        ("cancelInvocation", "invocationId"),
+        ("streamEnd", "streamId"),
+    ] {
+        let request =
+            |id: &str| decode_request(&format!(r#"{{"type":"{kind}","{property}":"{id}"}}"#));
         assert!(request(&"1".repeat(CLIENT_OPERATION_ID_BYTES_MAX)).is_ok());
         let too_long = "1".repeat(CLIENT_OPERATION_ID_BYTES_MAX + 1);
         assert_eq!(request(&too_long), Err(DecodeError::Property(property)));
@@ -136,11 +175,25 @@ fn nesting_depth_is_limited_in_every_property() {
     for property in ["data", "unknown"] {
         // The message's own object is one level.
         assert!(message(property, JSON_DEPTH_MAX - 1).is_ok(), "{property}");
-        assert_eq!(message(property, JSON_DEPTH_MAX), Err(DecodeError::Malformed), "{property}");
-        assert_eq!(message(property, 300_000), Err(DecodeError::Malformed), "{property}");
+        assert_eq!(
+            message(property, JSON_DEPTH_MAX),
+            Err(DecodeError::Malformed),
+            "{property}"
+        );
+        assert_eq!(
+            message(property, 300_000),
+            Err(DecodeError::Malformed),
+            "{property}"
+        );
     }
-    assert_eq!(decode_request(&"[".repeat(1_000_000)), Err(DecodeError::Malformed));
-    assert_eq!(decode_request(&r#"{"metadata":"#.repeat(100_000)), Err(DecodeError::Malformed));
+    assert_eq!(
+        decode_request(&"[".repeat(1_000_000)),
+        Err(DecodeError::Malformed)
+    );
+    assert_eq!(
+        decode_request(&r#"{"metadata":"#.repeat(100_000)),
+        Err(DecodeError::Malformed)
+    );
 }
 
 #[test]
@@ -155,16 +208,22 @@ fn large_payloads_share_the_frame_and_others_do_not_keep_it_alive() {
     assert!(!shares(&frame("text", 4096, 0)));
     assert!(shares(&frame("text", 4097, 0)));
     assert!(!shares(&frame("text", 4097, 8192)));
-    assert!(!shares(&frame("json", 4094, 0)), "the text is enclosed in two quotes");
+    assert!(
+        !shares(&frame("json", 4094, 0)),
+        "the text is enclosed in two quotes"
+    );
     assert!(shares(&frame("json", 4095, 0)));
     assert!(!shares(&frame("json", 4095, 8192)));
 }
 
 #[test]
 fn any_bytes_but_utf8_json_are_refused() {
-    for bytes in
-        [&b"\xff"[..], b"{\"type\":\"ping\",\"x\":\"\xc3\x28\"}", b"\xef\xbb\xbf{\"type\":\"ping\"}", b"\0"]
-    {
+    for bytes in [
+        &b"\xff"[..],
+        b"{\"type\":\"ping\",\"x\":\"\xc3\x28\"}",
+        b"\xef\xbb\xbf{\"type\":\"ping\"}",
+        b"\0",
+    ] {
         let frame = Bytes::copy_from_slice(bytes);
         assert_eq!(decode_upstream(&frame), Err(DecodeError::Malformed));
         assert_eq!(decode_downstream(&frame), Err(DecodeError::Malformed));
@@ -173,8 +232,14 @@ fn any_bytes_but_utf8_json_are_refused() {
 
 #[test]
 fn whitespace_around_a_message_is_allowed() {
-    assert_eq!(decode_request(" \r\n\t{\"type\":\"ping\"}\t\r\n "), Ok(Upstream::Ping));
-    assert_eq!(decode_request("\u{a0}{\"type\":\"ping\"}"), Err(DecodeError::Malformed));
+    assert_eq!(
+        decode_request(" \r\n\t{\"type\":\"ping\"}\t\r\n "),
+        Ok(Upstream::Ping)
+    );
+    assert_eq!(
+        decode_request("\u{a0}{\"type\":\"ping\"}"),
+        Err(DecodeError::Malformed)
+    );
 }
 
 #[test]
@@ -190,12 +255,19 @@ fn clients_ignore_unknown_messages() {
 
 #[test]
 fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
-    let error = AckError { name: ErrorName::InternalServerError, message: "later".into() };
+    let error = AckError {
+        name: ErrorName::InternalServerError,
+        message: "later".into(),
+    };
     assert_eq!(
         decode_response(
             r#"{"type":"ack","ackId":1,"success":false,"error":{"name":"Timeout","message":"later"}}"#
         ),
-        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error), position: None }))
+        Ok(ServerMessage::Control(Downstream::Ack {
+            ack_id: 1,
+            error: Some(error),
+            position: None
+        }))
     );
 }
 
@@ -206,7 +278,10 @@ fn a_missing_null_or_empty_user_id_means_no_user() {
         assert!(
             matches!(
                 decode_response(&text),
-                Ok(ServerMessage::Control(Downstream::Connected { user_id: None, .. }))
+                Ok(ServerMessage::Control(Downstream::Connected {
+                    user_id: None,
+                    ..
+                }))
             ),
             "{text}"
         );

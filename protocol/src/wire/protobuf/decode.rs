@@ -6,18 +6,20 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
-use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
+use super::generated::{
+    self as schema, downstream_message, message_data, system_message, upstream_message,
+};
 use super::is_any;
 use crate::wire::limits::{
-    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX,
-    TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
+    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT,
+    TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
 };
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
-    AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
-    InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind, PositionFields,
-    ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamOptions,
-    StreamPart, TransactionMessage, Upstream, UserId, json,
+    AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
+    GroupName, InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind,
+    PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError,
+    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -34,7 +36,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         let (number, wire_type) = encoding::decode_key(&mut fields).map_err(malformed)?;
         let context = DecodeContext::default();
         if number != TRANSACTION_FIELD {
-            decoded.merge_field(number, wire_type, &mut fields, context).map_err(malformed)?;
+            decoded
+                .merge_field(number, wire_type, &mut fields, context)
+                .map_err(malformed)?;
             continue;
         }
         let mut body = Bytes::new();
@@ -57,25 +61,43 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             settlements: items.settlements,
             ack_id: transaction.ack_id,
         }),
-        Request::Subscribe(schema::Subscribe { subscription, ack_id, credit }) => {
-            Ok(Upstream::Subscribe { subscription, credit: credit.unwrap_or(CREDIT_DEFAULT), ack_id })
-        }
-        Request::Unsubscribe(schema::Unsubscribe { subscription, ack_id }) => {
-            Ok(Upstream::Unsubscribe { subscription, ack_id })
-        }
-        Request::Settle(request) => Ok(Upstream::Settle { ack_id: request.ack_id, settle: settle(request)? }),
+        Request::Subscribe(schema::Subscribe {
+            subscription,
+            ack_id,
+            credit,
+        }) => Ok(Upstream::Subscribe {
+            subscription,
+            credit: credit.unwrap_or(CREDIT_DEFAULT),
+            ack_id,
+        }),
+        Request::Unsubscribe(schema::Unsubscribe {
+            subscription,
+            ack_id,
+        }) => Ok(Upstream::Unsubscribe {
+            subscription,
+            ack_id,
+        }),
+        Request::Settle(request) => Ok(Upstream::Settle {
+            ack_id: request.ack_id,
+            settle: settle(request)?,
+        }),
         Request::JoinGroup(join) => Ok(Upstream::JoinGroup {
             group: GroupName::new(&join.group)?,
             ack_id: join.ack_id,
             rewind: join.rewind.map(Into::into),
         }),
-        Request::LeaveGroup(leave) => {
-            Ok(Upstream::LeaveGroup { group: GroupName::new(&leave.group)?, ack_id: leave.ack_id })
-        }
+        Request::LeaveGroup(leave) => Ok(Upstream::LeaveGroup {
+            group: GroupName::new(&leave.group)?,
+            ack_id: leave.ack_id,
+        }),
         Request::SendToGroup(send) => send_to_group(frame, send),
         Request::Event(event) => {
             if let Some(stream) = event.stream {
-                return stream_request(stream.stream_id, StreamAction::UnsupportedStart, event.ack_id);
+                return stream_request(
+                    stream.stream_id,
+                    StreamAction::UnsupportedStart,
+                    event.ack_id,
+                );
             }
             let (payload, metadata) = content(frame, event.data, &event.metadata)?;
             Ok(Upstream::Event {
@@ -85,7 +107,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
                 ack_id: event.ack_id,
             })
         }
-        Request::SequenceAck(ack) => Ok(Upstream::SequenceAck { sequence_id: ack.sequence_id }),
+        Request::SequenceAck(ack) => Ok(Upstream::SequenceAck {
+            sequence_id: ack.sequence_id,
+        }),
         Request::Ping(schema::Ping {}) => Ok(Upstream::Ping),
         Request::InvokeEvent(invoke) => {
             if let Some(stream) = invoke.stream {
@@ -111,17 +135,25 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             stream_request(data.stream_id, action, None)
         }
         Request::StreamEnd(end) => {
-            let error = end.error.map(|schema::stream_end::Error { message, user_error_code }| StreamError {
-                name: ErrorName::UserError,
-                message: message.unwrap_or_default(),
-                user_error_code,
-            });
+            let error = end.error.map(
+                |schema::stream_end::Error {
+                     message,
+                     user_error_code,
+                 }| StreamError {
+                    name: ErrorName::UserError,
+                    message: message.unwrap_or_default(),
+                    user_error_code,
+                },
+            );
             stream_request(end.stream_id, StreamAction::End(error.map(Box::new)), None)
         }
         Request::SetGroupState(schema::SetGroupState { group, ack_id, .. })
         | Request::SubscribeGroupState(schema::SubscribeGroupState { group, ack_id })
         | Request::UnsubscribeGroupState(schema::UnsubscribeGroupState { group, ack_id }) => {
-            Ok(Upstream::GroupState { group: GroupName::new(&group)?, ack_id })
+            Ok(Upstream::GroupState {
+                group: GroupName::new(&group)?,
+                ack_id,
+            })
         }
     }
 }
@@ -151,7 +183,9 @@ impl TransactionItems {
         while !fields.is_empty() {
             let (number, wire_type) = encoding::decode_key(&mut fields).map_err(malformed)?;
             let context = DecodeContext::default();
-            transaction.merge_field(number, wire_type, &mut fields, context).map_err(malformed)?;
+            transaction
+                .merge_field(number, wire_type, &mut fields, context)
+                .map_err(malformed)?;
             if let Some(item) = transaction.messages.pop() {
                 let message = transaction_message(frame, item)?;
                 if self.messages.len() <= TRANSACTION_MESSAGES_MAX {
@@ -176,7 +210,13 @@ fn transaction_message(
     let group = GroupName::new(&item.group)?;
     let (payload, metadata) = content(frame, item.data, &item.metadata)?;
     let no_echo = item.no_echo.unwrap_or(false);
-    Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds: ttl_seconds(item.ttl_seconds)? })
+    Ok(TransactionMessage {
+        group,
+        payload,
+        metadata,
+        no_echo,
+        ttl_seconds: ttl_seconds(item.ttl_seconds)?,
+    })
 }
 
 /// Converts a `settle` request, or an entry of a transaction's `settle` list. The ack id is left out.
@@ -189,8 +229,18 @@ fn settle(entry: schema::Settle) -> Result<Settle, DecodeError> {
         // `outcome()` also returns this for an unknown enum value.
         schema::settle::Outcome::None => return Err(DecodeError::Property("outcome")),
     };
-    let schema::Settle { subscription, delivery, delay_seconds, .. } = entry;
-    Ok(Settle { subscription, delivery, outcome, delay_seconds })
+    let schema::Settle {
+        subscription,
+        delivery,
+        delay_seconds,
+        ..
+    } = entry;
+    Ok(Settle {
+        subscription,
+        delivery,
+        outcome,
+        delay_seconds,
+    })
 }
 
 fn ttl_seconds(seconds: Option<u32>) -> Result<u16, DecodeError> {
@@ -220,22 +270,34 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 connection_id: ConnectionId::new(&connected.connection_id),
                 user_id,
                 reconnection_token: connected.reconnection_token.map(ReconnectionToken),
-                position: PositionFields::decode(connected.position, connected.rewound, connected.complete),
+                position: PositionFields::decode(
+                    connected.position,
+                    connected.rewound,
+                    connected.complete,
+                ),
             }
         }
         Some(DownstreamKind::System(schema::SystemMessage {
             message: Some(System::Disconnected(disconnected)),
-        })) => Downstream::Disconnected { message: disconnected.reason },
+        })) => Downstream::Disconnected {
+            message: disconnected.reason,
+        },
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
-            error: if ack.success { None } else { Some(required_error(ack.error)?) },
+            error: if ack.success {
+                None
+            } else {
+                Some(required_error(ack.error)?)
+            },
             position: PositionFields::decode(ack.position, ack.rewound, ack.complete),
         },
         Some(DownstreamKind::Pong(schema::Pong {})) => Downstream::Pong,
-        Some(DownstreamKind::InvokeResponse(response)) if !response.success => Downstream::InvokeFailed {
-            invocation_id: response.invocation_id,
-            error: required_error(response.error)?,
-        },
+        Some(DownstreamKind::InvokeResponse(response)) if !response.success => {
+            Downstream::InvokeFailed {
+                invocation_id: response.invocation_id,
+                error: required_error(response.error)?,
+            }
+        }
         Some(DownstreamKind::InvokeResponse(response)) => {
             Downstream::InvokeResponse(Box::new(InvokeResponse {
                 invocation_id: response.invocation_id,
@@ -251,7 +313,10 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         Some(DownstreamKind::StreamNack(nack)) => Downstream::StreamNack {
             stream_id: stream_id(nack.stream_id)?,
             next_number: nack.expected_sequence_id,
-            error: AckError { name: ErrorName::from_wire(&nack.name), message: nack.message },
+            error: AckError {
+                name: ErrorName::from_wire(&nack.name),
+                message: nack.message,
+            },
         },
         Some(DownstreamKind::StreamClosed(closed)) => Downstream::StreamClosed {
             stream_id: stream_id(closed.stream_id)?,
@@ -274,8 +339,11 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
             idle_timeout_ms: stream.idle_timeout_ms.unwrap_or(STREAM_IDLE_MS_DEFAULT),
         };
         let has_data = payload(frame, send.data)?.is_some_and(|payload| !payload.bytes.is_empty());
-        let action =
-            if has_data { StreamAction::UnsupportedStart } else { StreamAction::Start(Box::new(options)) };
+        let action = if has_data {
+            StreamAction::UnsupportedStart
+        } else {
+            StreamAction::Start(Box::new(options))
+        };
         return stream_request(stream.stream_id, action, send.ack_id);
     }
     let (payload, metadata) = content(frame, send.data, &send.metadata)?;
@@ -289,8 +357,16 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
     })
 }
 
-fn stream_request(id: String, action: StreamAction, ack_id: Option<AckId>) -> Result<Upstream, DecodeError> {
-    Ok(Upstream::Stream { stream_id: stream_id(id)?, action, ack_id })
+fn stream_request(
+    id: String,
+    action: StreamAction,
+    ack_id: Option<AckId>,
+) -> Result<Upstream, DecodeError> {
+    Ok(Upstream::Stream {
+        stream_id: stream_id(id)?,
+        action,
+        ack_id,
+    })
 }
 
 fn stream_id(id: String) -> Result<StreamId, DecodeError> {
@@ -298,23 +374,54 @@ fn stream_id(id: String) -> Result<StreamId, DecodeError> {
 }
 
 fn stream_part(position: schema::StreamPosition) -> Result<StreamPart, DecodeError> {
-    let error = position.error.map(|schema::stream_position::Error { name, message, user_error_code }| {
-        StreamError { name: ErrorName::from_wire(&name), message, user_error_code }
-    });
-    let (number, is_end) = (position.stream_sequence_id, position.end_of_stream.unwrap_or(false));
-    Ok(StreamPart { stream_id: stream_id(position.stream_id)?, number, is_end, error })
+    let error = position.error.map(
+        |schema::stream_position::Error {
+             name,
+             message,
+             user_error_code,
+         }| {
+            StreamError {
+                name: ErrorName::from_wire(&name),
+                message,
+                user_error_code,
+            }
+        },
+    );
+    let (number, is_end) = (
+        position.stream_sequence_id,
+        position.end_of_stream.unwrap_or(false),
+    );
+    Ok(StreamPart {
+        stream_id: stream_id(position.stream_id)?,
+        number,
+        is_end,
+        error,
+    })
 }
 
-fn delivery(schema::Delivery { id, subscription, attempt, wait_seconds }: schema::Delivery) -> Delivery {
-    Delivery { id, subscription, attempt, wait_seconds }
+fn delivery(
+    schema::Delivery {
+        id,
+        subscription,
+        attempt,
+        wait_seconds,
+    }: schema::Delivery,
+) -> Delivery {
+    Delivery {
+        id,
+        subscription,
+        attempt,
+        wait_seconds,
+    }
 }
 
 /// Decodes a published message, as a client receives it.
 fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, DecodeError> {
     let sender = match data.from.as_str() {
-        "group" => {
-            Sender::Group { group: GroupName::new(data.group.as_deref().unwrap_or_default())?, user_id: None }
-        }
+        "group" => Sender::Group {
+            group: GroupName::new(data.group.as_deref().unwrap_or_default())?,
+            user_id: None,
+        },
         "server" => Sender::Server,
         _ => return Ok(ServerMessage::Unknown),
     };
@@ -323,9 +430,15 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: Metadata::delivered(&data.metadata)?,
         revision: data.revision,
-        detail: MessageDetail::decode(data.stream.map(stream_part).transpose()?, data.delivery.map(delivery)),
+        detail: MessageDetail::decode(
+            data.stream.map(stream_part).transpose()?,
+            data.delivery.map(delivery),
+        ),
     };
-    Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
+    Ok(ServerMessage::Message {
+        message,
+        sequence_id: data.sequence_id,
+    })
 }
 
 /// Returns `id`, a client's id for an invocation or a stream, unless it is empty or too long. `property` is
@@ -340,7 +453,10 @@ fn operation_id(id: String, property: &'static str) -> Result<String, DecodeErro
 /// Converts the error of a failed response. Fails if the response lacks its error field.
 fn required_error(error: Option<schema::Error>) -> Result<AckError, DecodeError> {
     let error = error.ok_or(DecodeError::Property("error"))?;
-    Ok(AckError { name: ErrorName::from_wire(&error.name), message: error.message })
+    Ok(AckError {
+        name: ErrorName::from_wire(&error.name),
+        message: error.message,
+    })
 }
 
 /// Reads a request's payload and metadata, at least one of which must be present. A missing payload becomes
@@ -358,7 +474,10 @@ fn content(
 }
 
 /// Validates and converts a message's data. Returns `None` if the message has no `data` field.
-fn payload(frame: &Bytes, data: Option<schema::MessageData>) -> Result<Option<Payload>, DecodeError> {
+fn payload(
+    frame: &Bytes,
+    data: Option<schema::MessageData>,
+) -> Result<Option<Payload>, DecodeError> {
     use message_data::Data;
     let Some(data) = data else { return Ok(None) };
     let (kind, bytes) = match data.data {
@@ -370,8 +489,11 @@ fn payload(frame: &Bytes, data: Option<schema::MessageData>) -> Result<Option<Pa
     };
     // The decoded bytes are a slice of the frame, and would keep all of it alive. So copy them, unless they
     // are large and fill at least half of it.
-    let bytes =
-        if should_share_frame(bytes.len(), frame.len()) { bytes } else { Bytes::copy_from_slice(&bytes) };
+    let bytes = if should_share_frame(bytes.len(), frame.len()) {
+        bytes
+    } else {
+        Bytes::copy_from_slice(&bytes)
+    };
     Ok(Some(Payload { kind, bytes }))
 }
 

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
+use super::generated::{
+    self as schema, downstream_message, message_data, system_message, upstream_message,
+};
 use super::is_any;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, Message, Metadata, Outcome, Payload, PayloadKind, PositionFields,
-    Sender, Settle, SharedBody, StreamAction, StreamId, StreamPart, TransactionMessage, Upstream,
+    AckError, AckId, Delivery, Downstream, Message, Metadata, Outcome, Payload, PayloadKind,
+    PositionFields, Sender, Settle, SharedBody, StreamAction, StreamId, StreamPart,
+    TransactionMessage, Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -38,12 +41,20 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
     let downstream = match message {
-        Downstream::Connected { connection_id, user_id, reconnection_token, position } => {
+        Downstream::Connected {
+            connection_id,
+            user_id,
+            reconnection_token,
+            position,
+        } => {
             let (position, rewound, complete) = position_fields(position.as_deref());
             DownstreamKind::System(schema::SystemMessage {
                 message: Some(System::Connected(schema::system_message::Connected {
                     connection_id: connection_id.to_string(),
-                    user_id: user_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+                    user_id: user_id
+                        .as_ref()
+                        .map(ToString::to_string)
+                        .unwrap_or_default(),
                     reconnection_token: reconnection_token.as_ref().map(|token| token.0.clone()),
                     position,
                     rewound,
@@ -56,47 +67,71 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 reason: message.clone(),
             })),
         }),
-        Downstream::Ack { ack_id, error: ack_error, position } => {
+        Downstream::Ack {
+            ack_id,
+            error: ack_error,
+            position,
+        } => {
             let (position, rewound, complete) = position_fields(position.as_deref());
             let (success, error) = (ack_error.is_none(), ack_error.as_ref().map(error));
-            DownstreamKind::Ack(schema::Ack { ack_id: *ack_id, success, error, position, rewound, complete })
-        }
-        Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
-        Downstream::InvokeResponse(response) => DownstreamKind::InvokeResponse(schema::InvokeResponse {
-            invocation_id: response.invocation_id.clone(),
-            success: true,
-            data: response.wire_payload().map(data),
-            error: None,
-            metadata: metadata(&response.metadata),
-            duplicate: response.is_duplicate,
-        }),
-        Downstream::InvokeFailed { invocation_id, error: failure } => {
-            DownstreamKind::InvokeResponse(schema::InvokeResponse {
-                invocation_id: invocation_id.clone(),
-                error: Some(error(failure)),
-                ..schema::InvokeResponse::default()
+            DownstreamKind::Ack(schema::Ack {
+                ack_id: *ack_id,
+                success,
+                error,
+                position,
+                rewound,
+                complete,
             })
         }
-        Downstream::StreamAck { stream_id, next_number } => DownstreamKind::StreamAck(schema::StreamAck {
+        Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
+        Downstream::InvokeResponse(response) => {
+            DownstreamKind::InvokeResponse(schema::InvokeResponse {
+                invocation_id: response.invocation_id.clone(),
+                success: true,
+                data: response.wire_payload().map(data),
+                error: None,
+                metadata: metadata(&response.metadata),
+                duplicate: response.is_duplicate,
+            })
+        }
+        Downstream::InvokeFailed {
+            invocation_id,
+            error: failure,
+        } => DownstreamKind::InvokeResponse(schema::InvokeResponse {
+            invocation_id: invocation_id.clone(),
+            error: Some(error(failure)),
+            ..schema::InvokeResponse::default()
+        }),
+        Downstream::StreamAck {
+            stream_id,
+            next_number,
+        } => DownstreamKind::StreamAck(schema::StreamAck {
             stream_id: stream_id.to_string(),
             expected_sequence_id: *next_number,
         }),
-        Downstream::StreamNack { stream_id, next_number, error } => {
-            DownstreamKind::StreamNack(schema::StreamNack {
-                stream_id: stream_id.to_string(),
-                name: error.name.as_str().into(),
-                message: error.message.clone(),
-                expected_sequence_id: *next_number,
-            })
-        }
-        Downstream::StreamClosed { stream_id, error: cause } => {
-            DownstreamKind::StreamClosed(schema::StreamClosed {
-                stream_id: stream_id.to_string(),
-                error: cause.as_ref().map(error),
-            })
-        }
+        Downstream::StreamNack {
+            stream_id,
+            next_number,
+            error,
+        } => DownstreamKind::StreamNack(schema::StreamNack {
+            stream_id: stream_id.to_string(),
+            name: error.name.as_str().into(),
+            message: error.message.clone(),
+            expected_sequence_id: *next_number,
+        }),
+        Downstream::StreamClosed {
+            stream_id,
+            error: cause,
+        } => DownstreamKind::StreamClosed(schema::StreamClosed {
+            stream_id: stream_id.to_string(),
+            error: cause.as_ref().map(error),
+        }),
     };
-    schema::DownstreamMessage { message: Some(downstream) }.encode_to_vec().into()
+    schema::DownstreamMessage {
+        message: Some(downstream),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Encodes a message as a client sends it.
@@ -105,86 +140,144 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     use upstream_message::Message as Request;
     let request = match message {
-        Upstream::JoinGroup { group, ack_id, rewind } => Request::JoinGroup(schema::JoinGroup {
+        Upstream::JoinGroup {
+            group,
+            ack_id,
+            rewind,
+        } => Request::JoinGroup(schema::JoinGroup {
             group: group.to_string(),
             ack_id: *ack_id,
             rewind: rewind.as_deref().map(Into::into),
         }),
-        Upstream::LeaveGroup { group, ack_id } => {
-            Request::LeaveGroup(schema::LeaveGroup { group: group.to_string(), ack_id: *ack_id })
-        }
-        Upstream::SendToGroup { group, payload, metadata: entries, ack_id, no_echo, ttl_seconds } => {
-            Request::SendToGroup(schema::SendToGroup {
-                group: group.to_string(),
-                ack_id: *ack_id,
-                data: Some(data(payload)),
-                no_echo: no_echo.then_some(true),
-                ttl_seconds: (*ttl_seconds != 0).then_some(u32::from(*ttl_seconds)),
-                metadata: metadata(entries),
-                stream: None,
-            })
-        }
-        Upstream::Transaction { messages, sequence_id, settlements, ack_id } => {
-            Request::Transaction(schema::Transaction {
-                ack_id: *ack_id,
-                messages: messages.iter().map(transaction_item).collect(),
-                sequence_id: *sequence_id,
-                settle: settlements.iter().map(|entry| settle(entry, None)).collect(),
-            })
-        }
-        Upstream::Subscribe { subscription, credit, ack_id } => Request::Subscribe(schema::Subscribe {
+        Upstream::LeaveGroup { group, ack_id } => Request::LeaveGroup(schema::LeaveGroup {
+            group: group.to_string(),
+            ack_id: *ack_id,
+        }),
+        Upstream::SendToGroup {
+            group,
+            payload,
+            metadata: entries,
+            ack_id,
+            no_echo,
+            ttl_seconds,
+        } => Request::SendToGroup(schema::SendToGroup {
+            group: group.to_string(),
+            ack_id: *ack_id,
+            data: Some(data(payload)),
+            no_echo: no_echo.then_some(true),
+            ttl_seconds: (*ttl_seconds != 0).then_some(u32::from(*ttl_seconds)),
+            metadata: metadata(entries),
+            stream: None,
+        }),
+        Upstream::Transaction {
+            messages,
+            sequence_id,
+            settlements,
+            ack_id,
+        } => Request::Transaction(schema::Transaction {
+            ack_id: *ack_id,
+            messages: messages.iter().map(transaction_item).collect(),
+            sequence_id: *sequence_id,
+            settle: settlements
+                .iter()
+                .map(|entry| settle(entry, None))
+                .collect(),
+        }),
+        Upstream::Subscribe {
+            subscription,
+            credit,
+            ack_id,
+        } => Request::Subscribe(schema::Subscribe {
             subscription: subscription.clone(),
             ack_id: *ack_id,
             credit: Some(*credit),
         }),
-        Upstream::Unsubscribe { subscription, ack_id } => {
-            Request::Unsubscribe(schema::Unsubscribe { subscription: subscription.clone(), ack_id: *ack_id })
-        }
-        Upstream::Settle { settle: request, ack_id } => Request::Settle(settle(request, *ack_id)),
-        Upstream::Event { event, payload, metadata: entries, ack_id } => Request::Event(schema::Event {
+        Upstream::Unsubscribe {
+            subscription,
+            ack_id,
+        } => Request::Unsubscribe(schema::Unsubscribe {
+            subscription: subscription.clone(),
+            ack_id: *ack_id,
+        }),
+        Upstream::Settle {
+            settle: request,
+            ack_id,
+        } => Request::Settle(settle(request, *ack_id)),
+        Upstream::Event {
+            event,
+            payload,
+            metadata: entries,
+            ack_id,
+        } => Request::Event(schema::Event {
             event: event.to_string(),
             data: Some(data(payload)),
             ack_id: *ack_id,
             metadata: metadata(entries),
             stream: None,
         }),
-        Upstream::SequenceAck { sequence_id } => {
-            Request::SequenceAck(schema::SequenceAck { sequence_id: *sequence_id })
-        }
+        Upstream::SequenceAck { sequence_id } => Request::SequenceAck(schema::SequenceAck {
+            sequence_id: *sequence_id,
+        }),
         Upstream::Ping => Request::Ping(schema::Ping {}),
-        Upstream::Invoke { invocation_id, event, payload, metadata: entries } => {
-            Request::InvokeEvent(schema::InvokeEvent {
-                event: event.to_string(),
+        Upstream::Invoke {
+            invocation_id,
+            event,
+            payload,
+            metadata: entries,
+        } => Request::InvokeEvent(schema::InvokeEvent {
+            event: event.to_string(),
+            invocation_id: invocation_id.clone(),
+            data: payload.as_ref().map(data),
+            metadata: metadata(entries),
+            stream: None,
+        }),
+        Upstream::CancelInvocation { invocation_id } => {
+            Request::CancelInvocation(schema::CancelInvocation {
                 invocation_id: invocation_id.clone(),
-                data: payload.as_ref().map(data),
-                metadata: metadata(entries),
-                stream: None,
             })
         }
-        Upstream::CancelInvocation { invocation_id } => {
-            Request::CancelInvocation(schema::CancelInvocation { invocation_id: invocation_id.clone() })
+        Upstream::Stream {
+            stream_id,
+            action,
+            ack_id,
+        } => stream_request(stream_id, action, *ack_id),
+        Upstream::GroupState { group, ack_id } => {
+            Request::SubscribeGroupState(schema::SubscribeGroupState {
+                group: group.to_string(),
+                ack_id: *ack_id,
+            })
         }
-        Upstream::Stream { stream_id, action, ack_id } => stream_request(stream_id, action, *ack_id),
-        Upstream::GroupState { group, ack_id } => Request::SubscribeGroupState(schema::SubscribeGroupState {
-            group: group.to_string(),
-            ack_id: *ack_id,
-        }),
     };
-    schema::UpstreamMessage { message: Some(request) }.encode_to_vec().into()
+    schema::UpstreamMessage {
+        message: Some(request),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Returns the values of the fields `position`, `rewound` and `complete`.
 fn position_fields(fields: Option<&PositionFields>) -> (Option<String>, Option<u32>, Option<bool>) {
-    let Some(PositionFields { position, rewind }) = fields else { return (None, None, None) };
-    (Some(position.clone()), rewind.map(|rewind| rewind.rewound), rewind.map(|rewind| rewind.is_complete))
+    let Some(PositionFields { position, rewind }) = fields else {
+        return (None, None, None);
+    };
+    (
+        Some(position.clone()),
+        rewind.map(|rewind| rewind.rewound),
+        rewind.map(|rewind| rewind.is_complete),
+    )
 }
 
-fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -> upstream_message::Message {
+fn stream_request(
+    id: &StreamId,
+    action: &StreamAction,
+    ack_id: Option<AckId>,
+) -> upstream_message::Message {
     use upstream_message::Message as Request;
     let stream_id = id.to_string();
     match action {
         StreamAction::Start(options) => {
-            let idle_timeout_ms = Some(options.idle_timeout_ms).filter(|ms| *ms != STREAM_IDLE_MS_DEFAULT);
+            let idle_timeout_ms =
+                Some(options.idle_timeout_ms).filter(|ms| *ms != STREAM_IDLE_MS_DEFAULT);
             Request::SendToGroup(schema::SendToGroup {
                 group: options.group.to_string(),
                 ack_id,
@@ -192,7 +285,10 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
                 no_echo: options.no_echo.then_some(true),
                 ttl_seconds: (options.ttl_seconds != 0).then_some(options.ttl_seconds.into()),
                 metadata: metadata(&options.metadata),
-                stream: Some(schema::StreamStart { stream_id, idle_timeout_ms }),
+                stream: Some(schema::StreamStart {
+                    stream_id,
+                    idle_timeout_ms,
+                }),
             })
         }
         StreamAction::Part { number, payload } => Request::StreamData(schema::StreamData {
@@ -200,9 +296,10 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
             stream_sequence_id: Some(*number),
             data: Some(data(payload)),
         }),
-        StreamAction::KeepAlive => {
-            Request::StreamData(schema::StreamData { stream_id, ..Default::default() })
-        }
+        StreamAction::KeepAlive => Request::StreamData(schema::StreamData {
+            stream_id,
+            ..Default::default()
+        }),
         StreamAction::End(error) => {
             let error = error.as_ref().map(|error| schema::stream_end::Error {
                 message: Some(error.message.clone()),
@@ -211,8 +308,16 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
             Request::StreamEnd(schema::StreamEnd { stream_id, error })
         }
         StreamAction::UnsupportedStart => {
-            let stream = Some(schema::StreamStart { stream_id, idle_timeout_ms: None });
-            Request::Event(schema::Event { event: "stream".into(), ack_id, stream, ..Default::default() })
+            let stream = Some(schema::StreamStart {
+                stream_id,
+                idle_timeout_ms: None,
+            });
+            Request::Event(schema::Event {
+                event: "stream".into(),
+                ack_id,
+                stream,
+                ..Default::default()
+            })
         }
     }
 }
@@ -224,28 +329,52 @@ fn stream_position(part: &StreamPart) -> schema::StreamPosition {
         stream_id: part.stream_id.to_string(),
         stream_sequence_id: part.number,
         end_of_stream: part.is_end.then_some(true),
-        error: part.error.as_ref().map(|error| schema::stream_position::Error {
-            name: error.name.as_str().into(),
-            message: error.message.clone(),
-            user_error_code: error.user_error_code.clone(),
-        }),
+        error: part
+            .error
+            .as_ref()
+            .map(|error| schema::stream_position::Error {
+                name: error.name.as_str().into(),
+                message: error.message.clone(),
+                user_error_code: error.user_error_code.clone(),
+            }),
     }
 }
 
 fn delivery(delivery: &Delivery) -> schema::Delivery {
-    let Delivery { id, subscription, attempt, wait_seconds } = delivery.clone();
-    schema::Delivery { id, subscription, attempt, wait_seconds }
+    let Delivery {
+        id,
+        subscription,
+        attempt,
+        wait_seconds,
+    } = delivery.clone();
+    schema::Delivery {
+        id,
+        subscription,
+        attempt,
+        wait_seconds,
+    }
 }
 
 fn settle(settle: &Settle, ack_id: Option<AckId>) -> schema::Settle {
-    let Settle { subscription, delivery, outcome, delay_seconds } = settle.clone();
+    let Settle {
+        subscription,
+        delivery,
+        outcome,
+        delay_seconds,
+    } = settle.clone();
     let outcome = match outcome {
         Outcome::Complete => schema::settle::Outcome::Complete,
         Outcome::Abandon => schema::settle::Outcome::Abandon,
         Outcome::DeadLetter => schema::settle::Outcome::DeadLetter,
         Outcome::Renew => schema::settle::Outcome::Renew,
     };
-    schema::Settle { subscription, delivery, outcome: outcome.into(), delay_seconds, ack_id }
+    schema::Settle {
+        subscription,
+        delivery,
+        outcome: outcome.into(),
+        delay_seconds,
+        ack_id,
+    }
 }
 
 fn transaction_item(message: &TransactionMessage) -> schema::transaction::Item {
@@ -274,9 +403,15 @@ fn data(payload: &Payload) -> schema::MessageData {
 }
 
 fn metadata(metadata: &Metadata) -> BTreeMap<String, String> {
-    metadata.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    metadata
+        .iter()
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect()
 }
 
 fn error(error: &AckError) -> schema::Error {
-    schema::Error { name: error.name.as_str().into(), message: error.message.clone() }
+    schema::Error {
+        name: error.name.as_str().into(),
+        message: error.message.clone(),
+    }
 }

@@ -5,14 +5,17 @@ use bytes::Bytes;
 use super::{decode_downstream, decode_upstream, encode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
-    AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, NameError, Payload,
-    PayloadKind, ServerMessage, StreamAction, StreamId, Upstream,
+    AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, NameError,
+    Payload, PayloadKind, ServerMessage, StreamAction, StreamId, Upstream,
 };
 
 fn send(kind: PayloadKind, bytes: impl Into<Bytes>) -> Upstream {
     Upstream::SendToGroup {
         group: GroupName::new("lobby").unwrap(),
-        payload: Payload { kind, bytes: bytes.into() },
+        payload: Payload {
+            kind,
+            bytes: bytes.into(),
+        },
         metadata: Metadata::default(),
         ack_id: None,
         no_echo: false,
@@ -34,37 +37,59 @@ fn decode_errors_identify_the_problem() {
         (b"", DecodeError::UnknownType),
         (b"\x62\x00", DecodeError::UnknownType),
         (b"\x32\x00", DecodeError::Name(NameError::Blank)),
-        (b"\x2a\x07\x0a\x011\x12\x02\x0a\x00", DecodeError::Name(EventName::new("1").unwrap_err())),
+        (
+            b"\x2a\x07\x0a\x011\x12\x02\x0a\x00",
+            DecodeError::Name(EventName::new("1").unwrap_err()),
+        ),
         (b"\x0a\x03\x0a\x01g", DecodeError::Property("data")),
-        (b"\x0a\x0a\x0a\x01g\x1a\x02\x0a\x00\x28\xad\x02", DecodeError::Property("ttl_seconds")),
+        (
+            b"\x0a\x0a\x0a\x01g\x1a\x02\x0a\x00\x28\xad\x02",
+            DecodeError::Property("ttl_seconds"),
+        ),
     ] {
-        assert_eq!(decode_upstream(&Bytes::from_static(frame)), Err(error), "{frame:02x?}");
+        assert_eq!(
+            decode_upstream(&Bytes::from_static(frame)),
+            Err(error),
+            "{frame:02x?}"
+        );
     }
 }
 
 #[test]
 fn invocation_and_stream_ids_are_limited_in_length() {
-    let cancel = |bytes: usize| Upstream::CancelInvocation { invocation_id: "1".repeat(bytes) };
+    let cancel = |bytes: usize| Upstream::CancelInvocation {
+        invocation_id: "1".repeat(bytes),
+    };
     let end = |bytes: usize| Upstream::Stream {
         stream_id: StreamId::new(&"1".repeat(bytes)),
         action: StreamAction::End(None),
         ack_id: None,
     };
-    for longest in [cancel(CLIENT_OPERATION_ID_BYTES_MAX), end(CLIENT_OPERATION_ID_BYTES_MAX)] {
+    for longest in [
+        cancel(CLIENT_OPERATION_ID_BYTES_MAX),
+        end(CLIENT_OPERATION_ID_BYTES_MAX),
+    ] {
         assert_eq!(decode_upstream(&encode_upstream(&longest)), Ok(longest));
     }
     for (too_long, property) in [
         (cancel(CLIENT_OPERATION_ID_BYTES_MAX + 1), "invocation_id"),
         (end(CLIENT_OPERATION_ID_BYTES_MAX + 1), "stream_id"),
     ] {
-        assert_eq!(decode_upstream(&encode_upstream(&too_long)), Err(DecodeError::Property(property)));
+        assert_eq!(
+            decode_upstream(&encode_upstream(&too_long)),
+            Err(DecodeError::Property(property))
+        );
     }
 }
 
 #[test]
 fn json_that_is_too_deep_for_json_receivers_is_refused() {
-    let nested =
-        |depth: usize| send(PayloadKind::Json, format!("{}{}", "[".repeat(depth), "]".repeat(depth)));
+    let nested = |depth: usize| {
+        send(
+            PayloadKind::Json,
+            format!("{}{}", "[".repeat(depth), "]".repeat(depth)),
+        )
+    };
     let deepest = nested(JSON_DEPTH_MAX - 1);
     assert_eq!(decode_upstream(&encode_upstream(&deepest)), Ok(deepest));
     assert_eq!(
@@ -95,7 +120,10 @@ fn a_message_with_only_metadata_gets_an_empty_text_payload() {
         decode_upstream(&frame),
         Ok(Upstream::Event {
             event: EventName::new("e").unwrap(),
-            payload: Payload { kind: PayloadKind::Text, bytes: Bytes::new() },
+            payload: Payload {
+                kind: PayloadKind::Text,
+                bytes: Bytes::new()
+            },
             metadata,
             ack_id: None
         })
@@ -112,16 +140,32 @@ fn clients_ignore_unknown_messages() {
         b"\xaa\x06\x00",
         b"\x12\x0c\x0a\x04moon\x1a\x04\x0a\x02hi",
     ] {
-        assert_eq!(decode_downstream(&Bytes::from_static(frame)), Ok(ServerMessage::Unknown), "{frame:02x?}");
+        assert_eq!(
+            decode_downstream(&Bytes::from_static(frame)),
+            Ok(ServerMessage::Unknown),
+            "{frame:02x?}"
+        );
     }
-    assert_eq!(decode_downstream(&Bytes::from_static(b"\xff")), Err(DecodeError::Malformed));
+    assert_eq!(
+        decode_downstream(&Bytes::from_static(b"\xff")),
+        Err(DecodeError::Malformed)
+    );
 }
 
 #[test]
 fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
-    let error = AckError { name: ErrorName::InternalServerError, message: "m".into() };
+    let error = AckError {
+        name: ErrorName::InternalServerError,
+        message: "m".into(),
+    };
     assert_eq!(
-        decode_downstream(&Bytes::from_static(b"\x0a\x0e\x08\x01\x1a\x0a\x0a\x05Later\x12\x01m")),
-        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error), position: None }))
+        decode_downstream(&Bytes::from_static(
+            b"\x0a\x0e\x08\x01\x1a\x0a\x0a\x05Later\x12\x01m"
+        )),
+        Ok(ServerMessage::Control(Downstream::Ack {
+            ack_id: 1,
+            error: Some(error),
+            position: None
+        }))
     );
 }

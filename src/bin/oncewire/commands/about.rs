@@ -39,11 +39,19 @@ Exit codes:
 /// The output of `--version`: the build, and the format and API versions that matter for an upgrade.
 pub static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     let version = env!("CARGO_PKG_VERSION");
-    let commit =
-        option_env!("ONCEWIRE_COMMIT").map(|commit| format!(", commit {commit}")).unwrap_or_default();
-    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
-    let fault_injection_note =
-        if cfg!(feature = "fault-injection") { ", with fault injection (for tests only)" } else { "" };
+    let commit = option_env!("ONCEWIRE_COMMIT")
+        .map(|commit| format!(", commit {commit}"))
+        .unwrap_or_default();
+    let profile = if cfg!(debug_assertions) {
+        "debug"
+    } else {
+        "release"
+    };
+    let fault_injection_note = if cfg!(feature = "fault-injection") {
+        ", with fault injection (for tests only)"
+    } else {
+        ""
+    };
     let [major, minor] = NATS_VERSION_MIN;
     format!(
         "{version}\n\

@@ -20,7 +20,10 @@ use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
 /// The timeout and the maximum response size of each admin request.
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max: 4 << 20 };
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(15),
+    body_bytes_max: 4 << 20,
+};
 
 /// The flags with which a command finds a gateway's admin API.
 #[derive(Debug, Args)]
@@ -41,7 +44,12 @@ pub struct AdminArgs {
 
     /// The gateway's admin address. Reading its variable lets the command run without flags in the gateway's
     /// container
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN", hide = true)]
+    #[arg(
+        long,
+        value_name = "ADDRESS:PORT",
+        env = "ONCEWIRE_ADMIN_LISTEN",
+        hide = true
+    )]
     admin_listen: Option<SocketAddr>,
 
     /// Certificates to trust, in PEM, if a proxy serves the admin listener over HTTPS
@@ -56,8 +64,12 @@ impl AdminArgs {
     /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
         let (admin_key, admin_listen) = (self.admin_key.clone(), self.admin_listen);
-        let overrides =
-            Overrides { admin_key, admin_listen, defaults: self.defaults.defaults(), ..Overrides::default() };
+        let overrides = Overrides {
+            admin_key,
+            admin_listen,
+            defaults: self.defaults.defaults(),
+            ..Overrides::default()
+        };
         Config::load_for_admin(self.config.as_deref(), overrides).map_err(usage_failure)
     }
 }
@@ -75,13 +87,17 @@ impl AdminClient {
         let config = args.load_config()?;
         let url = match &args.url {
             Some(url) => url.clone(),
-            None => {
-                format!("http://{}", admin_address(config.admin_listen)).parse().map_err(usage_failure)?
-            }
+            None => format!("http://{}", admin_address(config.admin_listen))
+                .parse()
+                .map_err(usage_failure)?,
         };
-        let client =
-            HttpClient::new(url.scheme() == "https", args.tls_ca.as_deref()).map_err(usage_failure)?;
-        Ok(Self { client, url, admin_key: config.admin_key })
+        let client = HttpClient::new(url.scheme() == "https", args.tls_ca.as_deref())
+            .map_err(usage_failure)?;
+        Ok(Self {
+            client,
+            url,
+            admin_key: config.admin_key,
+        })
     }
 
     /// Requests `/admin/api/{operation}` and parses the JSON response.

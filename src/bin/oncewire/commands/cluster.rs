@@ -37,25 +37,43 @@ pub enum ClusterCommand {
 pub fn run(ClusterCommand::Status(args): &ClusterCommand) -> Result<(), Failure> {
     let config = args.load_config().map_err(usage_failure)?;
     let (gateways, report) = block_on(fetch_status(&config))?;
-    let problems =
-        [report.problems.clone(), find_problems(&gateways, report.full_reason.as_deref())].concat();
-    print(&format_status(&config.nats_prefix, &gateways, &report, &problems))?;
-    if problems.is_empty() { Ok(()) } else { Err(Failure::ExitCode(1)) }
+    let problems = [
+        report.problems.clone(),
+        find_problems(&gateways, report.full_reason.as_deref()),
+    ]
+    .concat();
+    print(&format_status(
+        &config.nats_prefix,
+        &gateways,
+        &report,
+        &problems,
+    ))?;
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::ExitCode(1))
+    }
 }
 
 /// Returns each gateway's latest status, and a report on the NATS servers and streams.
 async fn fetch_status(config: &Config) -> anyhow::Result<(GatewayStatuses, ClusterReport)> {
     let store = NatsStore::connect_as_tool(nats_settings(config)).await?;
-    let cluster = store.cluster().ok_or_else(|| anyhow::anyhow!("this store has no cluster"))?;
+    let cluster = store
+        .cluster()
+        .ok_or_else(|| anyhow::anyhow!("this store has no cluster"))?;
     let log = cluster.log();
-    Ok(tokio::try_join!(collect_heartbeats(&*log), cluster.report())?)
+    Ok(tokio::try_join!(
+        collect_heartbeats(&*log),
+        cluster.report()
+    )?)
 }
 
 /// Reads the heartbeats that are appended to `log` during the next `COLLECT_DURATION`, and returns the latest
 /// status of each gateway that sent one.
 async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError> {
-    let mut tail =
-        log.tail(log.fetch_end().await?).take_until(Box::pin(tokio::time::sleep(COLLECT_DURATION)));
+    let mut tail = log
+        .tail(log.fetch_end().await?)
+        .take_until(Box::pin(tokio::time::sleep(COLLECT_DURATION)));
     let mut gateways = GatewayStatuses::new();
     while let Some(batch) = tail.next().await {
         for (_, record) in batch? {
@@ -72,25 +90,42 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
     let is_full_reported = gateways.values().any(|status| status.health == "full");
-    if let Some(limit) = exceeded_limit.or(is_full_reported.then_some("the gateways' logs name the limit")) {
-        problems
-            .push(format!("storage is full, and publishes are refused until the logs are trimmed: {limit}"));
-    } else if !gateways.values().any(|status| ["ready", "damaged"].contains(&status.health.as_str())) {
+    if let Some(limit) =
+        exceeded_limit.or(is_full_reported.then_some("the gateways' logs name the limit"))
+    {
+        problems.push(format!(
+            "storage is full, and publishes are refused until the logs are trimmed: {limit}"
+        ));
+    } else if !gateways
+        .values()
+        .any(|status| ["ready", "damaged"].contains(&status.health.as_str()))
+    {
         problems.push("no gateway is ready: start one, or check the logs of the running ones. Heartbeats also stop without a quorum of NATS servers".to_owned());
     }
-    let unresponsive_gateways: BTreeSet<_> =
-        gateways.values().flat_map(|status| &status.silent_peers).collect();
+    let unresponsive_gateways: BTreeSet<_> = gateways
+        .values()
+        .flat_map(|status| &status.silent_peers)
+        .collect();
     for name in unresponsive_gateways {
         problems.push(format!(
             "gateway {name} has stopped sending heartbeats, and is about to be declared gone: check its machine and its connection to NATS"
         ));
     }
     let mut gateways_by_secret = BTreeMap::<_, Vec<_>>::new();
-    for (name, status) in gateways.iter().filter(|(_, status)| status.secret_fingerprint.is_some()) {
-        gateways_by_secret.entry(status.secret_fingerprint).or_default().push(name.as_str());
+    for (name, status) in gateways
+        .iter()
+        .filter(|(_, status)| status.secret_fingerprint.is_some())
+    {
+        gateways_by_secret
+            .entry(status.secret_fingerprint)
+            .or_default()
+            .push(name.as_str());
     }
     if gateways_by_secret.len() > 1 {
-        let mut gateway_groups: Vec<_> = gateways_by_secret.values().map(|names| names.join(", ")).collect();
+        let mut gateway_groups: Vec<_> = gateways_by_secret
+            .values()
+            .map(|names| names.join(", "))
+            .collect();
         gateway_groups.sort_unstable();
         problems.push(format!(
             "sessions can't move between ({}): give all gateways the same reconnection_secret, or none, and restart them",
@@ -105,11 +140,14 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
             ));
         }
         if status.health == "damaged" {
-            problems.push(format!("gateway {name} can't start a hub: see its log for details"));
+            problems.push(format!(
+                "gateway {name} can't start a hub: see its log for details"
+            ));
         }
         for difference in &status.rules_differences {
-            problems
-                .push(format!("the rules in the log differ from those of gateway {name}, in {difference}"));
+            problems.push(format!(
+                "the rules in the log differ from those of gateway {name}, in {difference}"
+            ));
         }
         if status.lag_records > LAG_RECORDS_MAX {
             problems.push(format!(
@@ -126,11 +164,17 @@ fn format_status(
     report: &ClusterReport,
     problems: &[String],
 ) -> String {
-    let ClusterReport { server, version, .. } = report;
-    let mut sections = vec![format!("Cluster \"{prefix}\", seen through NATS server {server} ({version})")];
+    let ClusterReport {
+        server, version, ..
+    } = report;
+    let mut sections = vec![format!(
+        "Cluster \"{prefix}\", seen through NATS server {server} ({version})"
+    )];
     if !gateways.is_empty() {
-        let header =
-            ["GATEWAY", "HEALTH", "VERSION", "HUBS LED", "SOCKETS", "SESSIONS", "MOVING", "LAG", "CLOCK"];
+        let header = [
+            "GATEWAY", "HEALTH", "VERSION", "HUBS LED", "SOCKETS", "SESSIONS", "MOVING", "LAG",
+            "CLOCK",
+        ];
         sections.push(format_table(header, gateways.iter().map(gateway_row)));
     }
     let orphans: u64 = gateways.values().map(|status| status.orphans).sum();
@@ -169,16 +213,27 @@ fn format_clock_skew(status: &NodeStatus) -> String {
 }
 
 fn stream_row(stream: &StreamReport) -> [String; 5] {
-    let followers = stream.replicas.iter().map(|replica| match (replica.is_offline, replica.is_current) {
-        (true, _) => format!("{} (down)", replica.name),
-        (false, false) => format!("{} (behind)", replica.name),
-        (false, true) => replica.name.clone(),
-    });
-    let limit_suffix = stream.bytes_max.map(|bytes| format!(" of {}", HumanBytes(bytes))).unwrap_or_default();
+    let followers =
+        stream
+            .replicas
+            .iter()
+            .map(|replica| match (replica.is_offline, replica.is_current) {
+                (true, _) => format!("{} (down)", replica.name),
+                (false, false) => format!("{} (behind)", replica.name),
+                (false, true) => replica.name.clone(),
+            });
+    let limit_suffix = stream
+        .bytes_max
+        .map(|bytes| format!(" of {}", HumanBytes(bytes)))
+        .unwrap_or_default();
     [
         stream.name.clone(),
         stream.leader.clone().unwrap_or_else(|| "none".to_owned()),
-        if stream.replicas.is_empty() { "none".to_owned() } else { Vec::from_iter(followers).join(", ") },
+        if stream.replicas.is_empty() {
+            "none".to_owned()
+        } else {
+            Vec::from_iter(followers).join(", ")
+        },
         HumanCount(stream.messages).to_string(),
         format!("{}{limit_suffix}", HumanBytes(stream.bytes)),
     ]
@@ -190,22 +245,41 @@ mod tests {
 
     #[test]
     fn each_gateway_fault_is_one_problem_and_a_rolling_restart_is_no_problem() {
-        let with_health = |health: &str| NodeStatus { health: health.to_owned(), ..NodeStatus::default() };
+        let with_health = |health: &str| NodeStatus {
+            health: health.to_owned(),
+            ..NodeStatus::default()
+        };
         for (status, expected) in [
             (with_health("stopping"), None),
             (with_health("full"), Some("storage is full")),
             (with_health("damaged"), Some("b can't start a hub")),
             (
-                NodeStatus { clock_skew_ms: -2_000, lag_records: LAG_RECORDS_MAX, ..with_health("starting") },
+                NodeStatus {
+                    clock_skew_ms: -2_000,
+                    lag_records: LAG_RECORDS_MAX,
+                    ..with_health("starting")
+                },
                 None,
             ),
-            (NodeStatus { clock_skew_ms: -2_100, ..with_health("ready") }, Some("b is -2.1 s off")),
             (
-                NodeStatus { lag_records: LAG_RECORDS_MAX + 1, ..with_health("ready") },
+                NodeStatus {
+                    clock_skew_ms: -2_100,
+                    ..with_health("ready")
+                },
+                Some("b is -2.1 s off"),
+            ),
+            (
+                NodeStatus {
+                    lag_records: LAG_RECORDS_MAX + 1,
+                    ..with_health("ready")
+                },
                 Some("b is falling behind"),
             ),
             (
-                NodeStatus { silent_peers: vec!["c".to_owned()], ..with_health("ready") },
+                NodeStatus {
+                    silent_peers: vec!["c".to_owned()],
+                    ..with_health("ready")
+                },
                 Some("c has stopped sending heartbeats"),
             ),
         ] {
@@ -213,7 +287,10 @@ mod tests {
                 .map(|(name, status)| (NodeName::new(name).unwrap(), status));
             let problems = find_problems(&gateways.into(), None);
             assert_eq!(problems.len(), expected.iter().len(), "{problems:?}");
-            assert!(expected.is_none_or(|expected| problems[0].contains(expected)), "{problems:?}");
+            assert!(
+                expected.is_none_or(|expected| problems[0].contains(expected)),
+                "{problems:?}"
+            );
         }
     }
 }

@@ -78,9 +78,12 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
         ("nats_tls_cert", &config.nats_tls_cert),
         ("nats_tls_key", &config.nats_tls_key),
     ] {
-        let Some(path) = path.as_ref().filter(|_| config.store == Store::Nats) else { continue };
-        File::open(path)
-            .map_err(|error| Failure::Usage(format!("{key}: can't read {}: {error}", path.display())))?;
+        let Some(path) = path.as_ref().filter(|_| config.store == Store::Nats) else {
+            continue;
+        };
+        File::open(path).map_err(|error| {
+            Failure::Usage(format!("{key}: can't read {}: {error}", path.display()))
+        })?;
     }
     let warnings = serve::warnings(&config);
     // Check the trace settings, and build a gateway without starting it. This reads the files that a real
@@ -88,7 +91,14 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
     // opened.
     traces::check(&config).map_err(usage_failure)?;
     let storage = Storage::new(Arc::new(MemoryStore::default()));
-    Gateway::new(Config { store: Store::Memory, ..config }, storage).map_err(usage_failure)?;
+    Gateway::new(
+        Config {
+            store: Store::Memory,
+            ..config
+        },
+        storage,
+    )
+    .map_err(usage_failure)?;
     for warning in warnings {
         print(&format!("warning: {warning}"))?;
     }
@@ -97,9 +107,17 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
 
 /// Prints each setting with its value and its source: a flag, a variable, the file or the default.
 fn show(args: &ConfigArgs) -> Result<(), Failure> {
-    let text = args.file().map(Config::read_file).transpose().map_err(usage_failure)?.unwrap_or_default();
+    let text = args
+        .file()
+        .map(Config::read_file)
+        .transpose()
+        .map_err(usage_failure)?
+        .unwrap_or_default();
     let config = Config::from_toml(&text, args.serve.overrides()).map_err(usage_failure)?;
-    let settings = config.with_derived_defaults().flatten().map_err(usage_failure)?;
+    let settings = config
+        .with_derived_defaults()
+        .flatten()
+        .map_err(usage_failure)?;
     let (file_keys, override_sources_by_key) = (FlatConfig::keys_in(&text), override_sources());
     let mut entries: Vec<_> = settings.display_entries().collect();
     entries.sort_by_key(|(key, _)| key.starts_with("hubs."));

@@ -17,7 +17,10 @@ use crate::process::block_on;
 
 /// Limits for the health request. The timeout is below the 30 s that Docker allows a health check by default.
 /// The body limit fits the largest response, which names 100 damaged hubs.
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(20),
+    body_bytes_max: 64 * 1024,
+};
 /// The time limit for each trial connection in `reachable_address`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The port to check if no address is given or configured.
@@ -45,7 +48,11 @@ pub struct HealthArgs {
 
 /// Runs the health check. Fails with the gateway's reason unless the response has a success status.
 pub fn run(args: &HealthArgs) -> Result<(), Failure> {
-    let (path, state) = if args.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
+    let (path, state) = if args.live {
+        (LIVE_PATH, "alive")
+    } else {
+        (HEALTH_PATH, "ready")
+    };
     let address = match args.address {
         Some(address) => address,
         None => Config::load_admin_address(args.config.as_deref(), args.defaults.defaults())
@@ -66,11 +73,22 @@ async fn reachable_address(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
     }
-    let [ipv4, ipv6] = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]
-        .map(|ip| SocketAddr::new(ip, listen.port()));
-    let accepts =
-        async |address| matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
-    if !accepts(ipv4).await && accepts(ipv6).await { ipv6 } else { ipv4 }
+    let [ipv4, ipv6] = [
+        IpAddr::from(Ipv4Addr::LOCALHOST),
+        Ipv6Addr::LOCALHOST.into(),
+    ]
+    .map(|ip| SocketAddr::new(ip, listen.port()));
+    let accepts = async |address| {
+        matches!(
+            timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await,
+            Ok(Ok(_))
+        )
+    };
+    if !accepts(ipv4).await && accepts(ipv6).await {
+        ipv6
+    } else {
+        ipv4
+    }
 }
 
 /// Requests `path` from the listener that is bound to `listen`. Fails unless the response has a success
@@ -79,8 +97,9 @@ async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<()> {
     let address = reachable_address(listen).await;
     let url = format!("http://{address}{path}").parse()?;
     let response = HttpClient::new(false, None)?.get(&url, LIMITS).await;
-    let response = response
-        .with_context(|| format!("no response from {address} (is that the gateway's admin_listen?)"))?;
+    let response = response.with_context(|| {
+        format!("no response from {address} (is that the gateway's admin_listen?)")
+    })?;
     let (status, body) = (response.status(), String::from_utf8_lossy(response.body()));
     anyhow::ensure!(status.is_success(), "{status} {body}");
     Ok(())

@@ -72,7 +72,9 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a gateway for development, with a demo page and no setup.
-    #[command(after_help = "The development key is public, so this gateway listens on loopback only.")]
+    #[command(
+        after_help = "The development key is public, so this gateway listens on loopback only."
+    )]
     Dev(dev::DevArgs),
     /// Run a gateway for production, until SIGTERM or SIGINT.
     #[command(
@@ -137,8 +139,9 @@ impl Cli {
     /// Parses the command line and the environment. Prints a message and exits on a usage error, `--help` or
     /// `--version`.
     fn parse_or_exit() -> Self {
-        let matches =
-            Self::definition().try_get_matches().unwrap_or_else(|error| exit_without_secrets(&error));
+        let matches = Self::definition()
+            .try_get_matches()
+            .unwrap_or_else(|error| exit_without_secrets(&error));
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 
@@ -157,7 +160,9 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
         ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
         _ => ContextKind::InvalidValue,
     };
-    let Some(ContextValue::String(rejected)) = error.get(context) else { error.exit() };
+    let Some(ContextValue::String(rejected)) = error.get(context) else {
+        error.exit()
+    };
     let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
     let is_misspelled_name = match context {
         ContextKind::InvalidArg => rejected.starts_with('-') && !has_credentials(rejected),
@@ -195,8 +200,15 @@ fn sanitize_env_args(command: clap::Command) -> clap::Command {
 /// Treats an empty environment variable as unset. Docker Compose files pass undefined variables as empty
 /// ones.
 fn ignore_empty_env(argument: Arg) -> Arg {
-    let is_empty = argument.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    if is_empty { argument.env(None) } else { argument }
+    let is_empty = argument
+        .get_env()
+        .and_then(std::env::var_os)
+        .is_some_and(|value| value.is_empty());
+    if is_empty {
+        argument.env(None)
+    } else {
+        argument
+    }
 }
 
 fn print_completions(shell: clap_complete::Shell) -> Result<(), Failure> {

@@ -54,7 +54,13 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
     if outcomes.is_empty() {
         return print("nothing to change: no hub's rules differ from the gateway's configuration");
     }
-    for RulesOutcome { hub, changes, deletes, error } in &outcomes {
+    for RulesOutcome {
+        hub,
+        changes,
+        deletes,
+        error,
+    } in &outcomes
+    {
         let state = match error {
             Some(error) => &format!("failed: {error}"),
             None if args.dry_run => "would change",
@@ -62,11 +68,19 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
         };
         print(&escape_controls(&format!("hub {hub}: {state}")))?;
         let deletes = deletes.iter().map(|data| format!("deletes {data}"));
-        for line in changes.split_terminator(", ").map(str::to_owned).chain(deletes) {
+        for line in changes
+            .split_terminator(", ")
+            .map(str::to_owned)
+            .chain(deletes)
+        {
             print(&format!("  {}", escape_controls(&line)))?;
         }
     }
-    match outcomes.iter().filter(|outcome| outcome.error.is_some()).count() {
+    match outcomes
+        .iter()
+        .filter(|outcome| outcome.error.is_some())
+        .count()
+    {
         0 => Ok(()),
         count => Err(anyhow!("hubs that failed: {count}").into()),
     }
@@ -89,7 +103,15 @@ fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     if !has_admin_api && (args.data_dir.is_some() || data_dir.join(CONTROL_SOCKET).exists()) {
         return Ok(request_rules(data_dir, args.hub.as_ref(), args.dry_run)?);
     }
-    let method = if args.dry_run { Method::GET } else { Method::POST };
+    let method = if args.dry_run {
+        Method::GET
+    } else {
+        Method::POST
+    };
     let query = Vec::from_iter(args.hub.as_ref().map(|hub| ("hub", hub.as_str())));
-    block_on(async { AdminClient::new(&args.admin)?.call(method, "rule-changes", &query).await })
+    block_on(async {
+        AdminClient::new(&args.admin)?
+            .call(method, "rule-changes", &query)
+            .await
+    })
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::builder::BoolishValueParser;
 use clap::{Args, CommandFactory as _};
 use oncewire::config::{
-    AllowedOrigin, ClusterOverrides, Config, Overrides, Secret, parse_listen_address, parse_public_url,
-    variable_advice,
+    AllowedOrigin, ClusterOverrides, Config, Overrides, Secret, parse_listen_address,
+    parse_public_url, variable_advice,
 };
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
@@ -195,8 +195,11 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let prepare = |gateway: Gateway| gateway.with_supervisor(args.demo_kill);
     lifecycle::run(config, reload_source, prepare, |addresses, config| {
         let endpoint = endpoint(addresses, config)?;
-        let ready_line =
-            if shows_key { connection_string(&endpoint, &access_key) } else { format!("ready: {endpoint}") };
+        let ready_line = if shows_key {
+            connection_string(&endpoint, &access_key)
+        } else {
+            format!("ready: {endpoint}")
+        };
         print(&ready_line)
     })
 }
@@ -205,7 +208,8 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
 /// configuration and its access key.
 pub fn load_config(file: Option<&Path>, args: &ServeArgs) -> Result<(Config, Secret), Failure> {
     let config = Config::load(file, args.overrides()).map_err(usage_failure)?;
-    let access_key = require_access_key(&config, "to try things out without one, use oncewire dev")?.clone();
+    let access_key =
+        require_access_key(&config, "to try things out without one, use oncewire dev")?.clone();
     parse_access_keys(&access_key, config.secondary_access_key.as_ref())?;
     Ok((check_development_key(config)?, access_key))
 }
@@ -214,11 +218,17 @@ pub fn load_config(file: Option<&Path>, args: &ServeArgs) -> Result<(Config, Sec
 pub fn warnings(config: &Config) -> Vec<String> {
     let mut warnings: Vec<_> = config.warnings().iter().map(ToString::to_string).collect();
     let command = Cli::command();
-    let arguments = command.get_subcommands().flat_map(clap::Command::get_arguments);
-    let known_variables: Vec<&str> = arguments.filter_map(|argument| argument.get_env()?.to_str()).collect();
+    let arguments = command
+        .get_subcommands()
+        .flat_map(clap::Command::get_arguments);
+    let known_variables: Vec<&str> = arguments
+        .filter_map(|argument| argument.get_env()?.to_str())
+        .collect();
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         if let Some(suggestion) = variable_advice(&name, &known_variables) {
-            warnings.push(format!("the environment variable {name} is unknown: did you mean {suggestion}?"));
+            warnings.push(format!(
+                "the environment variable {name} is unknown: did you mean {suggestion}?"
+            ));
         }
     }
     warnings

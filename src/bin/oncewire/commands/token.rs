@@ -77,25 +77,37 @@ pub struct TokenArgs {
 /// Prints a client URL with a token built from the flags, the environment and the configuration file.
 pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     let (access_key, public_urls) = (args.access_key.clone(), args.endpoint.clone());
-    let overrides = Overrides { access_key, public_urls, ..Overrides::default() };
-    let config = Config::load_for_tokens(args.config.as_deref(), overrides).map_err(usage_failure)?;
+    let overrides = Overrides {
+        access_key,
+        public_urls,
+        ..Overrides::default()
+    };
+    let config =
+        Config::load_for_tokens(args.config.as_deref(), overrides).map_err(usage_failure)?;
     if !config.local_auth {
-        let advice =
-            "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
+        let advice = "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
         return Err(usage_failure(advice));
     }
-    let access_key = require_access_key(&config, &format!("the key of oncewire dev is {DEVELOPMENT_KEY}"))?;
+    let access_key = require_access_key(
+        &config,
+        &format!("the key of oncewire dev is {DEVELOPMENT_KEY}"),
+    )?;
     let keys = parse_access_keys(access_key, None)?;
     HubName::new(&args.hub).map_err(|error| Failure::Usage(format!("--hub: {error}")))?;
     for group in &args.groups {
-        GroupName::new(group).map_err(|error| Failure::Usage(format!("--group {group:?}: {error}")))?;
+        GroupName::new(group)
+            .map_err(|error| Failure::Usage(format!("--group {group:?}: {error}")))?;
     }
     if args.roles.iter().any(|role| role.trim().is_empty()) {
         return Err(usage_failure("--role is empty"));
     }
-    let (producers, permissions): (Vec<_>, Vec<_>) =
-        args.roles.iter().partition(|role| role.starts_with(ProducerEpoch::ROLE_PREFIX));
-    if !producers.iter().all(|role| ProducerEpoch::is_well_formed(&role[ProducerEpoch::ROLE_PREFIX.len()..]))
+    let (producers, permissions): (Vec<_>, Vec<_>) = args
+        .roles
+        .iter()
+        .partition(|role| role.starts_with(ProducerEpoch::ROLE_PREFIX));
+    if !producers
+        .iter()
+        .all(|role| ProducerEpoch::is_well_formed(&role[ProducerEpoch::ROLE_PREFIX.len()..]))
     {
         return Err(usage_failure(
             "--role: write oncewire.producer.NAME@POSITION, with the text that :fence returns",
@@ -109,8 +121,13 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
         groups: &args.groups,
         validity_seconds: u64::from(args.minutes) * 60,
     };
-    let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)?;
-    for role in permissions.iter().filter(|role| !Permissions::is_role(role)) {
+    let url = keys
+        .client_url(&grant, engine::wall_clock().unix_seconds())
+        .map_err(usage_failure)?;
+    for role in permissions
+        .iter()
+        .filter(|role| !Permissions::is_role(role))
+    {
         // An unknown role gets only a warning, because the application may give it its own meaning.
         let _ = writeln!(
             std::io::stderr(),
@@ -124,8 +141,12 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
 
 /// Returns the URL at which clients reach a gateway with this configuration.
 fn endpoint(config: &Config) -> Result<Url, Failure> {
-    let http = config.http_address().map(|local_address| (Scheme::Http, local_address));
-    let https = config.https_address().map(|local_address| (Scheme::Https, local_address));
+    let http = config
+        .http_address()
+        .map(|local_address| (Scheme::Http, local_address));
+    let https = config
+        .https_address()
+        .map(|local_address| (Scheme::Https, local_address));
     // Prefer https, as a running gateway does when it prints its endpoint.
     let (scheme, local_address) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
     Ok(config.endpoint(scheme, local_address).parse()?)

@@ -128,7 +128,9 @@ fn classify_error(error: GatewayError) -> Failure {
         GatewayError::Fatal(
             FatalError::NameTaken(_) | FatalError::ClockSkew(_) | FatalError::VersionTooOld(..),
         ) => usage_failure(error),
-        GatewayError::Fatal(FatalError::DeclaredGone(_)) => Failure::DeclaredGone(error.to_string()),
+        GatewayError::Fatal(FatalError::DeclaredGone(_)) => {
+            Failure::DeclaredGone(error.to_string())
+        }
         error => error.into(),
     }
 }
@@ -147,7 +149,10 @@ fn raise_descriptor_limit() {
 fn notify_systemd_stopping(config: &Config) {
     let drain_time = Duration::from_secs(config.drain_delay_seconds) + config.drain_duration();
     let microseconds = u32::try_from((drain_time + SHUTDOWN_GRACE).as_micros()).unwrap_or(u32::MAX);
-    notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(microseconds)]);
+    notify_systemd(&[
+        NotifyState::Stopping,
+        NotifyState::ExtendTimeoutUsec(microseconds),
+    ]);
 }
 
 /// Sends `states` to systemd. Does nothing unless `NOTIFY_SOCKET` is set.

@@ -16,7 +16,10 @@ const PURGE_DELAY_MS: std::ffi::c_long = 100;
 
 /// Makes the allocator return memory to the system sooner, unless `MIMALLOC_PURGE_DELAY` is set.
 pub fn shorten_purge_delay() {
-    #[expect(unsafe_code, reason = "there is no safe way to set an option of the allocator")]
+    #[expect(
+        unsafe_code,
+        reason = "there is no safe way to set an option of the allocator"
+    )]
     // SAFETY: the function takes two integers and range-checks the first. It only sets that option.
     unsafe {
         libmimalloc_sys::mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS);
@@ -29,7 +32,10 @@ pub fn shorten_purge_delay() {
 /// and can crash a program linked against another version.
 pub fn disable_nss_plugins() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    #[expect(unsafe_code, reason = "there is no safe way to configure glibc's resolver")]
+    #[expect(
+        unsafe_code,
+        reason = "there is no safe way to configure glibc's resolver"
+    )]
     if cfg!(target_feature = "crt-static") {
         use std::ffi::{c_char, c_int};
         unsafe extern "C" {
@@ -41,6 +47,11 @@ pub fn disable_nss_plugins() {
 }
 
 /// Runs `future` to completion on a new single-threaded runtime.
-pub fn block_on<T, E: From<std::io::Error>>(future: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
+pub fn block_on<T, E: From<std::io::Error>>(
+    future: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(future)
 }

@@ -25,7 +25,10 @@ impl StopSignals {
     pub fn listen() -> io::Result<Self> {
         // Tokio keeps the handler installed after its listener is dropped.
         drop(signal(SignalKind::from_raw(FILE_SIZE_SIGNAL))?);
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
     }
 
     /// Waits for the next SIGTERM or SIGINT.
@@ -54,7 +57,10 @@ impl ReloadSignal {
     pub async fn reload_on_each_signal(&mut self) {
         while self.0.recv().await.is_some() {
             let watched_files = reload::poll_now();
-            tracing::info!(watched_files, "SIGHUP: reloading the configuration, secrets and certificates");
+            tracing::info!(
+                watched_files,
+                "SIGHUP: reloading the configuration, secrets and certificates"
+            );
         }
         std::future::pending().await
     }

@@ -38,7 +38,9 @@ impl UnackedRequests {
     /// Removes `ack_id` from the list. Returns true if it was there.
     fn remove(&mut self, ack_id: AckId) -> bool {
         let position = self.ack_ids.iter().position(|pending| *pending == ack_id);
-        position.map(|position| self.ack_ids.swap_remove(position)).is_some()
+        position
+            .map(|position| self.ack_ids.swap_remove(position))
+            .is_some()
     }
 }
 
@@ -60,7 +62,13 @@ impl RequestScanner {
     pub(super) fn new(read_ahead: &[u8], encoding: Encoding, message_bytes_max: usize) -> Self {
         let mut boundary = BoundaryTracker::default();
         boundary.advance(read_ahead);
-        Self { boundary, reader: None, has_ended: false, encoding, message_bytes_max }
+        Self {
+            boundary,
+            reader: None,
+            has_ended: false,
+            encoding,
+            message_bytes_max,
+        }
     }
 
     /// Advances over the next bytes from the client. `unacked` is `Some` while the fault is pending. In that
@@ -69,17 +77,25 @@ impl RequestScanner {
         if self.has_ended {
             return;
         }
-        let Some(unacked) = unacked else { return self.boundary.advance(bytes) };
+        let Some(unacked) = unacked else {
+            return self.boundary.advance(bytes);
+        };
         // Skip the rest of a message that began before the fault was injected.
         while self.reader.is_none() && !self.boundary.is_at_boundary() {
-            let Some((first, remainder)) = bytes.split_first() else { return };
+            let Some((first, remainder)) = bytes.split_first() else {
+                return;
+            };
             self.boundary.advance(std::slice::from_ref(first));
             bytes = remainder;
         }
         self.boundary.advance(bytes);
-        let limits =
-            FrameLimits { buffer_bytes: READ_BUFFER_BYTES, message_bytes_max: self.message_bytes_max };
-        let reader = self.reader.get_or_insert_with(|| frame_reader(InboundBuffer::default(), limits));
+        let limits = FrameLimits {
+            buffer_bytes: READ_BUFFER_BYTES,
+            message_bytes_max: self.message_bytes_max,
+        };
+        let reader = self
+            .reader
+            .get_or_insert_with(|| frame_reader(InboundBuffer::default(), limits));
         *reader.get_mut() = InboundBuffer::new(bytes);
         loop {
             let (kind, data) = match reader.read() {
@@ -94,7 +110,9 @@ impl RequestScanner {
                 }
             };
             let request = decode_upstream(self.encoding, kind, &data).ok();
-            unacked.ack_ids.extend(request.and_then(|request| request.ack_id()));
+            unacked
+                .ack_ids
+                .extend(request.and_then(|request| request.ack_id()));
         }
         reader.get_mut().clear();
     }
@@ -111,7 +129,10 @@ pub(super) struct AckScanner {
 
 impl AckScanner {
     pub(super) fn new(encoding: Encoding) -> Self {
-        Self { boundary: BoundaryTracker::default(), encoding }
+        Self {
+            boundary: BoundaryTracker::default(),
+            encoding,
+        }
     }
 
     /// Returns the number of bytes that may be written before the ack to drop, which is the first success ack
@@ -135,8 +156,9 @@ impl AckScanner {
         while !unacked.ack_ids.is_empty()
             && let Some(frame) = first_frame(&bytes[offset..])
         {
-            if let Some((ack_id, is_executed)) =
-                frame.message.and_then(|(kind, data)| self.parse_ack(kind, data))
+            if let Some((ack_id, is_executed)) = frame
+                .message
+                .and_then(|(kind, data)| self.parse_ack(kind, data))
                 && unacked.remove(ack_id)
             {
                 if is_executed {
@@ -156,8 +178,14 @@ impl AckScanner {
     /// `unacked.error_acks` to `unacked.ack_ids`, because the next write will scan those frames again.
     pub(super) fn advance(&mut self, bytes: &[u8], unacked: Option<&mut UnackedRequests>) {
         self.boundary.advance(bytes);
-        if let Some(UnackedRequests { ack_ids, error_acks }) = unacked {
-            let unwritten = error_acks.drain(..).filter(|(offset, _)| *offset >= bytes.len());
+        if let Some(UnackedRequests {
+            ack_ids,
+            error_acks,
+        }) = unacked
+        {
+            let unwritten = error_acks
+                .drain(..)
+                .filter(|(offset, _)| *offset >= bytes.len());
             ack_ids.extend(unwritten.map(|(_, ack_id)| ack_id));
         }
     }
@@ -165,7 +193,9 @@ impl AckScanner {
     /// If the frame is an ack, returns its id and whether it reports success.
     fn parse_ack(&self, kind: FrameKind, payload: &[u8]) -> Option<(AckId, bool)> {
         match decode_downstream(self.encoding, kind, &Bytes::copy_from_slice(payload)).ok()? {
-            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => Some((ack_id, error.is_none())),
+            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => {
+                Some((ack_id, error.is_none()))
+            }
             _ => None,
         }
     }
@@ -191,7 +221,10 @@ fn first_frame(bytes: &[u8]) -> Option<Frame<'_>> {
         OpCode::Data(Data::Binary) => Some(FrameKind::Binary),
         _ => None,
     };
-    Some(Frame { length: end, message: kind.map(|kind| (kind, payload)) })
+    Some(Frame {
+        length: end,
+        message: kind.map(|kind| (kind, payload)),
+    })
 }
 
 #[cfg(test)]
@@ -209,7 +242,9 @@ mod tests {
     }
 
     fn publish(ack_id: u64) -> String {
-        format!(r#"{{"type":"sendToGroup","group":"g","dataType":"text","data":"x","ackId":{ack_id}}}"#)
+        format!(
+            r#"{{"type":"sendToGroup","group":"g","dataType":"text","data":"x","ackId":{ack_id}}}"#
+        )
     }
 
     /// Returns the ack ids recorded when the fault is injected `injected_at` bytes into `messages`.
@@ -230,14 +265,24 @@ mod tests {
         let messages = [
             client_frame(0x81, &publish(1)),
             client_frame(0x81, r#"{"type":"joinGroup","group":"g","ackId":2}"#),
-            [client_frame(0x01, &message[..20]), client_frame(0x89, "ping"), client_frame(0x80, &remainder)]
-                .concat(),
-            client_frame(0x81, r#"{"type":"sendToGroup","group":"g","dataType":"text","data":"no ack"}"#),
+            [
+                client_frame(0x01, &message[..20]),
+                client_frame(0x89, "ping"),
+                client_frame(0x80, &remainder),
+            ]
+            .concat(),
+            client_frame(
+                0x81,
+                r#"{"type":"sendToGroup","group":"g","dataType":"text","data":"no ack"}"#,
+            ),
             client_frame(0x81, &publish(4)),
         ];
         let mut offsets = Vec::new();
         let mut offset = 0;
-        for (message, ack_id) in messages.iter().zip([Some(1), Some(2), Some(3), None, Some(4)]) {
+        for (message, ack_id) in messages
+            .iter()
+            .zip([Some(1), Some(2), Some(3), None, Some(4)])
+        {
             offsets.push((offset, ack_id));
             offset += message.len();
         }
@@ -277,7 +322,11 @@ mod tests {
     }
 
     fn ack(ack_id: u64, is_executed: bool) -> Vec<u8> {
-        let error = if is_executed { "" } else { r#","error":{"name":"Forbidden","message":"x"}"# };
+        let error = if is_executed {
+            ""
+        } else {
+            r#","error":{"name":"Forbidden","message":"x"}"#
+        };
         server_frame(
             Opcode::Text,
             &format!(r#"{{"type":"ack","ackId":{ack_id},"success":{is_executed}{error}}}"#),
@@ -286,20 +335,34 @@ mod tests {
 
     /// Writes frames like the real writer, to a connection that alternately accepts no bytes and up to
     /// `chunk_bytes` bytes.
-    fn write(frames: &[Vec<u8>], publishes: &[AckId], chunk_bytes: usize) -> (Vec<u8>, Result<(), AckId>) {
-        let mut unacked = UnackedRequests { ack_ids: publishes.to_vec(), error_acks: Vec::new() };
+    fn write(
+        frames: &[Vec<u8>],
+        publishes: &[AckId],
+        chunk_bytes: usize,
+    ) -> (Vec<u8>, Result<(), AckId>) {
+        let mut unacked = UnackedRequests {
+            ack_ids: publishes.to_vec(),
+            error_acks: Vec::new(),
+        };
         let mut scanner = AckScanner::new(Encoding::Json);
         let (mut out, mut partial_frame, mut next) = (Vec::new(), Vec::new(), 0);
         let mut accepts_bytes = false;
         while !partial_frame.is_empty() || next < frames.len() {
-            let offered =
-                if partial_frame.is_empty() { frames[next..].concat() } else { partial_frame.clone() };
+            let offered = if partial_frame.is_empty() {
+                frames[next..].concat()
+            } else {
+                partial_frame.clone()
+            };
             let writable_bytes = match scanner.bytes_before_lost_ack(&offered, Some(&mut unacked)) {
                 Ok(writable_bytes) => writable_bytes,
                 Err(ack_id) => return (out, Err(ack_id)),
             };
             accepts_bytes = !accepts_bytes;
-            let mut accepted = if accepts_bytes { writable_bytes.min(chunk_bytes) } else { 0 };
+            let mut accepted = if accepts_bytes {
+                writable_bytes.min(chunk_bytes)
+            } else {
+                0
+            };
             scanner.advance(&offered[..accepted], Some(&mut unacked));
             out.extend_from_slice(&offered[..accepted]);
             if !partial_frame.is_empty() {
@@ -330,9 +393,12 @@ mod tests {
             ack(2, true),
         ];
         for chunk_bytes in (1..400).chain([10_000]) {
-            for (publishes, lost) in
-                [(&[1, 2, 1][..], Some(6)), (&[2, 1, 2], Some(7)), (&[8], None), (&[1, 2], None)]
-            {
+            for (publishes, lost) in [
+                (&[1, 2, 1][..], Some(6)),
+                (&[2, 1, 2], Some(7)),
+                (&[8], None),
+                (&[1, 2], None),
+            ] {
                 let (out, end) = write(&frames, publishes, chunk_bytes);
                 let (before, expected) = match lost {
                     Some(6) => (6, Err(1)),
@@ -340,7 +406,10 @@ mod tests {
                     None => (frames.len(), Ok(())),
                 };
                 assert_eq!(end, expected, "{publishes:?}, {chunk_bytes}");
-                assert!(out == frames[..before].concat(), "{publishes:?}, {chunk_bytes}");
+                assert!(
+                    out == frames[..before].concat(),
+                    "{publishes:?}, {chunk_bytes}"
+                );
             }
         }
     }

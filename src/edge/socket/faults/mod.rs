@@ -63,19 +63,31 @@ struct RegisteredSocket {
 impl FaultInjector {
     /// Creates a fault injector for `hubs`, whose names must be in lower case.
     pub fn new(hubs: &'static [&'static str]) -> Arc<Self> {
-        Arc::new(Self { hubs: Some(hubs), upgrades: TaskTracker::new(), sockets: Mutex::default() })
+        Arc::new(Self {
+            hubs: Some(hubs),
+            upgrades: TaskTracker::new(),
+            sockets: Mutex::default(),
+        })
     }
 
     /// Creates a fault injector for every hub.
     pub fn for_all_hubs() -> Arc<Self> {
-        Arc::new(Self { hubs: None, upgrades: TaskTracker::new(), sockets: Mutex::default() })
+        Arc::new(Self {
+            hubs: None,
+            upgrades: TaskTracker::new(),
+            sockets: Mutex::default(),
+        })
     }
 
     /// Injects a fault into every socket that matches `filter` and has not been dropped by an earlier fault.
     /// [`Fault::LoseNextAck`] skips raw clients, which get no acks. Returns false if no socket got the fault.
     pub fn inject_matching(&self, filter: &SocketFilter, fault: Fault) -> bool {
         let targets = self.targets();
-        targets.iter().filter(|target| target.matches(filter, fault) && target.inject(fault)).count() > 0
+        targets
+            .iter()
+            .filter(|target| target.matches(filter, fault) && target.inject(fault))
+            .count()
+            > 0
     }
 
     /// Returns true if some socket is not ready for faults yet, although its client may already see it as
@@ -90,7 +102,11 @@ impl FaultInjector {
 
     /// Returns the fault state of every registered socket.
     fn targets(&self) -> Vec<Arc<FaultTarget>> {
-        self.sockets.lock().values().map(|socket| Arc::clone(&socket.target)).collect()
+        self.sockets
+            .lock()
+            .values()
+            .map(|socket| Arc::clone(&socket.target))
+            .collect()
     }
 
     /// Returns a guard that makes `has_opening_sockets` return true. Take it before the response to a
@@ -102,7 +118,11 @@ impl FaultInjector {
     /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway,
     /// or its hub does not accept faults.
     pub fn inject(&self, connection_id: &str, fault: Fault) -> bool {
-        let target = self.sockets.lock().get(connection_id).map(|registered| Arc::clone(&registered.target));
+        let target = self
+            .sockets
+            .lock()
+            .get(connection_id)
+            .map(|registered| Arc::clone(&registered.target));
         target.is_some_and(|target| target.inject(fault))
     }
 
@@ -126,11 +146,21 @@ impl FaultInjector {
     ) -> Registration {
         let mut sockets = self.sockets.lock();
         // A session's older socket may register after its newer one, and must not replace it.
-        if sockets.get(connection_id).is_none_or(|registered| registered.attach_id < attach_id) {
-            sockets.insert(connection_id.clone(), RegisteredSocket { attach_id, target });
+        if sockets
+            .get(connection_id)
+            .is_none_or(|registered| registered.attach_id < attach_id)
+        {
+            sockets.insert(
+                connection_id.clone(),
+                RegisteredSocket { attach_id, target },
+            );
         }
         drop(sockets);
-        Registration { injector: Arc::clone(self), connection_id: connection_id.clone(), attach_id }
+        Registration {
+            injector: Arc::clone(self),
+            connection_id: connection_id.clone(),
+            attach_id,
+        }
     }
 }
 
@@ -146,7 +176,10 @@ impl Drop for Registration {
     fn drop(&mut self) {
         let mut sockets = self.injector.sockets.lock();
         // A newer socket of the session may have replaced this entry.
-        if sockets.get(&self.connection_id).is_some_and(|registered| registered.attach_id == self.attach_id) {
+        if sockets
+            .get(&self.connection_id)
+            .is_some_and(|registered| registered.attach_id == self.attach_id)
+        {
             sockets.remove(&self.connection_id);
         }
     }

@@ -61,14 +61,29 @@ impl FaultSocket {
         faults: &Arc<FaultInjector>,
         attach_id: AttachId,
     ) -> (FaultReadHalf, FaultWriteHalf) {
-        let request_scanner = RequestScanner::new(read_ahead, self.encoding, self.message_bytes_max);
+        let request_scanner =
+            RequestScanner::new(read_ahead, self.encoding, self.message_bytes_max);
         let ack_scanner = AckScanner::new(self.encoding);
-        let target = Arc::new(FaultTarget { socket: self, state: Mutex::default() });
+        let target = Arc::new(FaultTarget {
+            socket: self,
+            state: Mutex::default(),
+        });
         let registration =
             Some(faults.register(&target.socket.connection_id, attach_id, Arc::clone(&target)));
         (
-            FaultReadHalf { io: read_half, target: Arc::clone(&target), request_scanner, stall_timer: None },
-            FaultWriteHalf { io: write_half, target, ack_scanner, stall_timer: None, registration },
+            FaultReadHalf {
+                io: read_half,
+                target: Arc::clone(&target),
+                request_scanner,
+                stall_timer: None,
+            },
+            FaultWriteHalf {
+                io: write_half,
+                target,
+                ack_scanner,
+                stall_timer: None,
+                registration,
+            },
         )
     }
 }
@@ -123,8 +138,16 @@ impl FaultTarget {
     /// Returns true if `filter` selects this socket, and `fault` can have an effect on it. No fault affects a
     /// socket that is already cut, and a raw client gets no acks that could be lost.
     pub(super) fn matches(&self, filter: &SocketFilter, fault: Fault) -> bool {
-        let FaultSocket { connection_id, user_id, encoding, .. } = &self.socket;
-        filter.connection_id.as_deref().is_none_or(|id| id == connection_id.as_str())
+        let FaultSocket {
+            connection_id,
+            user_id,
+            encoding,
+            ..
+        } = &self.socket;
+        filter
+            .connection_id
+            .as_deref()
+            .is_none_or(|id| id == connection_id.as_str())
             && filter
                 .user
                 .as_deref()
@@ -149,7 +172,10 @@ impl FaultTarget {
         match fault {
             Fault::Cut => state.cut = CutState::Requested,
             Fault::Stall(duration) => {
-                state.stall = Some(Stall { duration, ends_at: Instant::now() + duration })
+                state.stall = Some(Stall {
+                    duration,
+                    ends_at: Instant::now() + duration,
+                })
             }
             Fault::LoseNextAck => {
                 state.unacked.get_or_insert_default();
@@ -228,7 +254,11 @@ impl FaultTarget {
         if state.cut == CutState::Requested {
             self.log_fault("cut", effect, None);
         }
-        self.finish_stall(&mut state, "neither read nor written until the socket ended", None);
+        self.finish_stall(
+            &mut state,
+            "neither read nor written until the socket ended",
+            None,
+        );
     }
 }
 
@@ -246,7 +276,12 @@ impl AsyncRead for FaultReadHalf {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { io, target, request_scanner, stall_timer } = self.get_mut();
+        let Self {
+            io,
+            target,
+            request_scanner,
+            stall_timer,
+        } = self.get_mut();
         let state = &mut *target.state.lock();
         register_waker(&mut state.reader_waker, context);
         ready!(target.poll_ready(state, stall_timer, context))?;
@@ -268,12 +303,23 @@ pub struct FaultWriteHalf {
 }
 
 impl AsyncWrite for FaultWriteHalf {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { io, target, ack_scanner, stall_timer, .. } = self.get_mut();
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let Self {
+            io,
+            target,
+            ack_scanner,
+            stall_timer,
+            ..
+        } = self.get_mut();
         let state = &mut *target.state.lock();
         register_waker(&mut state.writer_waker, context);
         ready!(target.poll_ready(state, stall_timer, context))?;
-        let writable_bytes = match ack_scanner.bytes_before_lost_ack(bytes, state.unacked.as_mut()) {
+        let writable_bytes = match ack_scanner.bytes_before_lost_ack(bytes, state.unacked.as_mut())
+        {
             Ok(writable_bytes) => writable_bytes,
             Err(ack_id) => {
                 state.cut = CutState::Done;
@@ -283,14 +329,23 @@ impl AsyncWrite for FaultWriteHalf {
             }
         };
         let result = Pin::new(io).poll_write(context, &bytes[..writable_bytes]);
-        let count = if let Poll::Ready(Ok(count)) = result { count } else { 0 };
+        let count = if let Poll::Ready(Ok(count)) = result {
+            count
+        } else {
+            0
+        };
         state.has_written |= count > 0;
         ack_scanner.advance(&bytes[..count], state.unacked.as_mut());
         result
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { io, target, stall_timer, .. } = self.get_mut();
+        let Self {
+            io,
+            target,
+            stall_timer,
+            ..
+        } = self.get_mut();
         let state = &mut *target.state.lock();
         register_waker(&mut state.writer_waker, context);
         ready!(target.poll_ready(state, stall_timer, context))?;
@@ -298,7 +353,12 @@ impl AsyncWrite for FaultWriteHalf {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { io, target, stall_timer, .. } = self.get_mut();
+        let Self {
+            io,
+            target,
+            stall_timer,
+            ..
+        } = self.get_mut();
         let state = &mut *target.state.lock();
         register_waker(&mut state.writer_waker, context);
         ready!(target.poll_ready(state, stall_timer, context))?;
@@ -342,9 +402,20 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let limits = OutboxLimits { messages_max: 1, bytes_max: 1 };
-            let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
-            let outbox = Arc::new(Mutex::new(Outbox::new(Subprotocol::JsonReliable, limits, request_limits)));
+            let limits = OutboxLimits {
+                messages_max: 1,
+                bytes_max: 1,
+            };
+            let request_limits = RequestLimits {
+                requests_max: 1,
+                request_bytes_max: 1,
+                reply_bytes_max: 1,
+            };
+            let outbox = Arc::new(Mutex::new(Outbox::new(
+                Subprotocol::JsonReliable,
+                limits,
+                request_limits,
+            )));
             let attach_id = outbox.lock().attach();
             let (faults, link) = (FaultInjector::new(&["demo"]), Link::new());
             let socket = FaultSocket {
@@ -357,9 +428,20 @@ mod tests {
             };
             let (gateway, client) = duplex(1000);
             let (read_half, write_half) = split(gateway);
-            let (reader, writer) =
-                socket.wrap_halves(Box::new(read_half), Box::new(write_half), &[], &faults, attach_id);
-            Self { faults, link, reader, writer, client }
+            let (reader, writer) = socket.wrap_halves(
+                Box::new(read_half),
+                Box::new(write_half),
+                &[],
+                &faults,
+                attach_id,
+            );
+            Self {
+                faults,
+                link,
+                reader,
+                writer,
+                client,
+            }
         }
 
         fn inject(&self, fault: Fault) -> bool {
@@ -374,7 +456,10 @@ mod tests {
         assert!(faults.has_opening_sockets(), "nothing was written");
         fixture.writer.write_all(b"\x81\x00").await.unwrap();
         let upgrade = faults.track_upgrade();
-        assert!(faults.has_opening_sockets(), "another socket is about to register");
+        assert!(
+            faults.has_opening_sockets(),
+            "another socket is about to register"
+        );
         drop(upgrade);
         assert!(!faults.has_opening_sockets());
         assert!(faults.inject_matching(&all, Fault::Cut));
@@ -396,8 +481,10 @@ mod tests {
             if seconds == 1 {
                 assert!(fixture.inject(Fault::Stall(SECOND)));
             }
-            let (read, written) =
-                tokio::join!(fixture.reader.read_exact(&mut up), fixture.writer.write_all(b"down"));
+            let (read, written) = tokio::join!(
+                fixture.reader.read_exact(&mut up),
+                fixture.writer.write_all(b"down")
+            );
             assert_eq!((read.unwrap(), written.unwrap(), &up), (2, (), b"up"));
             // The clock is paused, and a timer fires at most a millisecond late.
             let late = started_at.elapsed() - seconds * SECOND;
@@ -454,7 +541,10 @@ mod tests {
         drop(fixture.writer);
         for fault in [Fault::Cut, Fault::LoseNextAck, Fault::Stall(SECOND)] {
             assert!(!fixture.faults.inject("c", fault));
-            assert!(!target.inject(fault), "not even through a hand that held on to it");
+            assert!(
+                !target.inject(fault),
+                "not even through a hand that held on to it"
+            );
         }
     }
 }

@@ -41,7 +41,9 @@ impl EventHandlers for FakeHandlers {
     fn connect(&self, connecting: ConnectRequest) -> BoxFuture<'static, ConnectResult> {
         let (reply, response) = oneshot::channel();
         self.calls.send((connecting, reply)).unwrap();
-        response.map(|response| response.unwrap_or(Err(ConnectError::Failed))).boxed()
+        response
+            .map(|response| response.unwrap_or(Err(ConnectError::Failed)))
+            .boxed()
     }
 
     fn connected(&self, _: &HubName, _: ConnectedEvent) {}
@@ -80,23 +82,44 @@ impl HandlerEvents {
 /// Returns an edge whose hubs allow anonymous clients, and the calls that its handlers receive.
 fn edge(mut config: Config) -> (Edge, HandlerEvents) {
     for hub in ["asked", "other"] {
-        config.hubs.insert(hub.to_owned(), HubOverrides { anonymous: true, ..HubOverrides::default() });
+        config.hubs.insert(
+            hub.to_owned(),
+            HubOverrides {
+                anonymous: true,
+                ..HubOverrides::default()
+            },
+        );
     }
     let (calls, calls_rx) = mpsc::unbounded_channel();
     let (disconnects_tx, disconnects_rx) = mpsc::unbounded_channel();
-    let application = FakeHandlers { calls, disconnects: disconnects_tx, changes: watch::Sender::new(0) };
+    let application = FakeHandlers {
+        calls,
+        disconnects: disconnects_tx,
+        changes: watch::Sender::new(0),
+    };
     let config = Arc::new(config);
     let store = Arc::new(MemoryStore::default());
-    let options = EngineOptions { event_handlers: Arc::new(application), ..EngineOptions::default() };
+    let options = EngineOptions {
+        event_handlers: Arc::new(application),
+        ..EngineOptions::default()
+    };
     let engine = Engine::with_options(Arc::clone(&config), store, BootId(1), options);
     let edge = Edge {
         config,
-        identity: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap().into(),
+        identity: AccessKeys::new("a key of at least thirty-two bytes", None)
+            .unwrap()
+            .into(),
         reconnection_tokens: ReconnectionTokens::new([1; 32]),
         engine,
         faults: None,
     };
-    (edge, HandlerEvents { calls: calls_rx, disconnects: disconnects_rx })
+    (
+        edge,
+        HandlerEvents {
+            calls: calls_rx,
+            disconnects: disconnects_rx,
+        },
+    )
 }
 
 /// An edge that listens on a local port.
@@ -117,8 +140,17 @@ impl TestServer {
             https: None,
             admission: Admission::new(&edge.config, Arc::default()),
         };
-        tokio::spawn(serve(edge, listeners, HttpRoutes::default(), stopped.map(drop)));
-        Self { port, events, stop: Some(stop) }
+        tokio::spawn(serve(
+            edge,
+            listeners,
+            HttpRoutes::default(),
+            stopped.map(drop),
+        ));
+        Self {
+            port,
+            events,
+            stop: Some(stop),
+        }
     }
 
     /// Connects and sends an upgrade request.
@@ -140,7 +172,10 @@ async fn read_response(socket: &mut TcpStream) -> (String, String) {
         head.push(socket.read_u8().await.unwrap());
     }
     let head = String::from_utf8(head).unwrap().to_ascii_lowercase();
-    let length = head.split("content-length: ").nth(1).and_then(|rest| rest.split("\r\n").next());
+    let length = head
+        .split("content-length: ")
+        .nth(1)
+        .and_then(|rest| rest.split("\r\n").next());
     let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
     socket.read_exact(&mut body).await.unwrap();
     (head, String::from_utf8(body).unwrap())
@@ -151,7 +186,13 @@ async fn status(socket: &mut TcpStream) -> u16 {
 }
 
 fn accepted() -> ConnectResponse {
-    ConnectResponse { user_id: None, roles: Vec::new(), groups: Vec::new(), subprotocol: None, state: None }
+    ConnectResponse {
+        user_id: None,
+        roles: Vec::new(),
+        groups: Vec::new(),
+        subprotocol: None,
+        state: None,
+    }
 }
 
 const HUB_WITH_HANDLER: &str = "/client/hubs/asked";
@@ -161,11 +202,22 @@ const RELIABLE: &str = "Sec-WebSocket-Protocol: json.reliable.webpubsub.azure.v1
 #[tokio::test]
 async fn a_session_opens_with_the_user_that_the_handler_returns() {
     let mut server = TestServer::start(Config::default());
-    let mut socket = server.send_upgrade(&format!("{HUB_WITH_HANDLER}?room=7"), RELIABLE).await;
+    let mut socket = server
+        .send_upgrade(&format!("{HUB_WITH_HANDLER}?room=7"), RELIABLE)
+        .await;
     let (connecting, reply) = server.events.next_call().await;
-    assert_eq!(connecting.query, [("room".to_owned(), vec!["7".to_owned()])]);
-    assert_eq!(connecting.subprotocols, ["json.reliable.webpubsub.azure.v1"]);
-    let ann = ConnectResponse { user_id: Some(UserId::new("ann")), ..accepted() };
+    assert_eq!(
+        connecting.query,
+        [("room".to_owned(), vec!["7".to_owned()])]
+    );
+    assert_eq!(
+        connecting.subprotocols,
+        ["json.reliable.webpubsub.azure.v1"]
+    );
+    let ann = ConnectResponse {
+        user_id: Some(UserId::new("ann")),
+        ..accepted()
+    };
     reply.send(Ok(ann)).unwrap();
     let (head, _) = read_response(&mut socket).await;
     assert!(head.starts_with("http/1.1 101 "), "{head}");
@@ -188,17 +240,32 @@ async fn handler_refusals_and_failures_map_to_http_statuses() {
         (ConnectError::Busy, "503"),
     ] {
         let mut socket = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
-        server.events.next_call().await.1.send(Err(refused)).unwrap();
+        server
+            .events
+            .next_call()
+            .await
+            .1
+            .send(Err(refused))
+            .unwrap();
         let (head, body) = read_response(&mut socket).await;
         assert!(head.starts_with(&format!("http/1.1 {expected} ")), "{head}");
         assert!(head.contains("content-type: text/plain"), "{head}");
-        let is_failure = matches!(refused, ConnectError::Failed | ConnectError::FailedWithStatus(_));
-        let expected_text =
-            if is_failure { "the application's connect handler failed" } else { "the application " };
+        let is_failure = matches!(
+            refused,
+            ConnectError::Failed | ConnectError::FailedWithStatus(_)
+        );
+        let expected_text = if is_failure {
+            "the application's connect handler failed"
+        } else {
+            "the application "
+        };
         assert!(body.starts_with(expected_text), "{body}");
         assert_eq!(head.contains("www-authenticate: bearer"), expected == "401");
     }
-    assert!(server.events.disconnects.try_recv().is_err(), "a refused client causes no `disconnected` event");
+    assert!(
+        server.events.disconnects.try_recv().is_err(),
+        "a refused client causes no `disconnected` event"
+    );
 }
 
 #[tokio::test]
@@ -211,21 +278,36 @@ async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
         (None, Some("json.webpubsub.azure.v1")),
         (Some(""), Some("json.webpubsub.azure.v1")),
         (Some("mine"), Some("mine")),
-        (Some("json.reliable.webpubsub.azure.v1"), Some("json.reliable.webpubsub.azure.v1")),
+        (
+            Some("json.reliable.webpubsub.azure.v1"),
+            Some("json.reliable.webpubsub.azure.v1"),
+        ),
         (Some("theirs"), None),
     ] {
         let mut socket = server.send_upgrade(HUB_WITH_HANDLER, offer).await;
-        let chosen = ConnectResponse { subprotocol: chosen.map(str::to_owned), ..accepted() };
+        let chosen = ConnectResponse {
+            subprotocol: chosen.map(str::to_owned),
+            ..accepted()
+        };
         let (connecting, reply) = server.events.next_call().await;
         reply.send(Ok(chosen)).unwrap();
         let (head, _) = read_response(&mut socket).await;
         match expected {
-            Some(name) => assert!(head.contains(&format!("sec-websocket-protocol: {name}\r\n")), "{head}"),
+            Some(name) => assert!(
+                head.contains(&format!("sec-websocket-protocol: {name}\r\n")),
+                "{head}"
+            ),
             None => {
                 assert!(head.starts_with("http/1.1 500 "), "{head}");
-                let disconnected = timeout(Duration::from_secs(60), server.events.disconnects.recv()).await;
-                let disconnected = disconnected.expect("the handler has accepted the client").unwrap();
-                assert_eq!(disconnected.subject.identity.connection_id, connecting.connection_id);
+                let disconnected =
+                    timeout(Duration::from_secs(60), server.events.disconnects.recv()).await;
+                let disconnected = disconnected
+                    .expect("the handler has accepted the client")
+                    .unwrap();
+                assert_eq!(
+                    disconnected.subject.identity.connection_id,
+                    connecting.connection_id
+                );
             }
         }
         open.push(socket);
@@ -236,7 +318,10 @@ async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
         .next_call()
         .await
         .1
-        .send(Ok(ConnectResponse { subprotocol: Some("mine".into()), ..accepted() }))
+        .send(Ok(ConnectResponse {
+            subprotocol: Some("mine".into()),
+            ..accepted()
+        }))
         .unwrap();
     assert_eq!(status(&mut without).await, 500);
 }
@@ -245,33 +330,54 @@ async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
 async fn other_checks_come_before_the_handler() {
     let mut server = TestServer::start(Config::default());
     for (query, expected) in [("?access_token=x", 401), ("?webpubsub_mode=nonsense", 400)] {
-        let mut socket = server.send_upgrade(&format!("{HUB_WITH_HANDLER}{query}"), RELIABLE).await;
+        let mut socket = server
+            .send_upgrade(&format!("{HUB_WITH_HANDLER}{query}"), RELIABLE)
+            .await;
         assert_eq!(status(&mut socket).await, expected);
     }
     let recovery = format!("{HUB_WITH_HANDLER}?awps_connection_id=c&awps_reconnection_token=t");
-    assert_eq!(status(&mut server.send_upgrade(&recovery, RELIABLE).await).await, 101, "and then 1008");
+    assert_eq!(
+        status(&mut server.send_upgrade(&recovery, RELIABLE).await).await,
+        101,
+        "and then 1008"
+    );
     assert!(server.events.calls.try_recv().is_err());
 }
 
 #[tokio::test]
 async fn waiting_for_a_handler_does_not_count_against_the_handshake_limit() {
-    let mut server = TestServer::start(Config { handshakes_pending_max: 1, ..Config::default() });
+    let mut server = TestServer::start(Config {
+        handshakes_pending_max: 1,
+        ..Config::default()
+    });
     let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
     let (_, reply) = server.events.next_call().await;
-    assert_eq!(status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await, 101);
+    assert_eq!(
+        status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await,
+        101
+    );
     reply.send(Ok(accepted())).unwrap();
     assert_eq!(status(&mut slow).await, 101);
 }
 
 #[tokio::test]
 async fn waiting_for_a_handler_counts_against_the_socket_limit() {
-    let mut server = TestServer::start(Config { connections_max: Some(1), ..Config::default() });
+    let mut server = TestServer::start(Config {
+        connections_max: Some(1),
+        ..Config::default()
+    });
     let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
     let (_, reply) = server.events.next_call().await;
-    assert_eq!(status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await, 503);
+    assert_eq!(
+        status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await,
+        503
+    );
     reply.send(Err(ConnectError::Refused(403))).unwrap();
     assert_eq!(status(&mut slow).await, 403);
-    assert_eq!(status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await, 101);
+    assert_eq!(
+        status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await,
+        101
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,7 +385,10 @@ async fn the_handshake_timeout_excludes_the_wait_for_the_handler() {
     let mut server = TestServer::start(Config::default());
     let mut socket = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
     let (_, reply) = server.events.next_call().await;
-    tokio::time::sleep(Duration::from_secs(10 * Config::default().handshake_timeout_seconds)).await;
+    tokio::time::sleep(Duration::from_secs(
+        10 * Config::default().handshake_timeout_seconds,
+    ))
+    .await;
     reply.send(Ok(accepted())).unwrap();
     assert_eq!(status(&mut socket).await, 101);
 }
@@ -309,8 +418,13 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         raw_target: None,
         token_expiry: None,
     };
-    let selected = SubprotocolSelection { subprotocol: Subprotocol::JsonReliable, offered_name: None };
-    PendingSession::new(shared, params, selected, None).await.unwrap()
+    let selected = SubprotocolSelection {
+        subprotocol: Subprotocol::JsonReliable,
+        offered_name: None,
+    };
+    PendingSession::new(shared, params, selected, None)
+        .await
+        .unwrap()
 }
 
 fn request() -> request::Parts {
@@ -323,25 +437,42 @@ async fn accept_then_fail_to_open(
     events: &mut HandlerEvents,
 ) -> (ConnectRequest, Option<Refusal>) {
     let (pending_session, request) = (pending_session(shared).await, request());
-    let groups = ["a", "b"].map(|group| GroupName::new(group).unwrap()).to_vec();
+    let groups = ["a", "b"]
+        .map(|group| GroupName::new(group).unwrap())
+        .to_vec();
     let respond = async {
         let (connecting, reply) = events.next_call().await;
-        reply.send(Ok(ConnectResponse { groups, ..accepted() })).unwrap();
+        reply
+            .send(Ok(ConnectResponse {
+                groups,
+                ..accepted()
+            }))
+            .unwrap();
         connecting
     };
-    let (connecting, result) = tokio::join!(respond, pending_session.call_connect_handler(&request));
+    let (connecting, result) =
+        tokio::join!(respond, pending_session.call_connect_handler(&request));
     (connecting, result.ok().unwrap().open().await.err())
 }
 
 #[tokio::test]
 async fn a_handler_can_replace_the_producer_role_of_the_token_but_not_drop_it() {
     let shared = shared(edge(Config::default()).0);
-    let (old, new) = ("oncewire.producer.p@0000000000000001.5", "oncewire.producer.p@0000000000000001.9");
-    for (returned, expected) in [(vec![], vec![old]), (vec!["b"], vec!["b", old]), (vec![new], vec![new])] {
+    let (old, new) = (
+        "oncewire.producer.p@0000000000000001.5",
+        "oncewire.producer.p@0000000000000001.9",
+    );
+    for (returned, expected) in [
+        (vec![], vec![old]),
+        (vec!["b"], vec!["b", old]),
+        (vec![new], vec![new]),
+    ] {
         let mut session = pending_session(&shared).await;
         session.params.roles = vec!["a".to_owned(), old.to_owned()];
-        let response =
-            ConnectResponse { roles: returned.into_iter().map(str::to_owned).collect(), ..accepted() };
+        let response = ConnectResponse {
+            roles: returned.into_iter().map(str::to_owned).collect(),
+            ..accepted()
+        };
         let mut session = session.apply_handler_response(response, "").ok().unwrap();
         session.acceptance.take().unwrap().disconnect_guard.disarm();
         assert_eq!(session.params.roles, expected);
@@ -360,16 +491,34 @@ async fn the_handler_gets_disconnected_for_an_accepted_client_that_already_left(
     };
     let state = Some(HandlerState("noted".into()));
     let ann = Some(UserId::new("ann"));
-    reply.send(Ok(ConnectResponse { user_id: ann.clone(), state: state.clone(), ..accepted() })).unwrap();
+    reply
+        .send(Ok(ConnectResponse {
+            user_id: ann.clone(),
+            state: state.clone(),
+            ..accepted()
+        }))
+        .unwrap();
     let disconnected = events.disconnects.recv().await.unwrap();
     assert_eq!(disconnected.id().to_string(), "1");
-    assert_eq!(disconnected.subject.identity.connection_id, connecting.connection_id);
-    assert_eq!((disconnected.subject.identity.user_id, disconnected.subject.state), (ann, state));
+    assert_eq!(
+        disconnected.subject.identity.connection_id,
+        connecting.connection_id
+    );
+    assert_eq!(
+        (
+            disconnected.subject.identity.user_id,
+            disconnected.subject.state
+        ),
+        (ann, state)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
-    let (edge, mut events) = edge(Config { connections_max: Some(1), ..Config::default() });
+    let (edge, mut events) = edge(Config {
+        connections_max: Some(1),
+        ..Config::default()
+    });
     let shared = shared(edge);
     let (pending_session, request) = (pending_session(&shared).await, request());
     let handler_call = pending_session.call_connect_handler(&request);
@@ -377,7 +526,10 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
         call = events.next_call() => call,
         _ = handler_call => unreachable!("nobody has answered"),
     };
-    assert!(shared.sockets.reserve(Principal::new(None, None)).is_none(), "the handler may still answer");
+    assert!(
+        shared.sockets.reserve(Principal::new(None, None)).is_none(),
+        "the handler may still answer"
+    );
     reply.closed().await;
     shared.tasks.close();
     shared.tasks.wait().await;
@@ -386,19 +538,36 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
 
 #[tokio::test]
 async fn the_handler_gets_disconnected_for_an_accepted_session_that_fails_to_open() {
-    let (edge, mut events) = edge(Config { groups_per_session_max: 1, ..Config::default() });
+    let (edge, mut events) = edge(Config {
+        groups_per_session_max: 1,
+        ..Config::default()
+    });
     let shared = shared(edge);
     let (connecting, refusal) = accept_then_fail_to_open(&shared, &mut events).await;
-    assert_eq!(refusal, Some(Refusal::HandlerFailed), "the groups were the handler's, not the token's");
     assert_eq!(
-        events.disconnects.recv().await.unwrap().subject.identity.connection_id,
+        refusal,
+        Some(Refusal::HandlerFailed),
+        "the groups were the handler's, not the token's"
+    );
+    assert_eq!(
+        events
+            .disconnects
+            .recv()
+            .await
+            .unwrap()
+            .subject
+            .identity
+            .connection_id,
         connecting.connection_id
     );
 }
 
 #[tokio::test]
 async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
-    let (edge, mut events) = edge(Config { groups_per_session_max: 1, ..Config::default() });
+    let (edge, mut events) = edge(Config {
+        groups_per_session_max: 1,
+        ..Config::default()
+    });
     let shared = shared(edge);
     for _ in 0..DISCONNECT_EVENTS_MAX {
         accept_then_fail_to_open(&shared, &mut events).await;
@@ -407,17 +576,29 @@ async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
     accept_then_fail_to_open(&shared, &mut events).await;
     assert_eq!(shared.disconnect_event_permits.available_permits(), 0);
     let counters = shared.edge.engine.counters();
-    assert!(counters.events_failed.iter().any(|count| count == ("busy", 1)), "the failure is counted");
+    assert!(
+        counters
+            .events_failed
+            .iter()
+            .any(|count| count == ("busy", 1)),
+        "the failure is counted"
+    );
     shared.shutdown_token.cancel();
     shared.tasks.close();
     shared.tasks.wait().await;
     assert!(events.disconnects.try_recv().is_err(), "one too many");
-    assert_eq!(shared.disconnect_event_permits.available_permits(), DISCONNECT_EVENTS_MAX);
+    assert_eq!(
+        shared.disconnect_event_permits.available_permits(),
+        DISCONNECT_EVENTS_MAX
+    );
 }
 
 #[tokio::test]
 async fn a_refused_client_creates_no_hub() {
-    let (edge, mut events) = edge(Config { groups_per_session_max: 1, ..Config::default() });
+    let (edge, mut events) = edge(Config {
+        groups_per_session_max: 1,
+        ..Config::default()
+    });
     let engine = edge.engine.clone();
     let shared = shared(edge);
     let (pending_session, request) = (pending_session(&shared).await, request());

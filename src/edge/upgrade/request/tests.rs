@@ -26,7 +26,10 @@ fn request_for(path_hub: Option<&'static str>, query: &str) -> TestRequest {
         ("upgrade", "websocket"),
         ("sec-websocket-version", "13"),
         ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
-        ("sec-websocket-extensions", "permessage-deflate; client_max_window_bits"),
+        (
+            "sec-websocket-extensions",
+            "permessage-deflate; client_max_window_bits",
+        ),
         ("sec-websocket-protocol", RELIABLE),
     ];
     TestRequest {
@@ -35,7 +38,10 @@ fn request_for(path_hub: Option<&'static str>, query: &str) -> TestRequest {
         headers: headers.map(|(name, value)| (name, value.to_owned())).into(),
         method: Method::GET,
         version: Version::HTTP_11,
-        config: Config { access_key: Some(Secret::new(KEY)), ..Config::default() },
+        config: Config {
+            access_key: Some(Secret::new(KEY)),
+            ..Config::default()
+        },
     }
 }
 
@@ -56,14 +62,18 @@ impl TestRequest {
     }
 
     fn validate(&self) -> Result<UpgradeRequest, Refusal> {
-        let mut request =
-            Request::builder().method(&self.method).version(self.version).uri(self.target.as_str());
+        let mut request = Request::builder()
+            .method(&self.method)
+            .version(self.version)
+            .uri(self.target.as_str());
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
         let identity = AccessKeys::new(KEY, None).unwrap().into();
-        validate(&parts, self.path_hub, &identity, &self.config, NOW).now_or_never().unwrap()
+        validate(&parts, self.path_hub, &identity, &self.config, NOW)
+            .now_or_never()
+            .unwrap()
     }
 
     fn refusal(&self) -> Option<Refusal> {
@@ -84,7 +94,10 @@ impl TestRequest {
     }
 
     fn is_malformed_resume(&self) -> bool {
-        matches!(self.validate().map(|handshake| handshake.kind), Ok(UpgradeKind::MalformedResume))
+        matches!(
+            self.validate().map(|handshake| handshake.kind),
+            Ok(UpgradeKind::MalformedResume)
+        )
     }
 }
 
@@ -98,7 +111,10 @@ fn token_with(groups: &[&str], validity_seconds: u64, issued_at: u64) -> String 
         groups: &groups,
         validity_seconds,
     };
-    AccessKeys::new(KEY, None).unwrap().sign_client_token(&grant, issued_at).unwrap()
+    AccessKeys::new(KEY, None)
+        .unwrap()
+        .sign_client_token(&grant, issued_at)
+        .unwrap()
 }
 
 fn token() -> String {
@@ -116,9 +132,18 @@ fn a_valid_token_yields_the_new_sessions_parameters() {
     assert_eq!(params.hub.as_str(), "chat");
     assert_eq!(params.user_id, Some(UserId::new("ada")));
     assert_eq!(params.roles, ["webpubsub.sendToGroup"]);
-    assert_eq!(params.groups, [GroupName::new("g1").unwrap(), GroupName::new("g2").unwrap()]);
-    assert_eq!(request.selection(), (Subprotocol::JsonReliable, Some(RELIABLE.to_owned())));
-    assert_eq!(request.validate().unwrap().websocket_key, "dGhlIHNhbXBsZSBub25jZQ==");
+    assert_eq!(
+        params.groups,
+        [GroupName::new("g1").unwrap(), GroupName::new("g2").unwrap()]
+    );
+    assert_eq!(
+        request.selection(),
+        (Subprotocol::JsonReliable, Some(RELIABLE.to_owned()))
+    );
+    assert_eq!(
+        request.validate().unwrap().websocket_key,
+        "dGhlIHNhbXBsZSBub25jZQ=="
+    );
 }
 
 #[test]
@@ -134,8 +159,14 @@ fn a_request_that_is_not_an_upgrade_is_refused_first() {
         request_for(None, "").header("content-length", "21"),
         request_for(None, "").header("transfer-encoding", "chunked"),
         request_for(None, "").header("sec-websocket-version", "8"),
-        TestRequest { method: Method::POST, ..request_for(None, "") },
-        TestRequest { version: Version::HTTP_10, ..request_for(None, "") },
+        TestRequest {
+            method: Method::POST,
+            ..request_for(None, "")
+        },
+        TestRequest {
+            version: Version::HTTP_10,
+            ..request_for(None, "")
+        },
     ];
     for (number, request) in no_upgrade.iter().enumerate() {
         assert_eq!(request.refusal(), Some(Refusal::NotAnUpgrade), "{number}");
@@ -149,20 +180,54 @@ fn a_request_that_is_not_an_upgrade_is_refused_first() {
 
 #[test]
 fn the_hub_comes_from_the_path_or_the_query_and_the_path_wins() {
-    assert_eq!(request_with_token(None, "&hub=chat").new_session_params().hub.as_str(), "chat");
-    assert_eq!(request_with_token(Some("chat"), "&hub=other").new_session_params().hub.as_str(), "chat");
-    for missing in [request_for(None, ""), request_for(None, "hub=+"), request_for(Some(" "), "hub=chat")] {
+    assert_eq!(
+        request_with_token(None, "&hub=chat")
+            .new_session_params()
+            .hub
+            .as_str(),
+        "chat"
+    );
+    assert_eq!(
+        request_with_token(Some("chat"), "&hub=other")
+            .new_session_params()
+            .hub
+            .as_str(),
+        "chat"
+    );
+    for missing in [
+        request_for(None, ""),
+        request_for(None, "hub=+"),
+        request_for(Some(" "), "hub=chat"),
+    ] {
         assert_eq!(missing.refusal(), Some(Refusal::NoHub));
     }
-    assert_eq!(request_for(Some("a-b"), "").refusal(), Some(Refusal::BadHub));
-    assert_eq!(request_for(None, "hub=%FF").refusal(), Some(Refusal::BadQuery));
-    assert_eq!(request_with_token(Some("chat"), "&utm=%FF").new_session_params().hub.as_str(), "chat");
+    assert_eq!(
+        request_for(Some("a-b"), "").refusal(),
+        Some(Refusal::BadHub)
+    );
+    assert_eq!(
+        request_for(None, "hub=%FF").refusal(),
+        Some(Refusal::BadQuery)
+    );
+    assert_eq!(
+        request_with_token(Some("chat"), "&utm=%FF")
+            .new_session_params()
+            .hub
+            .as_str(),
+        "chat"
+    );
 }
 
 #[test]
 fn a_valid_token_is_required() {
-    assert_eq!(request_for(Some("chat"), "").refusal(), Some(Refusal::NoToken));
-    assert_eq!(request_for(Some("chat"), "access_token=").refusal(), Some(Refusal::NoToken));
+    assert_eq!(
+        request_for(Some("chat"), "").refusal(),
+        Some(Refusal::NoToken)
+    );
+    assert_eq!(
+        request_for(Some("chat"), "access_token=").refusal(),
+        Some(Refusal::NoToken)
+    );
     assert_eq!(
         request_for(Some("chat"), "access_token=x").refusal(),
         Some(Refusal::BadToken(TokenError::Malformed))
@@ -177,19 +242,29 @@ fn a_valid_token_is_required() {
         request_with_token(Some("chat"), "").header("host", "else.example"),
     ] {
         let refusal = wrong_audience.refusal();
-        assert!(matches!(refusal, Some(Refusal::BadToken(TokenError::WrongAudience(_)))), "{refusal:?}");
+        assert!(
+            matches!(
+                refusal,
+                Some(Refusal::BadToken(TokenError::WrongAudience(_)))
+            ),
+            "{refusal:?}"
+        );
     }
 }
 
 #[test]
 fn the_query_wins_over_the_authorization_header() {
-    let in_header = request_for(Some("chat"), "").header("authorization", &format!("bEARER {}", token()));
+    let in_header =
+        request_for(Some("chat"), "").header("authorization", &format!("bEARER {}", token()));
     assert_eq!(in_header.refusal(), None);
     let both = request_with_token(Some("chat"), "").header("authorization", "Bearer x");
     assert_eq!(both.refusal(), None);
-    let worse =
-        request_for(Some("chat"), "access_token=x").header("authorization", &format!("Bearer {}", token()));
-    assert_eq!(worse.refusal(), Some(Refusal::BadToken(TokenError::Malformed)));
+    let worse = request_for(Some("chat"), "access_token=x")
+        .header("authorization", &format!("Bearer {}", token()));
+    assert_eq!(
+        worse.refusal(),
+        Some(Refusal::BadToken(TokenError::Malformed))
+    );
     for no_bearer in ["Basic x", "Bearer", "Bearer "] {
         let request = request_for(Some("chat"), "").header("authorization", no_bearer);
         assert_eq!(request.refusal(), Some(Refusal::NoToken), "{no_bearer}");
@@ -199,10 +274,22 @@ fn the_query_wins_over_the_authorization_header() {
 #[test]
 fn an_anonymous_hub_accepts_a_missing_token_but_not_an_invalid_one() {
     let mut config = Config::default();
-    config.hubs.insert("open".to_owned(), HubOverrides { anonymous: true, ..HubOverrides::default() });
-    let request_for = |hub, query| TestRequest { config: config.clone(), ..request_for(Some(hub), query) };
+    config.hubs.insert(
+        "open".to_owned(),
+        HubOverrides {
+            anonymous: true,
+            ..HubOverrides::default()
+        },
+    );
+    let request_for = |hub, query| TestRequest {
+        config: config.clone(),
+        ..request_for(Some(hub), query)
+    };
     let params = request_for("OPEN", "").new_session_params();
-    assert_eq!((params.user_id, params.roles.len(), params.groups.len()), (None, 0, 0));
+    assert_eq!(
+        (params.user_id, params.roles.len(), params.groups.len()),
+        (None, 0, 0)
+    );
     assert_eq!(request_for("chat", "").refusal(), Some(Refusal::NoToken));
     let bad = request_for("open", "access_token=x").refusal();
     assert_eq!(bad, Some(Refusal::BadToken(TokenError::Malformed)));
@@ -211,7 +298,10 @@ fn an_anonymous_hub_accepts_a_missing_token_but_not_an_invalid_one() {
 #[test]
 fn a_tokens_groups_are_checked_before_the_raw_parameters() {
     let bad_group = token_with(&["good", " "], 60, NOW);
-    let request = request_for(Some("chat"), &format!("access_token={bad_group}&webpubsub_mode=nonsense"));
+    let request = request_for(
+        Some("chat"),
+        &format!("access_token={bad_group}&webpubsub_mode=nonsense"),
+    );
     assert_eq!(request.refusal(), Some(Refusal::BadGroup));
     assert_eq!(
         request_with_token(Some("chat"), "&webpubsub_mode=nonsense").refusal(),
@@ -222,26 +312,39 @@ fn a_tokens_groups_are_checked_before_the_raw_parameters() {
 #[test]
 fn the_first_known_subprotocol_is_selected_in_the_clients_spelling() {
     let offering = |offer: &str| {
-        request_with_token(Some("chat"), "").header("sec-websocket-protocol", offer).selection()
+        request_with_token(Some("chat"), "")
+            .header("sec-websocket-protocol", offer)
+            .selection()
     };
     assert_eq!(
         offering("graphql-ws, JSON.WebPubSub.azure.v1, json.reliable.webpubsub.azure.v1"),
-        (Subprotocol::Json, Some("JSON.WebPubSub.azure.v1".to_owned()))
+        (
+            Subprotocol::Json,
+            Some("JSON.WebPubSub.azure.v1".to_owned())
+        )
     );
     assert_eq!(offering("graphql-ws"), (Subprotocol::Raw, None));
     let none = request_with_token(Some("chat"), "").without("sec-websocket-protocol");
     assert_eq!(none.selection(), (Subprotocol::Raw, None));
-    let two_lines =
-        none.append_header("sec-websocket-protocol", "a").append_header("sec-websocket-protocol", RELIABLE);
-    assert_eq!(two_lines.selection(), (Subprotocol::JsonReliable, Some(RELIABLE.to_owned())));
+    let two_lines = none
+        .append_header("sec-websocket-protocol", "a")
+        .append_header("sec-websocket-protocol", RELIABLE);
+    assert_eq!(
+        two_lines.selection(),
+        (Subprotocol::JsonReliable, Some(RELIABLE.to_owned()))
+    );
 }
 
 #[test]
 fn a_resume_ignores_the_access_token() {
     let query = "awps_connection_id=c%201&awps_reconnection_token=secret";
     for extra_query in ["", "&access_token=x", "&webpubsub_mode=nonsense"] {
-        let handshake = request_for(Some("Chat"), &format!("{query}{extra_query}")).validate().unwrap();
-        let UpgradeKind::Resume(params) = handshake.kind else { panic!("no recovery") };
+        let handshake = request_for(Some("Chat"), &format!("{query}{extra_query}"))
+            .validate()
+            .unwrap();
+        let UpgradeKind::Resume(params) = handshake.kind else {
+            panic!("no recovery")
+        };
         assert_eq!(params.hub.as_str(), "chat");
         assert_eq!(params.connection_id.as_str(), "c 1");
         assert_eq!(params.reconnection_token, "secret");
@@ -251,9 +354,18 @@ fn a_resume_ignores_the_access_token() {
 
 #[test]
 fn a_reconnection_token_alone_is_not_a_resume() {
-    for query in ["awps_reconnection_token=t", "awps_connection_id=&awps_reconnection_token=t"] {
-        assert_eq!(request_for(Some("chat"), query).refusal(), Some(Refusal::NoToken));
-        assert_eq!(request_with_token(Some("chat"), &format!("&{query}")).refusal(), None);
+    for query in [
+        "awps_reconnection_token=t",
+        "awps_connection_id=&awps_reconnection_token=t",
+    ] {
+        assert_eq!(
+            request_for(Some("chat"), query).refusal(),
+            Some(Refusal::NoToken)
+        );
+        assert_eq!(
+            request_with_token(Some("chat"), &format!("&{query}")).refusal(),
+            None
+        );
     }
 }
 
@@ -262,24 +374,51 @@ fn a_reconnection_token_alone_is_not_a_resume() {
 fn a_malformed_resume_is_still_upgraded() {
     let with_token = "awps_connection_id=c&awps_reconnection_token=t";
     assert!(request_for(Some("chat"), "awps_connection_id=c").is_malformed_resume());
-    assert!(request_for(Some("chat"), "awps_connection_id=c&awps_reconnection_token=").is_malformed_resume());
+    assert!(
+        request_for(
+            Some("chat"),
+            "awps_connection_id=c&awps_reconnection_token="
+        )
+        .is_malformed_resume()
+    );
     assert!(request_for(Some("no-hub"), with_token).is_malformed_resume());
     for offer in ["json.webpubsub.azure.v1", "graphql-ws"] {
         let request = request_for(Some("chat"), with_token).header("sec-websocket-protocol", offer);
         assert!(request.is_malformed_resume(), "{offer}");
     }
-    let strict =
-        request_for(Some("chat"), with_token).header("sec-websocket-protocol", "Json.webpubsub.azure.v1");
-    assert_eq!(strict.selection().1.as_deref(), Some("Json.webpubsub.azure.v1"), "else strict clients fail");
+    let strict = request_for(Some("chat"), with_token)
+        .header("sec-websocket-protocol", "Json.webpubsub.azure.v1");
+    assert_eq!(
+        strict.selection().1.as_deref(),
+        Some("Json.webpubsub.azure.v1"),
+        "else strict clients fail"
+    );
 }
 
 #[test]
 fn raw_frames_are_events_unless_the_query_names_a_group() {
-    let publishing = || request_with_token(Some("chat"), "&webpubsub_mode=sendToGroup&group=g&noEcho=true");
-    let target = Some(RawTarget { group: GroupName::new("g").unwrap(), no_echo: true });
-    assert_eq!(publishing().without("sec-websocket-protocol").new_session_params().raw_target, target);
+    let publishing = || {
+        request_with_token(
+            Some("chat"),
+            "&webpubsub_mode=sendToGroup&group=g&noEcho=true",
+        )
+    };
+    let target = Some(RawTarget {
+        group: GroupName::new("g").unwrap(),
+        no_echo: true,
+    });
     assert_eq!(
-        publishing().header("sec-websocket-protocol", "graphql-ws").new_session_params().raw_target,
+        publishing()
+            .without("sec-websocket-protocol")
+            .new_session_params()
+            .raw_target,
+        target
+    );
+    assert_eq!(
+        publishing()
+            .header("sec-websocket-protocol", "graphql-ws")
+            .new_session_params()
+            .raw_target,
         target
     );
     // The client may still turn out to be raw, because the handler can choose the subprotocol.
@@ -290,8 +429,14 @@ fn raw_frames_are_events_unless_the_query_names_a_group() {
 
 #[test]
 fn a_resume_selects_the_reliable_subprotocol_at_any_position() {
-    let request = request_for(Some("chat"), "awps_connection_id=c&awps_reconnection_token=t")
-        .header("sec-websocket-protocol", "json.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1");
+    let request = request_for(
+        Some("chat"),
+        "awps_connection_id=c&awps_reconnection_token=t",
+    )
+    .header(
+        "sec-websocket-protocol",
+        "json.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1",
+    );
     assert_eq!(request.selection().0, Subprotocol::JsonReliable);
     assert!(!request.is_malformed_resume());
 }

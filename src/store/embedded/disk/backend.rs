@@ -36,7 +36,11 @@ impl FailureCell {
     /// Passes `outcome` through, and stores its error if that is the first failure.
     fn record<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &outcome {
-            let kind = if is_full(error) { Failure::Full } else { Failure::Other };
+            let kind = if is_full(error) {
+                Failure::Full
+            } else {
+                Failure::Other
+            };
             self.0.lock().get_or_insert_with(|| kind(error.to_string()));
         }
         outcome
@@ -45,7 +49,9 @@ impl FailureCell {
     /// Like `record`, for the outcome of a sync. Any error is stored as `Failure::Sync`, even a full disk.
     fn record_sync(&self, outcome: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &outcome {
-            self.0.lock().get_or_insert_with(|| Failure::Sync(error.to_string()));
+            self.0
+                .lock()
+                .get_or_insert_with(|| Failure::Sync(error.to_string()));
         }
         outcome
     }
@@ -72,7 +78,11 @@ impl FileBackend {
     /// Creates a backend. If `sync_enabled` is false, commits skip the sync and leave flushing to the
     /// operating system.
     pub fn new(file: Arc<dyn DiskFile>, sync_enabled: bool) -> Self {
-        Self { file, sync_enabled, failure: FailureCell::default() }
+        Self {
+            file,
+            sync_enabled,
+            failure: FailureCell::default(),
+        }
     }
 
     /// Returns a handle for reading the backend's first failure.
@@ -99,7 +109,11 @@ impl StorageBackend for FileBackend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.sync_enabled { self.failure.record_sync(self.file.sync()) } else { Ok(()) }
+        if self.sync_enabled {
+            self.failure.record_sync(self.file.sync())
+        } else {
+            Ok(())
+        }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -136,15 +150,27 @@ impl OverlayBackend {
     /// Fails if the file's length cannot be read.
     pub fn new(file: Arc<dyn DiskFile>) -> io::Result<Self> {
         let len = database_len(&*file)?;
-        Ok(Self { file, state: Mutex::new(Overlay { len, file_len: len, pages: HashMap::new() }) })
+        Ok(Self {
+            file,
+            state: Mutex::new(Overlay {
+                len,
+                file_len: len,
+                pages: HashMap::new(),
+            }),
+        })
     }
 
     /// Reads from the first `file_len` bytes of the file. Anything beyond them reads as zeros.
     fn read_file(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let available_len =
-            usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
+        let available_len = usize::try_from(file_len.saturating_sub(offset))
+            .unwrap_or(usize::MAX)
+            .min(out.len());
         out[available_len..].fill(0);
-        if available_len > 0 { self.file.read(offset, &mut out[..available_len]) } else { Ok(()) }
+        if available_len > 0 {
+            self.file.read(offset, &mut out[..available_len])
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -169,7 +195,10 @@ impl StorageBackend for OverlayBackend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.state.lock();
-        if offset.checked_add(out.len() as u64).is_none_or(|end| end > state.len) {
+        if offset
+            .checked_add(out.len() as u64)
+            .is_none_or(|end| end > state.len)
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.read_file(state.file_len, offset, out)?;
@@ -213,7 +242,11 @@ impl StorageBackend for OverlayBackend {
         for (page, start, len) in page_parts(offset, data.len()) {
             if !state.pages.contains_key(&page) {
                 let mut page_data = Box::new([0; OVERLAY_PAGE_BYTES]);
-                self.read_file(state.file_len, page * OVERLAY_PAGE_BYTES as u64, &mut page_data[..])?;
+                self.read_file(
+                    state.file_len,
+                    page * OVERLAY_PAGE_BYTES as u64,
+                    &mut page_data[..],
+                )?;
                 state.pages.insert(page, page_data);
             }
             if let Some(page_data) = state.pages.get_mut(&page) {

@@ -68,7 +68,10 @@ pub struct Volume {
 
 impl Volume {
     /// Represents a file system that does not report its size.
-    pub const UNLIMITED: Self = Self { size: u64::MAX, available: u64::MAX };
+    pub const UNLIMITED: Self = Self {
+        size: u64::MAX,
+        available: u64::MAX,
+    };
 }
 
 impl From<StatVfs> for Volume {
@@ -77,7 +80,10 @@ impl From<StatVfs> for Volume {
         if stat.f_blocks == 0 {
             return Self::UNLIMITED;
         }
-        Self { size: bytes(stat.f_blocks), available: bytes(stat.f_bavail) }
+        Self {
+            size: bytes(stat.f_blocks),
+            available: bytes(stat.f_bavail),
+        }
     }
 }
 
@@ -108,12 +114,20 @@ pub struct SystemDisk;
 impl Disk for SystemDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let file = options
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(path)?;
         Ok(Arc::new(SystemFile(file)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(SystemFile(OpenOptions::new().read(true).write(true).open(path)?)))
+        Ok(Arc::new(SystemFile(
+            OpenOptions::new().read(true).write(true).open(path)?,
+        )))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -154,7 +168,11 @@ struct CachedDirectoryDisk {
 /// the directory meanwhile: the descriptor would not refer to its replacement.
 pub fn with_cached_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
     let directory = disk.open_directory(path)?;
-    Ok(Arc::new(CachedDirectoryDisk { disk, path: path.to_owned(), directory }))
+    Ok(Arc::new(CachedDirectoryDisk {
+        disk,
+        path: path.to_owned(),
+        directory,
+    }))
 }
 
 impl Disk for CachedDirectoryDisk {
@@ -179,7 +197,11 @@ impl Disk for CachedDirectoryDisk {
     }
 
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {
-        if path == self.path { Ok(Arc::clone(&self.directory)) } else { self.disk.open_directory(path) }
+        if path == self.path {
+            Ok(Arc::clone(&self.directory))
+        } else {
+            self.disk.open_directory(path)
+        }
     }
 
     fn volume(&self, path: &Path) -> io::Result<Volume> {
@@ -208,9 +230,15 @@ impl DiskFile for SystemFile {
         // redb grows a file by doubling its size. On a small volume, preallocating the added half would take
         // the space that is reserved for other writes. So leave the file sparse if the growth is large
         // compared with the free space.
-        let free_bytes = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
+        let free_bytes = || {
+            rustix::fs::fstatvfs(&self.0)
+                .map_or(Volume::UNLIMITED, Volume::from)
+                .available
+        };
         // On macOS, `fallocate` would allocate all of `len` again at each growth, not only the added part.
-        if cfg!(target_os = "macos") || len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR
+        if cfg!(target_os = "macos")
+            || len <= old_len
+            || len - old_len > free_bytes() / PREALLOCATION_DIVISOR
         {
             return self.0.set_len(len);
         }
@@ -264,11 +292,16 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()
 /// failure. The directory is opened before the rename, so that running out of file descriptors is an ordinary
 /// error that leaves the file unrenamed.
 pub fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<()> {
-    let Some(parent) = path.parent() else { return disk.rename(&temp_path(path), path).with_path(path) };
+    let Some(parent) = path.parent() else {
+        return disk.rename(&temp_path(path), path).with_path(path);
+    };
     let directory = disk.open_directory(parent).with_path(parent)?;
     disk.rename(&temp_path(path), path).with_path(path)?;
     directory.sync().map_err(|error| {
-        let detail = format!("{}: the directory could not be synced: {error}", parent.display());
+        let detail = format!(
+            "{}: the directory could not be synced: {error}",
+            parent.display()
+        );
         definite(StoreErrorCause::Fatal(detail))
     })
 }

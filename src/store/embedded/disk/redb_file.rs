@@ -4,7 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redb::{Builder, Database, ReadableDatabase as _, TableDefinition, TableError, WriteTransaction};
+use redb::{
+    Builder, Database, ReadableDatabase as _, TableDefinition, TableError, WriteTransaction,
+};
 
 use super::backend::{Failure, FailureCell, FileBackend, OverlayBackend, database_len};
 use super::{Disk, DiskFile, persist_temp_file, temp_path};
@@ -71,9 +73,12 @@ impl RedbFile {
             let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
             let failure = backend.failure();
             let initialize = || -> Result<Database, redb::Error> {
-                let mut database = builder(options.cache_bytes, false).create_with_backend(backend)?;
+                let mut database =
+                    builder(options.cache_bytes, false).create_with_backend(backend)?;
                 let transaction = database.begin_write()?;
-                transaction.open_table(STATE)?.insert(LAYOUT_KEY, &LAYOUT_VERSION.to_le_bytes()[..])?;
+                transaction
+                    .open_table(STATE)?
+                    .insert(LAYOUT_KEY, &LAYOUT_VERSION.to_le_bytes()[..])?;
                 fill(&transaction)?;
                 transaction.commit()?;
                 if should_compact {
@@ -83,7 +88,11 @@ impl RedbFile {
             };
             let database = initialize().map_err(|error| write_error(&temp, &failure, error))?;
             persist_temp_file(disk, path)?;
-            Ok(Self { database, failure, file })
+            Ok(Self {
+                database,
+                failure,
+                file,
+            })
         };
         create().inspect_err(|_| drop(disk.remove(&temp)))
     }
@@ -98,7 +107,11 @@ impl RedbFile {
             .create_with_backend(backend)
             .map_err(|error| write_error(path, &failure, error))?;
         check_layout(path, &database)?;
-        Ok(Self { database, failure, file })
+        Ok(Self {
+            database,
+            failure,
+            file,
+        })
     }
 }
 
@@ -110,7 +123,12 @@ pub fn open_overlay(
     cache_bytes: usize,
     check_integrity: bool,
 ) -> Result<Database> {
-    overlay_from_file(disk.open_read_only(path).with_path(path)?, path, cache_bytes, check_integrity)
+    overlay_from_file(
+        disk.open_read_only(path).with_path(path)?,
+        path,
+        cache_bytes,
+        check_integrity,
+    )
 }
 
 /// Like `open_overlay`, for a file that is already open. Needs no new file descriptor.
@@ -130,7 +148,9 @@ pub fn overlay_from_file(
 
 fn builder(cache_bytes: usize, check_integrity: bool) -> Builder {
     let mut builder = Builder::new();
-    builder.set_cache_size(cache_bytes).set_check_integrity_on_open(check_integrity);
+    builder
+        .set_cache_size(cache_bytes)
+        .set_check_integrity_on_open(check_integrity);
     builder
 }
 
@@ -151,7 +171,9 @@ fn check_layout(path: &Path, database: &Database) -> Result<()> {
             state => state?,
         };
         let entry = redb::ReadableTable::get(&state, LAYOUT_KEY)?;
-        Ok(entry.and_then(|entry| entry.value().try_into().ok()).map(u32::from_le_bytes))
+        Ok(entry
+            .and_then(|entry| entry.value().try_into().ok())
+            .map(u32::from_le_bytes))
     };
     match read_version().map_err(|error| redb_error(path, error))? {
         Some(LAYOUT_VERSION) => Ok(()),
@@ -166,11 +188,17 @@ fn check_layout(path: &Path, database: &Database) -> Result<()> {
 /// The result is always marked as *definite*, which claims that nothing was stored. But a commit that fails
 /// may have taken effect anyway. So after a failed commit, the caller must check that claim before it passes
 /// the error on.
-pub fn write_error(path: &Path, failure: &FailureCell, error: impl Into<redb::Error>) -> StoreError {
+pub fn write_error(
+    path: &Path,
+    failure: &FailureCell,
+    error: impl Into<redb::Error>,
+) -> StoreError {
     let location = path.display();
     definite(match failure.get() {
         Some(Failure::Full(detail)) => StoreErrorCause::Full(format!("{location}: {detail}")),
-        Some(Failure::Sync(detail)) => StoreErrorCause::Fatal(format!("{location}: a sync failed: {detail}")),
+        Some(Failure::Sync(detail)) => {
+            StoreErrorCause::Fatal(format!("{location}: a sync failed: {detail}"))
+        }
         Some(Failure::Other(detail)) => StoreErrorCause::Io(format!("{location}: {detail}")),
         None => return redb_error(path, error),
     })
@@ -184,7 +212,9 @@ pub fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
         // checked, and no build with that version wrote such files, so the file must be damaged.
         error @ redb::Error::UpgradeRequired(_) => damaged(path, error),
         redb::Error::Io(error) => match error.kind() {
-            std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => damaged(path, error),
+            std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => {
+                damaged(path, error)
+            }
             _ => io_error(path, &error),
         },
         error => definite(StoreErrorCause::Io(format!("{}: {error}", path.display()))),

@@ -107,8 +107,12 @@ impl Worker for CheckpointWorker {
     fn run_job(&mut self, _: &CommandQueue) {
         match self.command.take() {
             None => {}
-            Some(Command::ApplyChanges(changes, reply)) => drop(reply.send(self.apply_changes(&changes))),
-            Some(Command::Trim(before, reply)) => drop(reply.send(self.files.segments.trim(before))),
+            Some(Command::ApplyChanges(changes, reply)) => {
+                drop(reply.send(self.apply_changes(&changes)))
+            }
+            Some(Command::Trim(before, reply)) => {
+                drop(reply.send(self.files.segments.trim(before)))
+            }
             Some(Command::StartEpoch(reply)) => drop(reply.send(self.start_epoch())),
             Some(Command::RetryTrim) => {
                 if let Err(error) = self.files.segments.trim(self.queue.trim_offset()) {
@@ -141,7 +145,12 @@ impl Worker for CheckpointWorker {
 
 impl CheckpointWorker {
     pub fn new(queue: Arc<AppendQueue>, files: LogFiles, space: Arc<SpaceTracker>) -> Self {
-        Self { queue, files, space, command: None }
+        Self {
+            queue,
+            files,
+            space,
+            command: None,
+        }
     }
 
     /// Reserves disk space for the changes, and applies them atomically. Whether a nearly full disk still
@@ -155,9 +164,13 @@ impl CheckpointWorker {
         let (mut priority, mut total_bytes) = (Priority::Essential, 0);
         for change in changes {
             if let CheckpointChange::Save { key, bytes, .. } = change {
-                let is_message = matches!(CheckpointKey::parse(key), Some(CheckpointKey::Message(_)));
-                priority =
-                    priority.min(if is_message { Priority::MessageCopy } else { Priority::Checkpoint });
+                let is_message =
+                    matches!(CheckpointKey::parse(key), Some(CheckpointKey::Message(_)));
+                priority = priority.min(if is_message {
+                    Priority::MessageCopy
+                } else {
+                    Priority::Checkpoint
+                });
                 total_bytes += (key.len() + bytes.len()) as u64;
             }
         }
@@ -168,7 +181,11 @@ impl CheckpointWorker {
 
     fn start_epoch(&self) -> Result<()> {
         self.queue.check_not_failed()?;
-        self.fail_log_if_fatal(self.files.high_water.change_epoch(|| self.files.meta.start_epoch()))
+        self.fail_log_if_fatal(
+            self.files
+                .high_water
+                .change_epoch(|| self.files.meta.start_epoch()),
+        )
     }
 
     /// Passes `outcome` through. A fatal error also fails the log, so that it accepts no more writes.

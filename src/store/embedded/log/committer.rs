@@ -55,7 +55,10 @@ pub struct SegmentLimits {
 
 impl Default for SegmentLimits {
     fn default() -> Self {
-        Self { bytes_max: 128 * 1024 * 1024, trimmed_bytes_min: 16 * 1024 * 1024 }
+        Self {
+            bytes_max: 128 * 1024 * 1024,
+            trimmed_bytes_min: 16 * 1024 * 1024,
+        }
     }
 }
 
@@ -103,7 +106,12 @@ struct Append {
 
 impl QueueState {
     /// Creates an empty queue for a log whose next record gets the offset `end`.
-    pub fn new(segments: &SegmentList, end: Offset, limits: SegmentLimits, space: Arc<SpaceTracker>) -> Self {
+    pub fn new(
+        segments: &SegmentList,
+        end: Offset,
+        limits: SegmentLimits,
+        space: Arc<SpaceTracker>,
+    ) -> Self {
         let (base, bytes) = segments.active_size();
         Self {
             limits,
@@ -124,26 +132,36 @@ impl QueueState {
 impl AppendQueue {
     /// Queues records and returns the receiver for the result. Fails if a record is too large, the queue is
     /// full, or the log is closing or has failed.
-    pub fn append(self: &Arc<Self>, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
+    pub fn append(
+        self: &Arc<Self>,
+        records: Vec<Arc<Record>>,
+    ) -> Result<oneshot::Receiver<Result<()>>> {
         let mut bytes = 0;
         for record in &records {
             let record_bytes = record.memory_bytes();
             if record_bytes > RECORD_BYTES_MAX {
-                return Err(definite(StoreErrorCause::TooLarge { bytes: record_bytes }));
+                return Err(definite(StoreErrorCause::TooLarge {
+                    bytes: record_bytes,
+                }));
             }
             bytes += record_bytes;
         }
         let (reply, receiver) = oneshot::channel();
         self.submit(|state| {
             state.check_open()?;
-            let is_over_limit =
-                state.bytes + bytes > QUEUE_BYTES_MAX || state.records + records.len() > QUEUE_RECORDS_MAX;
+            let is_over_limit = state.bytes + bytes > QUEUE_BYTES_MAX
+                || state.records + records.len() > QUEUE_RECORDS_MAX;
             if is_over_limit && !state.appends.is_empty() {
                 return Err(definite(StoreErrorCause::Overloaded));
             }
             state.bytes += bytes;
             state.records += records.len();
-            state.appends.push_back(Append { records, bytes: bytes as u64, committed_records: 0, reply });
+            state.appends.push_back(Append {
+                records,
+                bytes: bytes as u64,
+                committed_records: 0,
+                reply,
+            });
             Ok(receiver)
         })
     }
@@ -200,16 +218,24 @@ impl AppendQueue {
 impl QueueState {
     fn fail(&mut self, cause: StoreErrorCause) {
         self.failure.get_or_insert(cause.clone());
-        self.appends.drain(..).for_each(|append| append.refuse(definite(cause.clone())));
+        self.appends
+            .drain(..)
+            .for_each(|append| append.refuse(definite(cause.clone())));
     }
 
     fn check_not_failed(&self) -> Result<()> {
-        self.failure.as_ref().map_or(Ok(()), |cause| Err(definite(cause.clone())))
+        self.failure
+            .as_ref()
+            .map_or(Ok(()), |cause| Err(definite(cause.clone())))
     }
 
     fn check_open(&self) -> Result<()> {
         self.check_not_failed()?;
-        if self.is_closing { Err(definite(StoreErrorCause::Closed)) } else { Ok(()) }
+        if self.is_closing {
+            Err(definite(StoreErrorCause::Closed))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns true if the active segment should be sealed. An empty segment never is. Below, a record is
@@ -265,7 +291,13 @@ pub struct Committer {
 
 impl Committer {
     pub fn new(files: LogFiles, space: Arc<SpaceTracker>, on_roll: Box<dyn Fn() + Send>) -> Self {
-        Self { files, space, on_roll, roll_offset: None, appends: VecDeque::new() }
+        Self {
+            files,
+            space,
+            on_roll,
+            roll_offset: None,
+            appends: VecDeque::new(),
+        }
     }
 
     /// Seals the active segment and starts a new one at `end`. A fatal error fails the log. After any other
@@ -318,11 +350,15 @@ impl Committer {
     /// commit, and the append of the first record that did not fit into it, if any.
     fn commit(&mut self, queue: &AppendQueue) {
         let expected_bytes: u64 = self.appends.iter().map(|append| append.bytes).sum();
-        let mut encoded = EncodedRecords::with_capacity(COMMIT_BYTES_MAX.min(expected_bytes as usize));
+        let mut encoded =
+            EncodedRecords::with_capacity(COMMIT_BYTES_MAX.min(expected_bytes as usize));
         let mut records_per_append = VecDeque::new();
         for append in &self.appends {
             let records = &append.records[append.committed_records..];
-            let count = records.iter().take_while(|record| encoded.push(record, COMMIT_BYTES_MAX)).count();
+            let count = records
+                .iter()
+                .take_while(|record| encoded.push(record, COMMIT_BYTES_MAX))
+                .count();
             records_per_append.push_back(count);
             if count < records.len() {
                 break;
@@ -332,8 +368,12 @@ impl Committer {
         let batches = encoded.to_batches(first);
         match self.files.segments.commit(&batches) {
             Ok(()) => {
-                let checksum = batches.last().and_then(|(_, encoded)| record_batch::checksum(encoded));
-                self.files.high_water.advance(Offset(first.0 + encoded.record_count() as u64), checksum);
+                let checksum = batches
+                    .last()
+                    .and_then(|(_, encoded)| record_batch::checksum(encoded));
+                self.files
+                    .high_water
+                    .advance(Offset(first.0 + encoded.record_count() as u64), checksum);
                 self.complete_commit(queue, records_per_append, encoded.stored_bytes() as u64);
             }
             Err(error) => self.fail_commit(queue, records_per_append.len(), error),
@@ -343,11 +383,22 @@ impl Committer {
     /// Passes the committed records to the tails, requests a roll if one is due, and then replies to the
     /// appends whose records are now all committed. `records_per_append[i]` is the number of records that the
     /// commit took from `self.appends[i]`, and `bytes` is the commit's approximate size.
-    fn complete_commit(&mut self, queue: &AppendQueue, records_per_append: VecDeque<usize>, bytes: u64) {
+    fn complete_commit(
+        &mut self,
+        queue: &AppendQueue,
+        records_per_append: VecDeque<usize>,
+        bytes: u64,
+    ) {
         let base = self.files.segments.active_base();
-        let records = self.appends.iter().zip(&records_per_append).flat_map(|(append, count)| {
-            append.records[append.committed_records..append.committed_records + count].iter().cloned()
-        });
+        let records = self
+            .appends
+            .iter()
+            .zip(&records_per_append)
+            .flat_map(|(append, count)| {
+                append.records[append.committed_records..append.committed_records + count]
+                    .iter()
+                    .cloned()
+            });
         let wakers = queue.with_state(|state| {
             let wakers = state.tail_buffer.push(records);
             if state.active.base != base {
@@ -359,7 +410,9 @@ impl Committer {
         });
         wakers.into_iter().for_each(std::task::Waker::wake);
         for count in records_per_append {
-            let Some(append) = self.appends.front_mut() else { return };
+            let Some(append) = self.appends.front_mut() else {
+                return;
+            };
             append.committed_records += count;
             if append.committed_records < append.records.len() {
                 return;
@@ -375,9 +428,13 @@ impl Committer {
     /// other appends, both those in `self.appends` and those still in the queue.
     fn fail_commit(&mut self, queue: &AppendQueue, append_count: usize, error: StoreError) {
         self.space.record_write_failure(&error);
-        self.appends.drain(..append_count).for_each(|append| append.refuse(error.clone()));
+        self.appends
+            .drain(..append_count)
+            .for_each(|append| append.refuse(error.clone()));
         if error.is_fatal() {
-            self.appends.drain(..).for_each(|append| append.refuse(definite(error.cause.clone())));
+            self.appends
+                .drain(..)
+                .for_each(|append| append.refuse(definite(error.cause.clone())));
             queue.fail(error.cause);
         }
     }
@@ -401,7 +458,11 @@ impl Worker for Committer {
             state.records = 0;
             return NextStep::Work;
         }
-        if state.is_closing { NextStep::Stop } else { NextStep::Idle }
+        if state.is_closing {
+            NextStep::Stop
+        } else {
+            NextStep::Idle
+        }
     }
 
     fn run_job(&mut self, queue: &AppendQueue) {
@@ -420,6 +481,8 @@ impl Worker for Committer {
     }
 
     fn on_panic(state: &mut QueueState) {
-        state.fail(StoreErrorCause::Fatal("the thread that writes the log has panicked".to_owned()));
+        state.fail(StoreErrorCause::Fatal(
+            "the thread that writes the log has panicked".to_owned(),
+        ));
     }
 }

@@ -52,10 +52,17 @@ impl LogFiles {
         let meta_path = path.join(META_FILE);
         if !meta_path.exists() && !segment_bases(path)?.is_empty() {
             // A new `meta.redb` would put the existing records under a different epoch.
-            return Err(damaged(&meta_path, "the file is missing, but segments exist"));
+            return Err(damaged(
+                &meta_path,
+                "the file is missing, but segments exist",
+            ));
         }
         if !meta_path.exists() && directory.high_water_path(hub).exists() {
-            return Err(history_lost(directory, hub, "all files of the hub are missing"));
+            return Err(history_lost(
+                directory,
+                hub,
+                "all files of the hub are missing",
+            ));
         }
         let mut meta = Meta::open(Arc::clone(&disk), path)?;
         let unsynced_kernel_boot = meta.read(|contents| contents.unsynced_kernel_boot())?;
@@ -76,7 +83,11 @@ impl LogFiles {
         }
         let (segments, end) = SegmentList::open(disk, path.to_owned(), bases, sync_enabled)?;
         let mut mark = HighWaterMark::read(directory, hub)?;
-        let state = LogState { epoch: meta.epoch(), end, checksum_at: |offset| segments.checksum_at(offset) };
+        let state = LogState {
+            epoch: meta.epoch(),
+            end,
+            checksum_at: |offset| segments.checksum_at(offset),
+        };
         if let Some(Err(error)) = mark.map(|mark| mark.check(directory, hub, state)) {
             if !meta.read(|contents| contents.is_backup())? {
                 return Err(error);
@@ -87,7 +98,13 @@ impl LogFiles {
             tracing::warn!(%hub, "the hub was restored to an earlier state: ending its sessions");
             mark = None;
         }
-        let high_water = Arc::new(HighWaterWriter::open(directory, hub, mark, meta.epoch(), end));
+        let high_water = Arc::new(HighWaterWriter::open(
+            directory,
+            hub,
+            mark,
+            meta.epoch(),
+            end,
+        ));
         if !has_segments {
             meta.set_has_segments()?;
         }
@@ -95,7 +112,14 @@ impl LogFiles {
             segments.sync_all()?;
             meta.set_unsynced_kernel_boot(None)?;
         }
-        Ok((Self { segments: Arc::new(segments), meta: Arc::new(meta), high_water }, end))
+        Ok((
+            Self {
+                segments: Arc::new(segments),
+                meta: Arc::new(meta),
+                high_water,
+            },
+            end,
+        ))
     }
 }
 

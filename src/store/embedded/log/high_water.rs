@@ -59,7 +59,11 @@ impl HighWaterMark {
     pub fn read(directory: &DataDirectory, hub: &HubName) -> Result<Option<Self>> {
         let path = directory.high_water_path(hub);
         let mut bytes = [0; MARK_BYTES];
-        let mark = match directory.disk().open_read_only(&path).and_then(|file| file.read(0, &mut bytes)) {
+        let mark = match directory
+            .disk()
+            .open_read_only(&path)
+            .and_then(|file| file.read(0, &mut bytes))
+        {
             Ok(()) => Self::decode(&bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => None,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -91,13 +95,18 @@ impl HighWaterMark {
             return Err(history_lost(directory, hub, detail));
         }
         if log.end < self.end {
-            let detail = format!("the log ends at offset {}, but it had reached {}", log.end.0, self.end.0);
+            let detail = format!(
+                "the log ends at offset {}, but it had reached {}",
+                log.end.0, self.end.0
+            );
             return Err(history_lost(directory, hub, &detail));
         }
-        if let (Some(expected), Some(last_offset)) = (self.last_batch_checksum, self.end.0.checked_sub(1))
+        if let (Some(expected), Some(last_offset)) =
+            (self.last_batch_checksum, self.end.0.checked_sub(1))
             && (log.checksum_at)(Offset(last_offset))?.is_some_and(|actual| actual != expected)
         {
-            let detail = format!("the record at offset {last_offset} is not the one that was committed");
+            let detail =
+                format!("the record at offset {last_offset} is not the one that was committed");
             return Err(history_lost(directory, hub, &detail));
         }
         Ok(())
@@ -117,7 +126,9 @@ impl HighWaterMark {
     fn decode(bytes: &[u8; MARK_BYTES]) -> Option<Self> {
         let (mut content, checksum) = bytes.split_last_chunk()?;
         (xxh3_64(content) == u64::from_le_bytes(*checksum)).then(|| Self {
-            epoch: Some(content.get_u128_le()).filter(|epoch| *epoch != 0).map(LogEpoch),
+            epoch: Some(content.get_u128_le())
+                .filter(|epoch| *epoch != 0)
+                .map(LogEpoch),
             end: Offset(content.get_u64_le()),
             last_batch_checksum: Some(content.get_u64_le()).filter(|checksum| *checksum != 0),
         })
@@ -131,7 +142,10 @@ pub fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) ->
          `oncewire log new-epoch --data-dir {} --hub {hub}`",
         directory.path().display()
     );
-    definite(StoreErrorCause::HistoryLost { location: directory.hub_path(hub).display().to_string(), detail })
+    definite(StoreErrorCause::HistoryLost {
+        location: directory.hub_path(hub).display().to_string(),
+        detail,
+    })
 }
 
 /// Writes the mark of an open log.
@@ -159,12 +173,22 @@ impl HighWaterWriter {
         epoch: LogEpoch,
         end: Offset,
     ) -> Self {
-        let mark = checked_mark.unwrap_or(HighWaterMark { epoch: None, end, last_batch_checksum: None });
-        let failure_log_throttle =
-            LogThrottle::new("a high-water mark could not be written", format!("hub {hub}"));
+        let mark = checked_mark.unwrap_or(HighWaterMark {
+            epoch: None,
+            end,
+            last_batch_checksum: None,
+        });
+        let failure_log_throttle = LogThrottle::new(
+            "a high-water mark could not be written",
+            format!("hub {hub}"),
+        );
         let (disk, path) = (Arc::clone(directory.disk()), directory.high_water_path(hub));
-        let high_water =
-            Self { disk, path, state: Mutex::new(State { mark, file: None }), failure_log_throttle };
+        let high_water = Self {
+            disk,
+            path,
+            state: Mutex::new(State { mark, file: None }),
+            failure_log_throttle,
+        };
         high_water.update(|mark| mark.epoch = Some(epoch));
         high_water
     }
@@ -238,10 +262,19 @@ mod tests {
 
     #[test]
     fn a_high_water_mark_has_a_fixed_layout_and_bit_flips_are_detected() {
-        let mark = HighWaterMark { epoch: Some(LogEpoch(7)), end: Offset(8), last_batch_checksum: Some(9) };
+        let mark = HighWaterMark {
+            epoch: Some(LogEpoch(7)),
+            end: Offset(8),
+            last_batch_checksum: Some(9),
+        };
         let encoded = mark.encode();
         assert_eq!(
-            (encoded[0], encoded[16], encoded[24], HighWaterMark::decode(&encoded)),
+            (
+                encoded[0],
+                encoded[16],
+                encoded[24],
+                HighWaterMark::decode(&encoded)
+            ),
             (7, 8, 9, Some(mark))
         );
         for bit in 0..MARK_BYTES * 8 {

@@ -83,27 +83,57 @@ impl EmbeddedLog {
     /// Opens or creates a hub's log, and starts its two worker threads. A new hub is refused if disk space is
     /// too short for publishes.
     pub fn open(directory: Arc<DataDirectory>, hub: &HubName, options: LogOptions) -> Result<Self> {
-        let LogOptions { sync_enabled, limits, thread_idle_timeout, boot_id, space } = options;
-        let priority = if directory.has_hub(hub)? { Priority::Essential } else { Priority::Publish };
+        let LogOptions {
+            sync_enabled,
+            limits,
+            thread_idle_timeout,
+            boot_id,
+            space,
+        } = options;
+        let priority = if directory.has_hub(hub)? {
+            Priority::Essential
+        } else {
+            Priority::Publish
+        };
         let _claim = space.claim(priority, OPEN_WRITE_BYTES_MAX)?;
         let (files, end) = LogFiles::open(&directory, hub, sync_enabled, boot_id)?;
-        let is_backup = Arc::new(AtomicBool::new(files.meta.read(|contents| contents.is_backup())?));
+        let is_backup = Arc::new(AtomicBool::new(
+            files.meta.read(|contents| contents.is_backup())?,
+        ));
         let empty_since = files.meta.read(|contents| contents.empty_since(end))?;
 
-        let queue_state = committer::QueueState::new(&files.segments, end, limits, Arc::clone(&space));
+        let queue_state =
+            committer::QueueState::new(&files.segments, end, limits, Arc::clone(&space));
         let queue = AppendQueue::new(queue_state, thread_idle_timeout);
-        let commands = CommandQueue::new(checkpoint_worker::QueueState::default(), thread_idle_timeout);
-        commands.start(CheckpointWorker::new(Arc::clone(&queue), files.clone(), Arc::clone(&space)))?;
+        let commands = CommandQueue::new(
+            checkpoint_worker::QueueState::default(),
+            thread_idle_timeout,
+        );
+        commands.start(CheckpointWorker::new(
+            Arc::clone(&queue),
+            files.clone(),
+            Arc::clone(&space),
+        ))?;
         let roll_commands = Arc::clone(&commands);
         let on_roll = Box::new(move || roll_commands.retry_trim());
-        if let Err(error) = queue.start(Committer::new(files.clone(), Arc::clone(&space), on_roll)) {
+        if let Err(error) = queue.start(Committer::new(files.clone(), Arc::clone(&space), on_roll))
+        {
             // Stop the checkpoint worker, or it would keep the files open and block the next attempt to open
             // the log.
             commands.close();
             return Err(error);
         }
         let (is_closed, _directory) = (Mutex::new(false), directory);
-        Ok(Self { queue, files, commands, sync_enabled, is_backup, empty_since, is_closed, _directory })
+        Ok(Self {
+            queue,
+            files,
+            commands,
+            sync_enabled,
+            is_backup,
+            empty_since,
+            is_closed,
+            _directory,
+        })
     }
 
     /// Finishes queued work, syncs any unsynced writes and closes the files. Blocks the calling thread.
@@ -117,7 +147,9 @@ impl EmbeddedLog {
         self.files.high_water.close();
         self.queue.check_not_failed()?;
         if !stopped_cleanly {
-            return Err(definite(StoreErrorCause::Fatal("a thread of the log has panicked".to_owned())));
+            return Err(definite(StoreErrorCause::Fatal(
+                "a thread of the log has panicked".to_owned(),
+            )));
         }
         if !self.sync_enabled {
             self.files.segments.sync_all()?;
@@ -191,16 +223,30 @@ impl Log for EmbeddedLog {
             return ready(Ok(())).boxed();
         }
         let receiver = self.queue.append(records);
-        async move { receiver?.await.unwrap_or_else(|_| Err(thread_exited_error())) }.boxed()
+        async move {
+            receiver?
+                .await
+                .unwrap_or_else(|_| Err(thread_exited_error()))
+        }
+        .boxed()
     }
 
     fn tail(&self, from: Offset) -> Tail {
-        EmbeddedTail::new(Arc::clone(&self.queue), Arc::clone(&self.files.segments), from).boxed()
+        EmbeddedTail::new(
+            Arc::clone(&self.queue),
+            Arc::clone(&self.files.segments),
+            from,
+        )
+        .boxed()
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
         let first = self.files.segments.first();
-        ready(Ok(Bounds { first, end: self.end() })).boxed()
+        ready(Ok(Bounds {
+            first,
+            end: self.end(),
+        }))
+        .boxed()
     }
 
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
@@ -223,7 +269,11 @@ impl Log for EmbeddedLog {
         self.run_command(|reply| Command::Trim(before, reply))
     }
 
-    fn checkpoint(&self, _: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
+    fn checkpoint(
+        &self,
+        _: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<()>> {
         self.run_command(|reply| Command::ApplyChanges(changes, reply))
     }
 

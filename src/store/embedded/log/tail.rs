@@ -30,7 +30,12 @@ pub struct EmbeddedTail {
 impl EmbeddedTail {
     pub fn new(queue: Arc<AppendQueue>, segments: Arc<SegmentList>, from: Offset) -> Self {
         let id = queue.with_tail_buffer(|buffer| buffer.add_tail(from));
-        Self { queue, segments, id, disk_read: None }
+        Self {
+            queue,
+            segments,
+            id,
+            disk_read: None,
+        }
     }
 }
 
@@ -43,25 +48,40 @@ impl Stream for EmbeddedTail {
                 let result = ready!(Pin::new(disk_read).poll(context));
                 self.disk_read = None;
                 let result = result.unwrap_or_else(|error| {
-                    Err(definite(StoreErrorCause::Io(format!("a task that reads the log failed: {error}"))))
+                    Err(definite(StoreErrorCause::Io(format!(
+                        "a task that reads the log failed: {error}"
+                    ))))
                 });
                 if let Ok(page) = &result
                     && let Some((last_offset, _)) = page.last()
                 {
-                    self.queue.with_tail_buffer(|buffer| buffer.advance(self.id, Offset(last_offset.0 + 1)));
+                    self.queue.with_tail_buffer(|buffer| {
+                        buffer.advance(self.id, Offset(last_offset.0 + 1))
+                    });
                 }
                 return Poll::Ready(Some(result));
             }
             let first = self.segments.first();
-            if self.queue.with_tail_buffer(|buffer| buffer.position(self.id)) < first {
-                return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed { first: first.0 }))));
+            if self
+                .queue
+                .with_tail_buffer(|buffer| buffer.position(self.id))
+                < first
+            {
+                return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed {
+                    first: first.0,
+                }))));
             }
-            match self.queue.with_tail_buffer(|buffer| buffer.poll_next(self.id, context.waker())) {
+            match self
+                .queue
+                .with_tail_buffer(|buffer| buffer.poll_next(self.id, context.waker()))
+            {
                 TailPoll::Records(page) => return Poll::Ready(Some(Ok(page))),
                 TailPoll::Pending => return Poll::Pending,
                 TailPoll::OnDisk(from, end) => {
                     let segments = Arc::clone(&self.segments);
-                    self.disk_read = Some(tokio::task::spawn_blocking(move || segments.read(from, end)));
+                    self.disk_read = Some(tokio::task::spawn_blocking(move || {
+                        segments.read(from, end)
+                    }));
                 }
             }
         }
@@ -70,6 +90,7 @@ impl Stream for EmbeddedTail {
 
 impl Drop for EmbeddedTail {
     fn drop(&mut self) {
-        self.queue.with_tail_buffer(|buffer| buffer.remove_tail(self.id));
+        self.queue
+            .with_tail_buffer(|buffer| buffer.remove_tail(self.id));
     }
 }

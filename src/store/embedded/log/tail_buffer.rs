@@ -52,7 +52,10 @@ pub enum TailPoll {
 
 impl TailBuffer {
     pub fn new(end: Offset) -> Self {
-        Self { end, ..Self::default() }
+        Self {
+            end,
+            ..Self::default()
+        }
     }
 
     /// Returns the offset after the last record.
@@ -69,14 +72,23 @@ impl TailBuffer {
             self.end.0 += 1;
         }
         self.shrink();
-        self.tails.values_mut().filter_map(|tail| tail.waker.take()).collect()
+        self.tails
+            .values_mut()
+            .filter_map(|tail| tail.waker.take())
+            .collect()
     }
 
     /// Registers a tail that starts at `from`.
     pub fn add_tail(&mut self, from: Offset) -> TailId {
         let id = TailId(self.next_tail_id);
         self.next_tail_id += 1;
-        self.tails.insert(id, TailState { next_offset: from, waker: None });
+        self.tails.insert(
+            id,
+            TailState {
+                next_offset: from,
+                waker: None,
+            },
+        );
         id
     }
 
@@ -88,7 +100,9 @@ impl TailBuffer {
 
     /// Returns the offset that a tail reads next.
     pub fn position(&self, id: TailId) -> Offset {
-        self.tails.get(&id).map_or(self.end, |tail| tail.next_offset)
+        self.tails
+            .get(&id)
+            .map_or(self.end, |tail| tail.next_offset)
     }
 
     /// Moves a tail to `next_offset` after it has read the earlier records from disk.
@@ -103,7 +117,9 @@ impl TailBuffer {
     /// Registers `waker` if the tail has caught up.
     pub fn poll_next(&mut self, id: TailId, waker: &Waker) -> TailPoll {
         let first_buffered = self.first_buffered();
-        let Some(tail) = self.tails.get_mut(&id) else { return TailPoll::Pending };
+        let Some(tail) = self.tails.get_mut(&id) else {
+            return TailPoll::Pending;
+        };
         if tail.next_offset < first_buffered {
             return TailPoll::OnDisk(tail.next_offset, first_buffered);
         }
@@ -130,7 +146,12 @@ impl TailBuffer {
     /// Drops the records that all tails have read, which is every record if there is no tail. Also drops the
     /// oldest records while the buffer exceeds `BUFFER_RECORDS_MAX` or `BUFFER_BYTES_MAX`.
     fn shrink(&mut self) {
-        let slowest_offset = self.tails.values().map(|tail| tail.next_offset).min().unwrap_or(self.end);
+        let slowest_offset = self
+            .tails
+            .values()
+            .map(|tail| tail.next_offset)
+            .min()
+            .unwrap_or(self.end);
         while !self.records.is_empty()
             && (self.first_buffered() < slowest_offset
                 || self.records.len() > BUFFER_RECORDS_MAX
@@ -169,13 +190,22 @@ mod tests {
     fn records_are_buffered_only_until_the_slowest_tail_reads_them() {
         let mut tail_buffer = TailBuffer::new(Offset(10));
         tail_buffer.push(records(5));
-        assert_eq!((tail_buffer.end(), tail_buffer.records.len()), (Offset(15), 0));
-        let (one, other) = (tail_buffer.add_tail(Offset(15)), tail_buffer.add_tail(Offset(15)));
+        assert_eq!(
+            (tail_buffer.end(), tail_buffer.records.len()),
+            (Offset(15), 0)
+        );
+        let (one, other) = (
+            tail_buffer.add_tail(Offset(15)),
+            tail_buffer.add_tail(Offset(15)),
+        );
         tail_buffer.push(records(3));
         assert_eq!(next(&mut tail_buffer, one), (15, 3));
         assert_eq!(tail_buffer.records.len(), 3, "the other has not read them");
         assert_eq!(next(&mut tail_buffer, other), (15, 3));
-        assert_eq!((tail_buffer.records.len(), tail_buffer.buffer_bytes), (0, 0));
+        assert_eq!(
+            (tail_buffer.records.len(), tail_buffer.buffer_bytes),
+            (0, 0)
+        );
         tail_buffer.push(records(2));
         tail_buffer.remove_tail(one);
         assert_eq!(next(&mut tail_buffer, other), (18, 2));
@@ -206,7 +236,10 @@ mod tests {
         tail_buffer.add_tail(Offset(0));
         let connection_ids = vec![ConnectionId::new(&"x".repeat(10_000))];
         let booted = Shard::booted_record(BootId(1), Time(0), false);
-        let record = Arc::new(Record { body: Body::Notified { connection_ids }, ..booted });
+        let record = Arc::new(Record {
+            body: Body::Notified { connection_ids },
+            ..booted
+        });
         let count = BUFFER_BYTES_MAX / record.memory_bytes();
         tail_buffer.push(std::iter::repeat_n(record, count + 1));
         assert!(tail_buffer.buffer_bytes <= BUFFER_BYTES_MAX && tail_buffer.records.len() == count);

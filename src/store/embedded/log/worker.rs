@@ -65,8 +65,16 @@ struct State<W: Worker> {
 impl<W: Worker> WorkQueue<W> {
     /// Creates a queue with no worker yet. The thread will exit after being idle for `idle_timeout`.
     pub fn new(queue_state: W::QueueState, idle_timeout: Duration) -> Arc<Self> {
-        let state = State { queue_state, idle_worker: None, thread: None };
-        Arc::new(Self { state: Mutex::new(state), wakeup: Condvar::new(), idle_timeout })
+        let state = State {
+            queue_state,
+            idle_worker: None,
+            thread: None,
+        };
+        Arc::new(Self {
+            state: Mutex::new(state),
+            wakeup: Condvar::new(),
+            idle_timeout,
+        })
     }
 
     /// Installs the worker and starts its thread.
@@ -83,7 +91,10 @@ impl<W: Worker> WorkQueue<W> {
     /// # Errors
     /// Returns the error from `enqueue`. Also fails, without calling `enqueue`, if the thread cannot be
     /// spawned.
-    pub fn submit<T>(self: &Arc<Self>, enqueue: impl FnOnce(&mut W::QueueState) -> Result<T>) -> Result<T> {
+    pub fn submit<T>(
+        self: &Arc<Self>,
+        enqueue: impl FnOnce(&mut W::QueueState) -> Result<T>,
+    ) -> Result<T> {
         let mut state = self.state.lock();
         if let Some(worker) = state.idle_worker.take() {
             // Shared with the closure, so that the worker can be taken back if the spawn fails.
@@ -93,11 +104,16 @@ impl<W: Worker> WorkQueue<W> {
                 let worker = thread_worker.lock().take();
                 worker.into_iter().for_each(|worker| queue.run(worker));
             };
-            match std::thread::Builder::new().name(W::NAME.to_owned()).spawn(run) {
+            match std::thread::Builder::new()
+                .name(W::NAME.to_owned())
+                .spawn(run)
+            {
                 Ok(thread) => state.thread = Some(thread),
                 Err(error) => {
                     state.idle_worker = worker.lock().take();
-                    return Err(definite(StoreErrorCause::Io(format!("cannot spawn a thread: {error}"))));
+                    return Err(definite(StoreErrorCause::Io(format!(
+                        "cannot spawn a thread: {error}"
+                    ))));
                 }
             }
         }
@@ -146,7 +162,10 @@ impl<W: Worker> WorkQueue<W> {
                     return;
                 }
                 NextStep::Idle => {
-                    let timed_out = self.wakeup.wait_for(&mut state, self.idle_timeout).timed_out();
+                    let timed_out = self
+                        .wakeup
+                        .wait_for(&mut state, self.idle_timeout)
+                        .timed_out();
                     drop(state);
                     is_ready_to_exit = timed_out && worker.on_idle();
                 }
@@ -202,7 +221,9 @@ mod tests {
         fn run_job(&mut self, _: &WorkQueue<Self>) {
             let number = self.job.take().unwrap();
             assert_ne!(number, u32::MAX);
-            self.out.send((number, std::thread::current().id())).unwrap();
+            self.out
+                .send((number, std::thread::current().id()))
+                .unwrap();
         }
 
         fn on_idle(&mut self) -> bool {
@@ -232,7 +253,13 @@ mod tests {
     fn an_idle_thread_exits_and_new_work_spawns_another() {
         let (out, echoed) = channel();
         let queue = WorkQueue::new(Inbox::default(), Duration::from_millis(1));
-        queue.start(Echo { job: None, out, idle_calls: 0 }).unwrap();
+        queue
+            .start(Echo {
+                job: None,
+                out,
+                idle_calls: 0,
+            })
+            .unwrap();
         let mut threads = Vec::new();
         for number in 1..=3 {
             while has_thread(&queue) {
@@ -247,14 +274,24 @@ mod tests {
         assert_eq!(threads.len(), 3);
         submit(&queue, 4);
         assert!(queue.stop(|inbox| inbox.is_stopping = true));
-        assert_eq!(echoed.try_recv().unwrap().0, 4, "what came before the end is done");
+        assert_eq!(
+            echoed.try_recv().unwrap().0,
+            4,
+            "what came before the end is done"
+        );
     }
 
     #[test]
     fn no_job_is_missed_however_short_the_idle_timeout() {
         let (out, echoed) = channel();
         let queue = WorkQueue::new(Inbox::default(), Duration::from_nanos(1));
-        queue.start(Echo { job: None, out, idle_calls: 9 }).unwrap();
+        queue
+            .start(Echo {
+                job: None,
+                out,
+                idle_calls: 9,
+            })
+            .unwrap();
         for number in 0..20_000 {
             submit(&queue, number);
             assert_eq!(echoed.recv().unwrap().0, number);
@@ -266,7 +303,13 @@ mod tests {
     fn a_worker_panic_is_recorded_and_no_more_jobs_run() {
         let (out, echoed) = channel();
         let queue = WorkQueue::new(Inbox::default(), Duration::from_secs(60));
-        queue.start(Echo { job: None, out, idle_calls: 0 }).unwrap();
+        queue
+            .start(Echo {
+                job: None,
+                out,
+                idle_calls: 0,
+            })
+            .unwrap();
         submit(&queue, u32::MAX);
         assert!(echoed.recv().is_err());
         submit(&queue, 1);

@@ -54,7 +54,9 @@ pub fn decode(key: &str, encoded: &[u8]) -> Result<Checkpoint, CheckpointError> 
         Some(&version) => return Err(CheckpointError::UnknownVersion(version)),
         None => return Err(CheckpointError::Damaged),
     }
-    let (header, bytes) = encoded.split_first_chunk::<HEADER_BYTES>().ok_or(CheckpointError::Damaged)?;
+    let (header, bytes) = encoded
+        .split_first_chunk::<HEADER_BYTES>()
+        .ok_or(CheckpointError::Damaged)?;
     if header[1..CHECKSUM_END] != checksum(key, &encoded[CHECKSUM_END..]).to_le_bytes() {
         return Err(CheckpointError::Damaged);
     }
@@ -75,7 +77,10 @@ mod tests {
 
     #[test]
     fn bit_flips_truncation_and_a_wrong_key_are_detected() {
-        let checkpoint = Checkpoint { covered_offset: Offset(7), bytes: Bytes::from_static(b"content") };
+        let checkpoint = Checkpoint {
+            covered_offset: Offset(7),
+            bytes: Bytes::from_static(b"content"),
+        };
         let encoded = encode("key", checkpoint.covered_offset, &checkpoint.bytes);
         assert_eq!(decode("key", &encoded), Ok(checkpoint));
         assert_eq!(decode("yek", &encoded), Err(CheckpointError::Damaged));

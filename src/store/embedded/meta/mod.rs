@@ -30,7 +30,10 @@ pub const META_FILE: &str = "meta.redb";
 
 /// The size of redb's cache for this file, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
-const OPTIONS: OpenOptions = OpenOptions { cache_bytes: CACHE_BYTES, sync_enabled: true };
+const OPTIONS: OpenOptions = OpenOptions {
+    cache_bytes: CACHE_BYTES,
+    sync_enabled: true,
+};
 
 /// The threshold at which the file is rewritten. Both conditions must hold.
 #[derive(Debug, Clone, Copy)]
@@ -44,13 +47,17 @@ struct RewriteThreshold {
 /// The rewrite threshold while checkpoints are being written. It is high, because a file of four times the
 /// size of its content is normal for a busy hub: redb can allocate twice the space that an entry needs, and
 /// it grows the file by doubling. The unused space is not lost, because new entries reuse it.
-const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
-    RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
+const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold = RewriteThreshold {
+    file_bytes_min: 16 * 1024 * 1024,
+    content_percent: 600,
+};
 /// The rewrite threshold while the hub is idle. Even a freshly rewritten file has unused space, because redb
 /// rounds a large value up to a power-of-two number of pages. The threshold allows a third of the file to be
 /// unused, so that such a file is normally not rewritten again.
-const IDLE_REWRITE_THRESHOLD: RewriteThreshold =
-    RewriteThreshold { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
+const IDLE_REWRITE_THRESHOLD: RewriteThreshold = RewriteThreshold {
+    file_bytes_min: 4 * 1024 * 1024,
+    content_percent: 150,
+};
 
 /// Replaces [`RewriteThreshold::file_bytes_min`] while disk space is low.
 const LOW_SPACE_FILE_BYTES_MIN: u64 = 1024 * 1024;
@@ -98,7 +105,10 @@ impl Meta {
         match RedbFile::open(&*disk, &path, OPTIONS) {
             Ok(file) => Self::from_file(disk, path, Some(file)),
             // A full disk must not prevent reads.
-            Err(StoreError { cause: StoreErrorCause::Full(text), .. }) => {
+            Err(StoreError {
+                cause: StoreErrorCause::Full(text),
+                ..
+            }) => {
                 tracing::warn!(error = text, "checkpoints cannot be written");
                 Self::from_file(disk, path, None)
             }
@@ -122,7 +132,13 @@ impl Meta {
 
     fn from_file(disk: Arc<dyn Disk>, path: PathBuf, file: Option<RedbFile>) -> Result<Self> {
         let epoch = Mutex::new(LogEpoch(0));
-        let meta = Self { disk, path, epoch, file: RwLock::new(file), stats: Mutex::default() };
+        let meta = Self {
+            disk,
+            path,
+            epoch,
+            file: RwLock::new(file),
+            stats: Mutex::default(),
+        };
         let (epoch, stats) = meta.read(|contents| Ok((contents.epoch()?, contents.stats()?)))?;
         *meta.epoch.lock() = epoch;
         *meta.stats.lock() = stats;
@@ -159,17 +175,26 @@ impl Meta {
 
     /// Records the time since which the hub has been empty and unused, and the log's current end.
     pub fn set_empty_since(&self, since: Time, end: Offset) -> Result<()> {
-        self.set_state(EMPTY_SINCE_KEY, Some(&[since.0.to_le_bytes(), end.0.to_le_bytes()].concat()))
+        self.set_state(
+            EMPTY_SINCE_KEY,
+            Some(&[since.0.to_le_bytes(), end.0.to_le_bytes()].concat()),
+        )
     }
 
     /// Calls `read` with the file's contents. Works even while the file is closed or cannot be written.
     pub fn read<T>(&self, read: impl FnOnce(&MetaContents<'_>) -> Result<T>) -> Result<T> {
         let file = self.file.read();
         if let Some(file) = &*file {
-            return read(&MetaContents { path: &self.path, database: &file.database });
+            return read(&MetaContents {
+                path: &self.path,
+                database: &file.database,
+            });
         }
         let database = open_overlay(&*self.disk, &self.path, CACHE_BYTES, false)?;
-        read(&MetaContents { path: &self.path, database: &database })
+        read(&MetaContents {
+            path: &self.path,
+            database: &database,
+        })
     }
 
     /// Stores the kernel boot id under which the log may have unsynced writes. `None` means that all are
@@ -200,7 +225,11 @@ impl Meta {
             let mut size_delta = 0_i64;
             for change in changes {
                 let (key, old_value) = match change {
-                    CheckpointChange::Save { key, covered_offset, bytes } => {
+                    CheckpointChange::Save {
+                        key,
+                        covered_offset,
+                        bytes,
+                    } => {
                         let encoded = checkpoint_format::encode(key, *covered_offset, bytes);
                         size_delta += content_bytes(key, encoded.len()) as i64;
                         (key, table.insert(key.as_str(), encoded.as_slice())?)
@@ -214,7 +243,8 @@ impl Meta {
             Ok(size_delta)
         })?;
         // If a reader is active, the rewrite is postponed until the next change.
-        self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space).map(drop)
+        self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space)
+            .map(drop)
     }
 
     /// Rewrites the file if it exceeds `IDLE_REWRITE_THRESHOLD` and there is space for a copy. Returns false
@@ -231,12 +261,17 @@ impl Meta {
         let commit_count = self.stats.lock().commit_count + 1;
         let guard = self.file.read();
         let Some(file) = &*guard else {
-            return Err(definite(StoreErrorCause::Io(format!("{} is closed", self.path.display()))));
+            return Err(definite(StoreErrorCause::Io(format!(
+                "{} is closed",
+                self.path.display()
+            ))));
         };
         let commit = || -> Result<i64, redb::Error> {
             let transaction = file.database.begin_write()?;
             let size_delta = fill(&transaction)?;
-            transaction.open_table(STATE)?.insert(COMMIT_COUNT_KEY, &commit_count.to_le_bytes()[..])?;
+            transaction
+                .open_table(STATE)?
+                .insert(COMMIT_COUNT_KEY, &commit_count.to_le_bytes()[..])?;
             transaction.commit()?;
             Ok(size_delta)
         };
@@ -272,12 +307,17 @@ impl Meta {
         if error.is_fatal() {
             return Err(in_doubt(error));
         }
-        sync_result.map_err(|error| fatal(format!("{}: a sync failed: {error}", self.path.display())))?;
+        sync_result
+            .map_err(|error| fatal(format!("{}: a sync failed: {error}", self.path.display())))?;
         // Reuse the open file, so that the check needs no new file descriptor.
         let stored_count = overlay_from_file(file, &self.path, CACHE_BYTES, false)
             .and_then(|database| MetaContents::new(&self.path, &database).commit_count())
             .map_err(|read_error| fatal(format!("{error}; then {read_error}")))?;
-        if stored_count >= commit_count { Ok(()) } else { Err(error) }
+        if stored_count >= commit_count {
+            Ok(())
+        } else {
+            Err(error)
+        }
     }
 
     /// Opens the file for writing, unless it is open already.
@@ -297,17 +337,31 @@ impl Meta {
     ///
     /// A failed rewrite normally keeps the old file and is only logged. But if the failure leaves it unknown
     /// whether the old or the new file would survive a power failure, this returns a fatal error.
-    fn rewrite_if_exceeds(&self, threshold: RewriteThreshold, space: &SpaceTracker) -> Result<bool> {
+    fn rewrite_if_exceeds(
+        &self,
+        threshold: RewriteThreshold,
+        space: &SpaceTracker,
+    ) -> Result<bool> {
         // Do not wait for the lock: a reader that scans all checkpoint entries can hold it for a long time.
-        let Some(mut guard) = self.file.try_write() else { return Ok(false) };
+        let Some(mut guard) = self.file.try_write() else {
+            return Ok(false);
+        };
         let Some(file) = &*guard else { return Ok(true) };
         let file_bytes = file.file.len().unwrap_or(0);
         let content_bytes = self.stats.lock().content_bytes;
-        let file_bytes_min = if space.is_low() { LOW_SPACE_FILE_BYTES_MIN } else { threshold.file_bytes_min };
-        if file_bytes < file_bytes_min.max(content_bytes.saturating_mul(threshold.content_percent) / 100) {
+        let file_bytes_min = if space.is_low() {
+            LOW_SPACE_FILE_BYTES_MIN
+        } else {
+            threshold.file_bytes_min
+        };
+        if file_bytes
+            < file_bytes_min.max(content_bytes.saturating_mul(threshold.content_percent) / 100)
+        {
             return Ok(true);
         }
-        let Ok(_claim) = space.claim(Priority::Checkpoint, content_bytes) else { return Ok(true) };
+        let Ok(_claim) = space.claim(Priority::Checkpoint, content_bytes) else {
+            return Ok(true);
+        };
         let result = RedbFile::create_compact(&*self.disk, &self.path, OPTIONS, |transaction| {
             let read_transaction = file.database.begin_read()?;
             for definition in [STATE, CHECKPOINTS] {
@@ -353,7 +407,9 @@ impl<'a> MetaContents<'a> {
     }
 
     pub fn epoch(&self) -> Result<LogEpoch> {
-        let encoded = self.state_value(EPOCH_KEY)?.and_then(|bytes| bytes.try_into().ok());
+        let encoded = self
+            .state_value(EPOCH_KEY)?
+            .and_then(|bytes| bytes.try_into().ok());
         let epoch = encoded.map(|bytes| LogEpoch(u128::from_le_bytes(bytes)));
         epoch.ok_or_else(|| damaged(self.path, "the epoch is missing"))
     }
@@ -377,8 +433,12 @@ impl<'a> MetaContents<'a> {
     /// Returns the stored time since which the hub has been empty and unused. Returns `None` if the log has
     /// grown since, that is, if `end` differs from the end offset stored with the time.
     pub fn empty_since(&self, end: Offset) -> Result<Option<Time>> {
-        let Some(encoded) = self.state_value(EMPTY_SINCE_KEY)? else { return Ok(None) };
-        let Some((since, stored_end)) = encoded.split_first_chunk() else { return Ok(None) };
+        let Some(encoded) = self.state_value(EMPTY_SINCE_KEY)? else {
+            return Ok(None);
+        };
+        let Some((since, stored_end)) = encoded.split_first_chunk() else {
+            return Ok(None);
+        };
         Ok((stored_end == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
     }
 
@@ -386,36 +446,43 @@ impl<'a> MetaContents<'a> {
     /// `has_segments` must be true if the backup will include a segment. The kernel boot id and the time
     /// since which the hub has been empty are omitted. Fails if a checkpoint entry is damaged.
     pub fn back_up(&self, disk: &dyn Disk, directory: &Path, has_segments: bool) -> Result<()> {
-        let read_transaction = self.database.begin_read().map_err(|error| redb_error(self.path, error))?;
+        let read_transaction = self
+            .database
+            .begin_read()
+            .map_err(|error| redb_error(self.path, error))?;
         let mut decode_result = Ok(());
-        let result = RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
-            let mut state = transaction.open_table(STATE)?;
-            state.insert(BACKUP_KEY, &[][..])?;
-            if has_segments {
-                state.insert(HAS_SEGMENTS_KEY, &[][..])?;
-            }
-            let source_state = read_transaction.open_table(STATE)?;
-            for key in [EPOCH_KEY, COMMIT_COUNT_KEY] {
-                if let Some(value) = source_state.get(key)? {
-                    state.insert(key, value.value())?;
+        let result =
+            RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
+                let mut state = transaction.open_table(STATE)?;
+                state.insert(BACKUP_KEY, &[][..])?;
+                if has_segments {
+                    state.insert(HAS_SEGMENTS_KEY, &[][..])?;
                 }
-            }
-            let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
-            for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
-                let (key, encoded) = entry?;
-                decode_result = self.decode(key.value(), encoded.value()).map(drop);
-                if decode_result.is_err() {
-                    break;
+                let source_state = read_transaction.open_table(STATE)?;
+                for key in [EPOCH_KEY, COMMIT_COUNT_KEY] {
+                    if let Some(value) = source_state.get(key)? {
+                        state.insert(key, value.value())?;
+                    }
                 }
-                checkpoints.insert(key.value(), encoded.value())?;
-            }
-            Ok(())
-        });
+                let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
+                for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
+                    let (key, encoded) = entry?;
+                    decode_result = self.decode(key.value(), encoded.value()).map(drop);
+                    if decode_result.is_err() {
+                        break;
+                    }
+                    checkpoints.insert(key.value(), encoded.value())?;
+                }
+                Ok(())
+            });
         decode_result.and(result.map(drop))
     }
 
     fn stats(&self) -> Result<Stats> {
-        let mut stats = Stats { content_bytes: 0, commit_count: self.commit_count()? };
+        let mut stats = Stats {
+            content_bytes: 0,
+            commit_count: self.commit_count()?,
+        };
         self.scan_checkpoints("", |key, encoded| {
             stats.content_bytes += content_bytes(key, encoded.len());
             Ok(true)
@@ -424,7 +491,9 @@ impl<'a> MetaContents<'a> {
     }
 
     fn commit_count(&self) -> Result<u64> {
-        let encoded = self.state_value(COMMIT_COUNT_KEY)?.and_then(|bytes| bytes.try_into().ok());
+        let encoded = self
+            .state_value(COMMIT_COUNT_KEY)?
+            .and_then(|bytes| bytes.try_into().ok());
         let commit_count = encoded.map(u64::from_le_bytes);
         commit_count.ok_or_else(|| damaged(self.path, "the commit counter is missing"))
     }
@@ -465,7 +534,9 @@ impl<'a> MetaContents<'a> {
     /// Verifies and decodes a stored checkpoint entry.
     pub fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint> {
         checkpoint_format::decode(key, encoded).map_err(|error| match error {
-            CheckpointError::Damaged => damaged(self.path, format!("checkpoint {key:?} is damaged")),
+            CheckpointError::Damaged => {
+                damaged(self.path, format!("checkpoint {key:?} is damaged"))
+            }
             CheckpointError::UnknownVersion(version) => {
                 let location = format!("{}, checkpoint {key:?}", self.path.display());
                 unknown_version(location, version, CHECKPOINT_VERSION)

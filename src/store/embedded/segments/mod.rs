@@ -95,7 +95,12 @@ impl SegmentList {
             segments.create(Offset(0))?;
             return Ok((segments, Offset(0)));
         };
-        match ActiveSegment::open(&*segments.disk, &segments.directory, last_base, sync_enabled) {
+        match ActiveSegment::open(
+            &*segments.disk,
+            &segments.directory,
+            last_base,
+            sync_enabled,
+        ) {
             Ok(active) => {
                 let end = active.contents().end()?.unwrap_or(last_base);
                 segments.unchecked_bases.get_mut().remove(&last_base);
@@ -103,9 +108,16 @@ impl SegmentList {
                 Ok((segments, end))
             }
             // The log must stay readable when the disk is full.
-            Err(StoreError { cause: StoreErrorCause::Full(text), .. }) => {
+            Err(StoreError {
+                cause: StoreErrorCause::Full(text),
+                ..
+            }) => {
                 tracing::warn!(error = text, "a segment of the log cannot be written to");
-                let end = segments.sealed_segment(last_base)?.contents().end()?.unwrap_or(last_base);
+                let end = segments
+                    .sealed_segment(last_base)?
+                    .contents()
+                    .end()?
+                    .unwrap_or(last_base);
                 Ok((segments, end))
             }
             Err(error) => Err(error),
@@ -126,7 +138,9 @@ impl SegmentList {
     /// read.
     pub fn active_size(&self) -> (Offset, u64) {
         let base = self.active_base();
-        let file = self.disk.open_read_only(&segment::path(&self.directory, base));
+        let file = self
+            .disk
+            .open_read_only(&segment::path(&self.directory, base));
         (base, file.and_then(|file| file.len()).unwrap_or(0))
     }
 
@@ -145,12 +159,16 @@ impl SegmentList {
     /// * If they were not, and the segment has earlier records, the commit is retried in a new segment.
     /// * If they were not, and the segment is empty, this returns the error.
     pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
-        let Some((first, _)) = batches.first() else { return Ok(()) };
+        let Some((first, _)) = batches.first() else {
+            return Ok(());
+        };
         loop {
             self.ensure_active(*first)?;
             let outcome = match &*self.active.read() {
                 Some(segment) => segment.commit(batches),
-                None => Err(definite(StoreErrorCause::Io("the log has no active segment".to_owned()))),
+                None => Err(definite(StoreErrorCause::Io(
+                    "the log has no active segment".to_owned(),
+                ))),
             };
             let Err(error) = outcome else { return Ok(()) };
             let (is_stored, was_empty) = self.seal_after_failure(*first, &error)?;
@@ -208,13 +226,20 @@ impl SegmentList {
         if error.is_fatal() {
             return Err(in_doubt(error.clone()));
         }
-        let Some(segment) = self.active.write().take() else { return Ok((false, true)) };
+        let Some(segment) = self.active.write().take() else {
+            return Ok((false, true));
+        };
         let base = segment.base;
-        segment.sync().map_err(|sync_error| fatal(format!("{error}; then a sync failed: {sync_error}")))?;
+        segment
+            .sync()
+            .map_err(|sync_error| fatal(format!("{error}; then a sync failed: {sync_error}")))?;
         // `seal` closes the database. That can't add unsynced data, because after a failure redb writes
         // nothing more, not even when it closes the file.
-        let is_stored = segment.seal().and_then(|sealed| sealed.contents().has_batch_at(first));
-        let is_stored = is_stored.map_err(|read_error| fatal(format!("{error}; then {read_error}")))?;
+        let is_stored = segment
+            .seal()
+            .and_then(|sealed| sealed.contents().has_batch_at(first));
+        let is_stored =
+            is_stored.map_err(|read_error| fatal(format!("{error}; then {read_error}")))?;
         if self.commit_log_throttle.should_log(Instant::now()) {
             tracing::warn!(%error, is_stored, "commits to the log are failing");
         } else {
@@ -226,14 +251,18 @@ impl SegmentList {
     /// Reads a non-empty page of the records in `from..end`, starting at `from`.
     pub fn read(&self, from: Offset, end: Offset) -> Result<RecordPage> {
         let base = self.base_for(from)?;
-        let page =
-            self.with_segment(base, |segment| segment.read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX));
+        let page = self.with_segment(base, |segment| {
+            segment.read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX)
+        });
         if page.as_ref().is_ok_and(|page| !page.is_empty()) {
             return page;
         }
         // If the segment was trimmed during the read, report the trim instead of the read error.
         self.base_for(from)?;
-        let detail = format!("no record at offset {} in a log that ends at {}", from.0, end.0);
+        let detail = format!(
+            "no record at offset {} in a log that ends at {}",
+            from.0, end.0
+        );
         page.and(Err(damaged(&segment::path(&self.directory, base), detail)))
     }
 
@@ -243,7 +272,12 @@ impl SegmentList {
         base: Offset,
         read: impl FnOnce(SegmentContents<'_>) -> Result<T>,
     ) -> Result<T> {
-        if let Some(active) = self.active.read().as_ref().filter(|active| active.base == base) {
+        if let Some(active) = self
+            .active
+            .read()
+            .as_ref()
+            .filter(|active| active.base == base)
+        {
             return read(active.contents());
         }
         read(self.sealed_segment(base)?.contents())
@@ -262,30 +296,57 @@ impl SegmentList {
     }
 
     /// Returns encoded record batches in `from..end` of the segment at `base`, up to about `READ_BYTES_MAX`.
-    pub fn encoded_batches(&self, base: Offset, from: Offset, end: Offset) -> Result<EncodedBatches> {
-        self.with_segment(base, |segment| segment.encoded_batches(from, end, READ_BYTES_MAX))
+    pub fn encoded_batches(
+        &self,
+        base: Offset,
+        from: Offset,
+        end: Offset,
+    ) -> Result<EncodedBatches> {
+        self.with_segment(base, |segment| {
+            segment.encoded_batches(from, end, READ_BYTES_MAX)
+        })
     }
 
     /// Returns the base offset of the segment that contains `offset`. Fails if that segment has been removed
     /// by a trim.
     fn base_for(&self, offset: Offset) -> Result<Offset> {
         let bases = self.bases.lock();
-        let trimmed_error =
-            || definite(StoreErrorCause::Trimmed { first: bases.first().map_or(0, |first| first.0) });
-        bases.range(..=offset).next_back().copied().ok_or_else(trimmed_error)
+        let trimmed_error = || {
+            definite(StoreErrorCause::Trimmed {
+                first: bases.first().map_or(0, |first| first.0),
+            })
+        };
+        bases
+            .range(..=offset)
+            .next_back()
+            .copied()
+            .ok_or_else(trimmed_error)
     }
 
     /// Returns the sealed segment at `base`, opening it if necessary. A segment that existed before the log
     /// was opened is checked for damage on its first use.
     fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>> {
         let mut open_segments = self.open_sealed.lock();
-        if let Some((_, segment)) = open_segments.iter().find(|(open_base, _)| *open_base == base) {
+        if let Some((_, segment)) = open_segments
+            .iter()
+            .find(|(open_base, _)| *open_base == base)
+        {
             return Ok(Arc::clone(segment));
         }
         let check_integrity = self.unchecked_bases.lock().contains(&base);
-        let segment = Arc::new(SealedSegment::open(&*self.disk, &self.directory, base, check_integrity)?);
+        let segment = Arc::new(SealedSegment::open(
+            &*self.disk,
+            &self.directory,
+            base,
+            check_integrity,
+        )?);
         if check_integrity {
-            let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
+            let next = self
+                .bases
+                .lock()
+                .range(Offset(base.0 + 1)..)
+                .next()
+                .copied();
             if next.is_some() && segment.contents().end()? > next {
                 let path = segment::path(&self.directory, base);
                 return Err(damaged(&path, "it overlaps the next segment"));
@@ -301,7 +362,11 @@ impl SegmentList {
 
     /// Returns true if a sealed segment lies entirely before `offset`.
     pub fn has_segment_before(&self, offset: Offset) -> bool {
-        self.bases.lock().iter().nth(1).is_some_and(|second| *second <= offset)
+        self.bases
+            .lock()
+            .iter()
+            .nth(1)
+            .is_some_and(|second| *second <= offset)
     }
 
     /// Removes the sealed segments that lie entirely before `before`. Does nothing while a `PinGuard` exists.
@@ -314,7 +379,9 @@ impl SegmentList {
             }
             let mut bases = self.bases.lock();
             let mut first_two = bases.iter();
-            let (Some(&first), Some(&second)) = (first_two.next(), first_two.next()) else { return Ok(()) };
+            let (Some(&first), Some(&second)) = (first_two.next(), first_two.next()) else {
+                return Ok(());
+            };
             if second > before {
                 return Ok(());
             }
@@ -323,8 +390,10 @@ impl SegmentList {
             self.open_sealed.lock().retain(|(base, _)| *base != first);
             let path = segment::path(&self.directory, first);
             // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
-            if let Err(error) =
-                self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.directory))
+            if let Err(error) = self
+                .disk
+                .remove(&path)
+                .and_then(|()| self.disk.sync_directory(&self.directory))
             {
                 if path.exists() {
                     self.bases.lock().insert(first);
@@ -345,6 +414,8 @@ impl SegmentList {
         for base in self.bases() {
             sync_file(&*self.disk, &segment::path(&self.directory, base))?;
         }
-        self.disk.sync_directory(&self.directory).with_path(&self.directory)
+        self.disk
+            .sync_directory(&self.directory)
+            .with_path(&self.directory)
     }
 }

@@ -51,7 +51,10 @@ pub struct EncodedRecords {
 impl EncodedRecords {
     /// Creates an empty list with space for `bytes` bytes.
     pub fn with_capacity(bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes), ends: Vec::new() }
+        Self {
+            bytes: Vec::with_capacity(bytes),
+            ends: Vec::new(),
+        }
     }
 
     /// Adds a record and returns true, unless the total size would then exceed `bytes_max`. The first record
@@ -93,8 +96,12 @@ impl EncodedRecords {
         let mut batches = Vec::new();
         let (mut index, mut start) = (0, 0);
         while index < self.ends.len() {
-            let end_max = start + batch_bytes_max(HEADER_BYTES + self.bytes.len() - start) - HEADER_BYTES;
-            let next_index = self.ends.partition_point(|end| *end <= end_max).max(index + 1);
+            let end_max =
+                start + batch_bytes_max(HEADER_BYTES + self.bytes.len() - start) - HEADER_BYTES;
+            let next_index = self
+                .ends
+                .partition_point(|end| *end <= end_max)
+                .max(index + 1);
             let (offset, end) = (Offset(first.0 + index as u64), self.ends[next_index - 1]);
             batches.push((offset, with_header(offset, &self.bytes[start..end])));
             (index, start) = (next_index, end);
@@ -109,7 +116,11 @@ impl EncodedRecords {
 /// two pages of sizes P/2 and P/4, splitting them saves space. The limit is then the capacity of the P/2
 /// page. Otherwise one batch takes all of them.
 fn batch_bytes_max(bytes_left: usize) -> usize {
-    let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
+    let page_bytes = |bytes: usize| {
+        (bytes + PAGE_OVERHEAD_BYTES)
+            .next_power_of_two()
+            .max(PAGE_BYTES)
+    };
     let page = page_bytes(bytes_left);
     let half_page_capacity = page / 2 - PAGE_OVERHEAD_BYTES;
     if page <= 2 * PAGE_BYTES || page_bytes(bytes_left - half_page_capacity) > page / 8 * 3 {
@@ -140,7 +151,9 @@ pub fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
     while !remaining.is_empty() {
         let (length, after) = remaining.split_first_chunk().ok_or(BatchError::Truncated)?;
         let length = u32::from_le_bytes(*length) as usize;
-        let (record, after) = after.split_at_checked(length).ok_or(BatchError::Truncated)?;
+        let (record, after) = after
+            .split_at_checked(length)
+            .ok_or(BatchError::Truncated)?;
         records.push(record);
         remaining = after;
     }
@@ -151,7 +164,10 @@ pub fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
 /// Each record has its own allocation, so retaining one record does not retain the whole batch.
 pub fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage, BatchError> {
     let records = split(first, encoded)?;
-    let with_offsets = records.into_iter().zip(first.0..).skip_while(|(_, offset)| *offset < from.0);
+    let with_offsets = records
+        .into_iter()
+        .zip(first.0..)
+        .skip_while(|(_, offset)| *offset < from.0);
     with_offsets
         .map(|(bytes, offset)| Ok((Offset(offset), decode_record(Offset(offset), bytes)?.into())))
         .collect()
@@ -159,13 +175,18 @@ pub fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage,
 
 /// Decodes one record of a batch.
 pub fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, BatchError> {
-    Record::decode(bytes).map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
+    Record::decode(bytes)
+        .map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
 }
 
 /// Returns the checksum in a stored record batch's header, without verifying it. Returns `None` if the header
 /// is truncated.
 pub fn checksum(encoded: &[u8]) -> Option<u64> {
-    encoded.get(1..HEADER_BYTES)?.try_into().ok().map(u64::from_le_bytes)
+    encoded
+        .get(1..HEADER_BYTES)?
+        .try_into()
+        .ok()
+        .map(u64::from_le_bytes)
 }
 
 /// Verifies a stored batch and returns its number of records.
@@ -192,9 +213,15 @@ mod tests {
 
     #[test]
     fn batches_fill_their_pages_and_contain_every_record() {
-        for (count, record_bytes) in
-            [(1, 10), (1, 300_000), (3, 100_000), (64, 290), (300, 60), (1024, 290), (5, 1)]
-        {
+        for (count, record_bytes) in [
+            (1, 10),
+            (1, 300_000),
+            (3, 100_000),
+            (64, 290),
+            (300, 60),
+            (1024, 290),
+            (5, 1),
+        ] {
             let records: Vec<_> = (0..count).map(|n| vec![n as u8; record_bytes]).collect();
             let mut encoded = EncodedRecords::default();
             for record in &records {
@@ -206,13 +233,18 @@ mod tests {
             for (first, encoded) in &batches {
                 assert_eq!(first.0, 50 + read.len() as u64);
                 read.extend(split(*first, encoded).unwrap());
-                written += (encoded.len() + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
+                written += (encoded.len() + PAGE_OVERHEAD_BYTES)
+                    .next_power_of_two()
+                    .max(PAGE_BYTES);
             }
             assert_eq!(read, records);
             let bytes = encoded.stored_bytes();
             let waste = written as f64 / bytes.max(PAGE_BYTES) as f64;
             let is_divisible = record_bytes * 4 < bytes;
-            assert!(waste < if is_divisible { 1.6 } else { 2.1 }, "{count} of {record_bytes}: {waste}");
+            assert!(
+                waste < if is_divisible { 1.6 } else { 2.1 },
+                "{count} of {record_bytes}: {waste}"
+            );
             assert!(batches.len() <= 6, "{} batches", batches.len());
         }
     }
@@ -224,10 +256,16 @@ mod tests {
         };
         assert!(push(&mut EncodedRecords::default(), 101));
         let mut encoded = EncodedRecords::default();
-        assert_eq!([60, 41, 40].map(|bytes| push(&mut encoded, bytes)), [true, false, true]);
+        assert_eq!(
+            [60, 41, 40].map(|bytes| push(&mut encoded, bytes)),
+            [true, false, true]
+        );
         assert_eq!((encoded.record_count(), encoded.stored_bytes()), (2, 100));
         let batches = encoded.to_batches(Offset(0));
-        assert_eq!(split(Offset(0), &batches[0].1).unwrap(), [&[7; 56][..], &[7; 36]]);
+        assert_eq!(
+            split(Offset(0), &batches[0].1).unwrap(),
+            [&[7; 56][..], &[7; 36]]
+        );
     }
 
     #[test]
@@ -236,7 +274,10 @@ mod tests {
         assert_eq!(encoded[0], BATCH_VERSION);
         assert_eq!(record_count(Offset(100), &encoded), Ok(5));
         let read = decode(Offset(100), &encoded, Offset(103)).unwrap();
-        let read: Vec<_> = read.into_iter().map(|(offset, record)| (offset.0, record.time.0)).collect();
+        let read: Vec<_> = read
+            .into_iter()
+            .map(|(offset, record)| (offset.0, record.time.0))
+            .collect();
         assert_eq!(read, [(103, 3), (104, 4)]);
     }
 
@@ -247,12 +288,22 @@ mod tests {
             for bit in 0..8 {
                 let mut damaged = encoded.clone();
                 damaged[index] ^= 1 << bit;
-                assert!(split(Offset(7), &damaged).is_err(), "byte {index} bit {bit}");
+                assert!(
+                    split(Offset(7), &damaged).is_err(),
+                    "byte {index} bit {bit}"
+                );
             }
             // Even a batch truncated to its header fails, because the checksum no longer matches.
-            assert!(split(Offset(7), &encoded[..index]).is_err(), "cut at {index}");
+            assert!(
+                split(Offset(7), &encoded[..index]).is_err(),
+                "cut at {index}"
+            );
         }
-        assert_eq!(split(Offset(8), &encoded), Err(BatchError::Checksum), "a batch at the wrong offset");
+        assert_eq!(
+            split(Offset(8), &encoded),
+            Err(BatchError::Checksum),
+            "a batch at the wrong offset"
+        );
         let mut newer = encoded;
         newer[0] = 2;
         assert_eq!(split(Offset(7), &newer), Err(BatchError::UnknownVersion(2)));

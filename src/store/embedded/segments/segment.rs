@@ -36,18 +36,27 @@ pub fn path(directory: &Path, base: Offset) -> PathBuf {
 pub fn parse_base(name: &str) -> Option<Offset> {
     let digits = name.strip_suffix(SUFFIX)?;
     let is_number = digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
-    if is_number { digits.parse().ok().map(Offset) } else { None }
+    if is_number {
+        digits.parse().ok().map(Offset)
+    } else {
+        None
+    }
 }
 
 /// Returns true if `name` looks like a segment's name, but its number has the wrong length or is too large.
 pub fn is_malformed_name(name: &str) -> bool {
     let digits = name.strip_suffix(SUFFIX).unwrap_or_default();
-    parse_base(name).is_none() && !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
+    parse_base(name).is_none()
+        && !digits.is_empty()
+        && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Returns the options for opening the active segment.
 fn active_options(sync_enabled: bool) -> OpenOptions {
-    OpenOptions { cache_bytes: ACTIVE_CACHE_BYTES, sync_enabled }
+    OpenOptions {
+        cache_bytes: ACTIVE_CACHE_BYTES,
+        sync_enabled,
+    }
 }
 
 /// The segment that receives appends.
@@ -60,7 +69,12 @@ pub struct ActiveSegment {
 
 impl ActiveSegment {
     /// Creates an empty segment.
-    pub fn create(disk: &dyn Disk, directory: &Path, base: Offset, sync_enabled: bool) -> Result<Self> {
+    pub fn create(
+        disk: &dyn Disk,
+        directory: &Path,
+        base: Offset,
+        sync_enabled: bool,
+    ) -> Result<Self> {
         let path = path(directory, base);
         let file = RedbFile::create(disk, &path, active_options(sync_enabled), |transaction| {
             transaction.open_table(LOG)?;
@@ -70,7 +84,12 @@ impl ActiveSegment {
     }
 
     /// Opens an existing segment for appending.
-    pub fn open(disk: &dyn Disk, directory: &Path, base: Offset, sync_enabled: bool) -> Result<Self> {
+    pub fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        base: Offset,
+        sync_enabled: bool,
+    ) -> Result<Self> {
         let path = path(directory, base);
         let file = RedbFile::open(disk, &path, active_options(sync_enabled))?;
         Ok(Self { base, path, file })
@@ -93,12 +112,19 @@ impl ActiveSegment {
 
     /// Returns a read-only view of the segment.
     pub fn contents(&self) -> SegmentContents<'_> {
-        SegmentContents { path: &self.path, database: &self.file.database }
+        SegmentContents {
+            path: &self.path,
+            database: &self.file.database,
+        }
     }
 
     /// Closes the database and reopens it as a sealed segment, reusing the file descriptor.
     pub fn seal(self) -> Result<SealedSegment> {
-        let Self { path, file: RedbFile { database, file, .. }, .. } = self;
+        let Self {
+            path,
+            file: RedbFile { database, file, .. },
+            ..
+        } = self;
         // Drop first, so that any final writes reach the file before it is read.
         drop(database);
         let database = overlay_from_file(file, &path, SEALED_CACHE_BYTES, false)?;
@@ -119,7 +145,12 @@ pub struct SealedSegment {
 
 impl SealedSegment {
     /// Opens a sealed segment. If `check_integrity` is true, the whole file is first checked for damage.
-    pub fn open(disk: &dyn Disk, directory: &Path, base: Offset, check_integrity: bool) -> Result<Self> {
+    pub fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        base: Offset,
+        check_integrity: bool,
+    ) -> Result<Self> {
         let path = path(directory, base);
         let database = open_overlay(disk, &path, SEALED_CACHE_BYTES, check_integrity)?;
         Ok(Self { path, database })
@@ -127,7 +158,10 @@ impl SealedSegment {
 
     /// Returns a read-only view of the segment.
     pub fn contents(&self) -> SegmentContents<'_> {
-        SegmentContents { path: &self.path, database: &self.database }
+        SegmentContents {
+            path: &self.path,
+            database: &self.database,
+        }
     }
 }
 
@@ -167,9 +201,11 @@ pub fn create_from_batches(
 pub fn batch_error(path: &Path, first: Offset, error: &BatchError) -> StoreError {
     let position = format!("record batch at offset {}", first.0);
     match *error {
-        BatchError::UnknownVersion(version) => {
-            unknown_version(format!("{}, {position}", path.display()), version, record_batch::BATCH_VERSION)
-        }
+        BatchError::UnknownVersion(version) => unknown_version(
+            format!("{}, {position}", path.display()),
+            version,
+            record_batch::BATCH_VERSION,
+        ),
         _ => damaged(path, format!("{position}: {error}")),
     }
 }
@@ -184,7 +220,9 @@ impl SegmentContents<'_> {
     /// Returns the offset after the last record, or `None` if the segment is empty.
     pub fn end(&self) -> Result<Option<Offset>> {
         self.with_table(|table| {
-            let Some((key, encoded)) = table.last()? else { return Ok(Ok(None)) };
+            let Some((key, encoded)) = table.last()? else {
+                return Ok(Ok(None));
+            };
             let first = Offset(key.value());
             Ok(match record_batch::record_count(first, encoded.value()) {
                 Ok(count) => Ok(Some(Offset(first.0 + count))),
@@ -230,7 +268,12 @@ impl SegmentContents<'_> {
 
     /// Returns the encoded record batches that start in `from..end`. Stops after the batch that reaches
     /// `bytes_max`.
-    pub fn encoded_batches(&self, from: Offset, end: Offset, bytes_max: usize) -> Result<EncodedBatches> {
+    pub fn encoded_batches(
+        &self,
+        from: Offset,
+        end: Offset,
+        bytes_max: usize,
+    ) -> Result<EncodedBatches> {
         let mut batches = EncodedBatches::new();
         let mut bytes = 0;
         self.visit_batches(from, |first, encoded| {
@@ -251,7 +294,11 @@ impl SegmentContents<'_> {
         mut visit: impl FnMut(Offset, &[u8]) -> Result<bool, BatchError>,
     ) -> Result<()> {
         self.with_table(|table| {
-            let start = table.range(..=from.0)?.next_back().transpose()?.map_or(0, |(key, _)| key.value());
+            let start = table
+                .range(..=from.0)?
+                .next_back()
+                .transpose()?
+                .map_or(0, |(key, _)| key.value());
             for entry in table.range(start..)? {
                 let (key, encoded) = entry?;
                 let first = Offset(key.value());
@@ -281,10 +328,21 @@ mod tests {
     #[test]
     fn a_segment_is_named_by_its_first_offset() {
         let directory = Path::new("hub");
-        assert_eq!(path(directory, Offset(42)), Path::new("hub/00000000000000000042.redb"));
+        assert_eq!(
+            path(directory, Offset(42)),
+            Path::new("hub/00000000000000000042.redb")
+        );
         assert_eq!(parse_base("00000000000000000042.redb"), Some(Offset(42)));
-        assert_eq!(parse_base("18446744073709551615.redb"), Some(Offset(u64::MAX)));
-        for other in ["meta.redb", "42.redb", "00000000000000000042.redb.tmp", "+0000000000000000042.redb"] {
+        assert_eq!(
+            parse_base("18446744073709551615.redb"),
+            Some(Offset(u64::MAX))
+        );
+        for other in [
+            "meta.redb",
+            "42.redb",
+            "00000000000000000042.redb.tmp",
+            "+0000000000000000042.redb",
+        ] {
             assert_eq!(parse_base(other), None, "{other}");
         }
     }

@@ -46,11 +46,20 @@ impl<F: Fn(&Path) + Send + Sync + 'static> Disk for HookedDisk<F> {
 
 /// Replaces the disk of a harness.
 fn with_disk(harness: Harness, disk: impl Disk) -> Harness {
-    Harness { environment: Environment { disk: Arc::new(disk), ..harness.environment }, ..harness }
+    Harness {
+        environment: Environment {
+            disk: Arc::new(disk),
+            ..harness.environment
+        },
+        ..harness
+    }
 }
 
 fn use_small_segments(harness: &mut Harness) {
-    harness.environment.limits = SegmentLimits { bytes_max: 200_000, trimmed_bytes_min: 200_000 };
+    harness.environment.limits = SegmentLimits {
+        bytes_max: 200_000,
+        trimmed_bytes_min: 200_000,
+    };
 }
 
 /// Backs up a running store and returns the outcome for each hub.
@@ -61,7 +70,9 @@ async fn back_up(
     let (store, to) = (Arc::clone(store), to.to_owned());
     let copied = tokio::task::spawn_blocking(move || {
         let mut outcomes = Vec::new();
-        store.back_up(&to, &AtomicBool::new(false), |hub, copied| outcomes.push((hub.clone(), copied)))?;
+        store.back_up(&to, &AtomicBool::new(false), |hub, copied| {
+            outcomes.push((hub.clone(), copied))
+        })?;
         Ok(outcomes)
     });
     copied.await.unwrap()
@@ -69,7 +80,10 @@ async fn back_up(
 
 /// Returns a harness for the backup in `directory`.
 fn harness_for_backup(directory: TempDir) -> Harness {
-    Harness { directory, ..Harness::new() }
+    Harness {
+        directory,
+        ..Harness::new()
+    }
 }
 
 /// Returns a harness with one closed hub, which has a checkpoint and records 0 to 39 in several segments.
@@ -84,7 +98,11 @@ async fn populated_harness_on(disk: impl Disk) -> Harness {
     for n in 0..4 {
         opened.append(n * 10..n * 10 + 10, 8000).await.unwrap();
     }
-    opened.log.checkpoint(Offset(0), vec![save("a", 3, 70_000), save("b", 4, 1)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 3, 70_000), save("b", 4, 1)])
+        .await
+        .unwrap();
     opened.close().await;
     harness
 }
@@ -107,14 +125,23 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
         let to = TempDir::new().unwrap();
         let outcomes = back_up(&store, to.path()).await.unwrap();
         assert_eq!(outcomes, [(chat(), HubBackupOutcome::Complete(40))]);
-        assert_eq!(fs::read(to.path().join("self-signed.pem")).unwrap(), b"pair");
+        assert_eq!(
+            fs::read(to.path().join("self-signed.pem")).unwrap(),
+            b"pair"
+        );
         assert!(!to.path().join("notes.txt").exists() && !to.path().join("copying").exists());
 
         let report = OfflineStore::open(to.path()).unwrap().scan(&chat(), |_| {});
-        assert_eq!((report.is_backup, report.problems.len(), report.checkpoints), (true, 0, 2));
+        assert_eq!(
+            (report.is_backup, report.problems.len(), report.checkpoints),
+            (true, 0, 2)
+        );
         assert!(
             report.segments.len() > 1
-                && OfflineStore::open(to.path()).unwrap().scan(&chat(), |_| {}).is_backup
+                && OfflineStore::open(to.path())
+                    .unwrap()
+                    .scan(&chat(), |_| {})
+                    .is_backup
         );
         let harness = harness_for_backup(to);
         let opened = harness.open().await.unwrap();
@@ -124,8 +151,14 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
             epoch,
             "the epoch changes only after the sessions have ended"
         );
-        assert_eq!(opened.numbers().await, (0..40).map(|n| (n, n)).collect::<Vec<_>>());
-        assert_eq!(opened.log.load("a").await.unwrap().unwrap().bytes.len(), 70_000);
+        assert_eq!(
+            opened.numbers().await,
+            (0..40).map(|n| (n, n)).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            opened.log.load("a").await.unwrap().unwrap().bytes.len(),
+            70_000
+        );
         assert_ne!(opened.store.reconnection_secret().unwrap(), secret);
         opened.append(40..41, 10).await.unwrap();
         opened.log.start_epoch().await.unwrap();
@@ -133,12 +166,19 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
         assert!(second_epoch != epoch && !opened.log.is_backup());
         drop(opened);
         let opened = harness.open().await.unwrap();
-        assert_eq!((opened.log.epoch().await.unwrap(), opened.log.is_backup()), (second_epoch, false));
+        assert_eq!(
+            (opened.log.epoch().await.unwrap(), opened.log.is_backup()),
+            (second_epoch, false)
+        );
         assert_eq!(opened.numbers().await.len(), 41);
         // The original is unaffected.
         let log = store.open(&chat()).await.unwrap();
         assert_eq!(
-            (log.epoch().await.unwrap(), log.is_backup(), log.bounds().await.unwrap().end),
+            (
+                log.epoch().await.unwrap(),
+                log.is_backup(),
+                log.bounds().await.unwrap().end
+            ),
             (epoch, false, Offset(40))
         );
     }
@@ -155,11 +195,29 @@ async fn a_backup_that_loses_all_segments_before_its_first_start_is_reported_as_
         let target = TempDir::new().unwrap();
         back_up(&store, target.path()).await.unwrap();
         let backup = harness_for_backup(target);
-        backup.segments().iter().for_each(|segment| fs::remove_file(segment).unwrap());
+        backup
+            .segments()
+            .iter()
+            .for_each(|segment| fs::remove_file(segment).unwrap());
 
-        let error = backup.open().await.err().expect("the backup started as if it were empty");
-        assert!(error.to_string().contains("all segments of the log are missing"), "{error}");
-        assert_eq!(OfflineStore::open(backup.path()).unwrap().scan(&chat(), |_| {}).problems, [error.cause]);
+        let error = backup
+            .open()
+            .await
+            .err()
+            .expect("the backup started as if it were empty");
+        assert!(
+            error
+                .to_string()
+                .contains("all segments of the log are missing"),
+            "{error}"
+        );
+        assert_eq!(
+            OfflineStore::open(backup.path())
+                .unwrap()
+                .scan(&chat(), |_| {})
+                .problems,
+            [error.cause]
+        );
     }
 }
 
@@ -169,14 +227,24 @@ async fn an_offline_directory_can_be_backed_up() {
     let to = TempDir::new().unwrap();
     let mut outcomes = Vec::new();
     let offline = OfflineStore::open(harness.path()).unwrap();
-    offline.back_up(to.path(), |hub, copied| outcomes.push((hub.clone(), copied))).unwrap();
+    offline
+        .back_up(to.path(), |hub, copied| {
+            outcomes.push((hub.clone(), copied))
+        })
+        .unwrap();
     assert_eq!(outcomes, [(chat(), HubBackupOutcome::Complete(40))]);
     // A backup of a backup is also marked as a backup.
     let reopened = TempDir::new().unwrap();
-    OfflineStore::open(to.path()).unwrap().back_up(reopened.path(), |_, _| {}).unwrap();
+    OfflineStore::open(to.path())
+        .unwrap()
+        .back_up(reopened.path(), |_, _| {})
+        .unwrap();
     let opened = harness_for_backup(reopened);
     let opened = opened.open().await.unwrap();
-    assert_eq!((opened.numbers().await.len(), opened.log.is_backup()), (40, true));
+    assert_eq!(
+        (opened.numbers().await.len(), opened.log.is_backup()),
+        (40, true)
+    );
 }
 
 /// The backup has all records acknowledged before it started, and may have later ones.
@@ -186,7 +254,10 @@ async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
     use_small_segments(&mut harness);
     let opened = harness.open().await.unwrap();
     let (log, store) = (Arc::clone(&opened.log), Arc::new(opened.store));
-    let (acknowledged, should_stop) = (Arc::new(Mutex::new(0_u64)), Arc::new(AtomicBool::new(false)));
+    let (acknowledged, should_stop) = (
+        Arc::new(Mutex::new(0_u64)),
+        Arc::new(AtomicBool::new(false)),
+    );
     let writer = tokio::spawn({
         let (acknowledged, should_stop) = (Arc::clone(&acknowledged), Arc::clone(&should_stop));
         async move {
@@ -196,7 +267,9 @@ async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
                 }
                 log.append(vec![publish_record(n, 5000)]).await.unwrap();
                 let last = Offset(log.fetch_end().await.unwrap().0 - 1);
-                log.checkpoint(Offset(0), vec![save("newest", last.0, 100)]).await.unwrap();
+                log.checkpoint(Offset(0), vec![save("newest", last.0, 100)])
+                    .await
+                    .unwrap();
                 *acknowledged.lock() = last.0 + 1;
                 // A running backup must keep the records that existed when it started.
                 log.trim(Offset(last.0.saturating_sub(20))).await.unwrap();
@@ -216,12 +289,24 @@ async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
         let first = opened.log.bounds().await.unwrap().first;
         assert_eq!(
             numbers,
-            (first.0..opened.log.bounds().await.unwrap().end.0).map(|n| (n, n)).collect::<Vec<_>>()
+            (first.0..opened.log.bounds().await.unwrap().end.0)
+                .map(|n| (n, n))
+                .collect::<Vec<_>>()
         );
-        assert!(numbers.len() as u64 + first.0 >= before, "an acknowledged record is missing");
-        let covered_offset = opened.log.load("newest").await.unwrap().unwrap().covered_offset;
         assert!(
-            covered_offset.0 + 1 >= before && covered_offset < opened.log.bounds().await.unwrap().end,
+            numbers.len() as u64 + first.0 >= before,
+            "an acknowledged record is missing"
+        );
+        let covered_offset = opened
+            .log
+            .load("newest")
+            .await
+            .unwrap()
+            .unwrap()
+            .covered_offset;
+        assert!(
+            covered_offset.0 + 1 >= before
+                && covered_offset < opened.log.bounds().await.unwrap().end,
             "{covered_offset:?}"
         );
         assert!(
@@ -245,7 +330,9 @@ async fn a_trim_during_a_backup_is_deferred_until_the_backup_ends() {
             let is_first = path.ends_with("copy/hubs/chat/meta.redb.tmp");
             if let Some(log) = log.lock().clone().filter(|_| is_first) {
                 runtime.block_on(log.trim(Offset(40))).unwrap();
-                runtime.block_on(log.append(vec![publish_record(40, 10)])).unwrap();
+                runtime
+                    .block_on(log.append(vec![publish_record(40, 10)]))
+                    .unwrap();
             }
         }
     };
@@ -257,7 +344,10 @@ async fn a_trim_during_a_backup_is_deferred_until_the_backup_ends() {
     let to = temp_dir.path().join("copy");
     back_up(&store, &to).await.unwrap();
     let report = OfflineStore::open(&to).unwrap().scan(&chat(), |_| {});
-    assert_eq!((report.problems, report.segments[0].first), (Vec::new(), Offset(0)));
+    assert_eq!(
+        (report.problems, report.segments[0].first),
+        (Vec::new(), Offset(0))
+    );
     assert!(report.segments.last().unwrap().end >= Offset(40));
     let trimmed = async {
         while opened.log.bounds().await.unwrap().first == Offset(0) {
@@ -286,12 +376,23 @@ async fn a_backup_target_must_be_empty_and_outside_the_source() {
         (harness.path().to_owned(), "it is inside"),
     ] {
         let error = offline.back_up(&to, |_, _| {}).unwrap_err();
-        let StoreErrorCause::BadBackupTarget { location, detail } = &error.cause else { panic!("{error}") };
-        assert!(*location == to.display().to_string() && detail.starts_with(expected), "{error}");
+        let StoreErrorCause::BadBackupTarget { location, detail } = &error.cause else {
+            panic!("{error}")
+        };
+        assert!(
+            *location == to.display().to_string() && detail.starts_with(expected),
+            "{error}"
+        );
     }
     let before = fs::read_dir(harness.path()).unwrap().count();
-    offline.back_up(&temp_dir.path().join("new/deep"), |_, _| {}).unwrap();
-    assert_eq!(fs::read_dir(harness.path()).unwrap().count(), before, "the original is as it was");
+    offline
+        .back_up(&temp_dir.path().join("new/deep"), |_, _| {})
+        .unwrap();
+    assert_eq!(
+        fs::read_dir(harness.path()).unwrap().count(),
+        before,
+        "the original is as it was"
+    );
 }
 
 #[tokio::test]
@@ -312,7 +413,9 @@ async fn an_interrupted_backup_cannot_be_opened() {
         }
     };
     let harness = with_disk(harness, HookedDisk(hook));
-    back_up(&Arc::new(harness.store().unwrap()), &to).await.unwrap();
+    back_up(&Arc::new(harness.store().unwrap()), &to)
+        .await
+        .unwrap();
     let steps = *steps.lock();
     assert!(steps > 10, "{steps} steps");
     let mut finished = 0;
@@ -328,10 +431,17 @@ async fn an_interrupted_backup_cannot_be_opened() {
         } else if step > 1 {
             let expected = StoreErrorCause::IncompleteBackup(directory.display().to_string());
             assert_eq!(opened.err().unwrap().cause, expected, "step {step}");
-            assert_eq!(new_epoch(&directory, None, false).unwrap_err().cause, expected);
+            assert_eq!(
+                new_epoch(&directory, None, false).unwrap_err().cause,
+                expected
+            );
             assert_eq!(OfflineStore::open(&directory).unwrap_err().cause, expected);
         } else {
-            assert_eq!(opened.unwrap().hubs().await.unwrap(), [], "there was nothing in it yet");
+            assert_eq!(
+                opened.unwrap().hubs().await.unwrap(),
+                [],
+                "there was nothing in it yet"
+            );
         }
     }
     assert_eq!(finished, 1);
@@ -347,13 +457,23 @@ async fn a_backup_that_fills_the_disk_is_removed_and_the_source_keeps_working() 
     let to = temp_dir.path().join("copy");
     let files = std::iter::once(harness.hub_path().join("meta.redb")).chain(harness.segments());
     let used: u64 = files.map(|file| file.metadata().unwrap().len()).sum();
-    disk.set_faults(Faults { bytes_max: Some(used + 200_000), ..Faults::default() });
+    disk.set_faults(Faults {
+        bytes_max: Some(used + 200_000),
+        ..Faults::default()
+    });
     let error = back_up(&store, &to).await.unwrap_err();
     assert!(matches!(error.cause, StoreErrorCause::Full(_)), "{error}");
     assert!(!to.exists());
     disk.set_faults(Faults::default());
-    opened.log.append(vec![publish_record(40, 10)]).await.unwrap();
-    assert_eq!(back_up(&store, &to).await.unwrap(), [(chat(), HubBackupOutcome::Complete(41))]);
+    opened
+        .log
+        .append(vec![publish_record(40, 10)])
+        .await
+        .unwrap();
+    assert_eq!(
+        back_up(&store, &to).await.unwrap(),
+        [(chat(), HubBackupOutcome::Complete(41))]
+    );
 }
 
 #[tokio::test]
@@ -362,7 +482,14 @@ async fn a_damaged_hub_is_skipped_and_reported() {
     for (damage, can_be_opened) in [("meta.redb", false), ("00000000000000000000.redb", true)] {
         let harness = populated_harness().await;
         let opened = harness.open().await.unwrap();
-        opened.store.open(&other_hub()).await.unwrap().append(vec![publish_record(0, 10)]).await.unwrap();
+        opened
+            .store
+            .open(&other_hub())
+            .await
+            .unwrap()
+            .append(vec![publish_record(0, 10)])
+            .await
+            .unwrap();
         opened.close().await;
         fs::write(harness.hub_path().join(damage), "nonsense").unwrap();
         let store = Arc::new(harness.store().unwrap());
@@ -374,7 +501,15 @@ async fn a_damaged_hub_is_skipped_and_reported() {
                 if *hub == chat() && *kept == other_hub()),
             "{outcomes:?}"
         );
-        assert_eq!(harness_for_backup(to).store().unwrap().hubs().await.unwrap(), [other_hub()]);
+        assert_eq!(
+            harness_for_backup(to)
+                .store()
+                .unwrap()
+                .hubs()
+                .await
+                .unwrap(),
+            [other_hub()]
+        );
     }
 }
 
@@ -382,17 +517,24 @@ async fn a_damaged_hub_is_skipped_and_reported() {
 async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
     let mut harness = populated_harness().await;
     let mark = |harness: &Harness, boot: &str| {
-        let meta = super::super::meta::Meta::open(Arc::new(SystemDisk), &harness.hub_path()).unwrap();
+        let meta =
+            super::super::meta::Meta::open(Arc::new(SystemDisk), &harness.hub_path()).unwrap();
         meta.set_unsynced_kernel_boot(Some(boot)).unwrap();
         meta.close();
     };
-    for (boot, expected) in
-        [("this", vec![(chat(), HubBackupOutcome::Complete(40))]), ("another", Vec::new())]
-    {
+    for (boot, expected) in [
+        ("this", vec![(chat(), HubBackupOutcome::Complete(40))]),
+        ("another", Vec::new()),
+    ] {
         mark(&harness, boot);
         harness.environment.boot_id = Some("this".to_owned());
         let to = TempDir::new().unwrap();
-        assert_eq!(back_up(&Arc::new(harness.store().unwrap()), to.path()).await.unwrap(), expected);
+        assert_eq!(
+            back_up(&Arc::new(harness.store().unwrap()), to.path())
+                .await
+                .unwrap(),
+            expected
+        );
         let report = OfflineStore::open(to.path()).unwrap().scan(&chat(), |_| {});
         assert!(!report.is_unsynced, "all of a copy is synced");
     }
@@ -406,7 +548,10 @@ async fn a_cancelled_backup_fails_and_is_removed() {
     let to = temp_dir.path().join("copy");
     let cancelled_backup =
         tokio::task::spawn_blocking(move || store.back_up(&to, &AtomicBool::new(true), |_, _| {}));
-    assert_eq!(cancelled_backup.await.unwrap().unwrap_err().cause, StoreErrorCause::BackupCancelled);
+    assert_eq!(
+        cancelled_backup.await.unwrap().unwrap_err().cause,
+        StoreErrorCause::BackupCancelled
+    );
     assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 0);
 }
 
@@ -421,7 +566,9 @@ async fn only_one_backup_runs_at_a_time() {
         let (store, refusal) = (Arc::clone(&store), Arc::clone(&refusal));
         move || {
             store.back_up(&one, &AtomicBool::new(false), |_, _| {
-                let refused = store.back_up(&two, &AtomicBool::new(false), |_, _| {}).unwrap_err();
+                let refused = store
+                    .back_up(&two, &AtomicBool::new(false), |_, _| {})
+                    .unwrap_err();
                 *refusal.lock() = Some(refused.cause);
             })
         }
@@ -436,9 +583,15 @@ async fn new_epoch_with_keep_flags_the_hub_as_a_backup() {
     let opened = harness.open().await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     opened.close().await;
-    assert_eq!(new_epoch(harness.path(), Some(&chat()), true).unwrap(), [chat()]);
+    assert_eq!(
+        new_epoch(harness.path(), Some(&chat()), true).unwrap(),
+        [chat()]
+    );
     let opened = harness.open().await.unwrap();
-    assert_eq!((opened.log.is_backup(), opened.numbers().await.len()), (true, 40));
+    assert_eq!(
+        (opened.log.is_backup(), opened.numbers().await.len()),
+        (true, 40)
+    );
     opened.log.start_epoch().await.unwrap();
     assert_ne!(opened.log.epoch().await.unwrap(), epoch);
 }
@@ -450,7 +603,11 @@ async fn empty_since_is_stored_until_the_next_append() {
     assert_eq!(opened.log.empty_since(), None);
     opened.store.close_hub(&chat(), Time(5)).await.unwrap();
     let error = opened.append(40..41, 10).await.unwrap_err();
-    assert_eq!(error.cause, StoreErrorCause::Closed, "the old log rejects writes");
+    assert_eq!(
+        error.cause,
+        StoreErrorCause::Closed,
+        "the old log rejects writes"
+    );
     let error = opened.log.trim(Offset(30)).await.unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Closed);
     let reopened = opened.store.open(&chat()).await.unwrap();

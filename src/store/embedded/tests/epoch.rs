@@ -13,14 +13,25 @@ fn harness(boot_id: Option<&str>, durability: Durability) -> Harness {
 
 fn rebooted(harness: Harness, boot_id: Option<&str>, durability: Durability) -> Harness {
     let boot_id = boot_id.map(str::to_owned);
-    Harness { durability, environment: Environment { boot_id, ..harness.environment }, ..harness }
+    Harness {
+        durability,
+        environment: Environment {
+            boot_id,
+            ..harness.environment
+        },
+        ..harness
+    }
 }
 
 /// Writes records and a checkpoint, then closes the store or simulates a kill. Returns the epoch.
 async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::LogEpoch {
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 200).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("a", 3, 10)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 3, 10)])
+        .await
+        .unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     if is_closed {
         opened.close().await;
@@ -33,8 +44,10 @@ async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::Lo
 /// Releases the directory and leaves its files as a kill would.
 fn simulate_kill(harness: &Harness, opened: OpenedHub) {
     let copy = tempfile::tempdir().unwrap();
-    let files: Vec<_> =
-        std::fs::read_dir(harness.hub_path()).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let files: Vec<_> = std::fs::read_dir(harness.hub_path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     for file in &files {
         std::fs::copy(file, copy.path().join(file.file_name().unwrap())).unwrap();
     }
@@ -49,7 +62,10 @@ async fn has_history(harness: &Harness, epoch: oncewire_protocol::log::LogEpoch)
     let records = opened.numbers().await.len();
     let checkpoints = opened.log.list().await.unwrap().len();
     let is_same = opened.log.epoch().await.unwrap() == epoch;
-    assert_eq!((records, checkpoints), if is_same { (5, 1) } else { (0, 0) });
+    assert_eq!(
+        (records, checkpoints),
+        if is_same { (5, 1) } else { (0, 0) }
+    );
     is_same
 }
 
@@ -117,9 +133,15 @@ async fn a_new_epoch_empties_all_hubs_and_keeps_the_secret() {
     let epoch = write(&harness, false).await;
     let other = HubName::new("other").unwrap();
     harness.store().unwrap().open(&other).await.unwrap();
-    assert_eq!(new_epoch(harness.path(), None, false).unwrap(), [chat(), other]);
+    assert_eq!(
+        new_epoch(harness.path(), None, false).unwrap(),
+        [chat(), other]
+    );
     assert!(!has_history(&harness, epoch).await);
-    assert_eq!(harness.store().unwrap().reconnection_secret().unwrap(), secret);
+    assert_eq!(
+        harness.store().unwrap().reconnection_secret().unwrap(),
+        secret
+    );
 }
 
 #[tokio::test]
@@ -129,5 +151,8 @@ async fn a_wiped_directory_has_another_epoch_and_another_secret() {
     let epoch = write(&harness, true).await;
     std::fs::remove_dir_all(harness.path()).unwrap();
     assert!(!has_history(&harness, epoch).await);
-    assert_ne!(harness.store().unwrap().reconnection_secret().unwrap(), secret);
+    assert_ne!(
+        harness.store().unwrap().reconnection_secret().unwrap(),
+        secret
+    );
 }

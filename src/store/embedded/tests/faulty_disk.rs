@@ -77,8 +77,15 @@ struct FileState {
 #[derive(Debug)]
 enum NameChange {
     Created(PathBuf),
-    Renamed { from: PathBuf, to: PathBuf, replaced: Option<PathBuf> },
-    Removed { path: PathBuf, backup: PathBuf },
+    Renamed {
+        from: PathBuf,
+        to: PathBuf,
+        replaced: Option<PathBuf>,
+    },
+    Removed {
+        path: PathBuf,
+        backup: PathBuf,
+    },
 }
 
 impl NameChange {
@@ -140,7 +147,9 @@ impl FaultyDisk {
         let mut files: Vec<_> = state.files.drain().collect();
         files.sort_by(|one, other| one.0.cmp(&other.0));
         for (path, file) in files {
-            let Ok(mut bytes) = fs::read(&path) else { continue };
+            let Ok(mut bytes) = fs::read(&path) else {
+                continue;
+            };
             let mut pages: Vec<_> = file.old_pages.into_iter().collect();
             pages.sort();
             for (page, old) in pages {
@@ -175,13 +184,19 @@ impl FaultyDisk {
     }
 
     fn check_power(&self) -> io::Result<()> {
-        if self.is_power_off() { Err(io::Error::other("the power is off")) } else { Ok(()) }
+        if self.is_power_off() {
+            Err(io::Error::other("the power is off"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts an open, and fails with `EMFILE` if none is left.
     fn take_descriptor(&self) -> io::Result<()> {
         if let Some(left) = &mut self.0.state.lock().faults.opens_left {
-            *left = left.checked_sub(1).ok_or_else(|| io::Error::from_raw_os_error(EMFILE))?;
+            *left = left
+                .checked_sub(1)
+                .ok_or_else(|| io::Error::from_raw_os_error(EMFILE))?;
         }
         Ok(())
     }
@@ -194,7 +209,11 @@ impl FaultyDisk {
             self.0.syncs_unblocked.wait(&mut state);
             state.blocked_syncs -= 1;
         }
-        if state.faults.power_fails_after_syncs.is_some_and(|last| state.sync_count >= last) {
+        if state
+            .faults
+            .power_fails_after_syncs
+            .is_some_and(|last| state.sync_count >= last)
+        {
             state.is_power_off = true;
         }
         state.sync_count += 1;
@@ -219,8 +238,15 @@ impl FaultyDisk {
     fn attach(&self, path: &Path, file: Arc<dyn DiskFile>) -> io::Result<Arc<dyn DiskFile>> {
         let len = file.len()?;
         let mut state = self.0.state.lock();
-        state.files.entry(path.to_owned()).or_insert(FileState { synced_len: len, ..FileState::default() });
-        Ok(Arc::new(FaultyFile { disk: self.clone(), path: Mutex::new(path.to_owned()), file }))
+        state.files.entry(path.to_owned()).or_insert(FileState {
+            synced_len: len,
+            ..FileState::default()
+        });
+        Ok(Arc::new(FaultyFile {
+            disk: self.clone(),
+            path: Mutex::new(path.to_owned()),
+            file,
+        }))
     }
 }
 
@@ -234,8 +260,11 @@ pub(super) fn overwrite(path: &Path, bytes: &[u8]) {
 impl Drop for Shared {
     fn drop(&mut self) {
         for change in &self.state.lock().name_changes {
-            if let NameChange::Removed { backup, .. } | NameChange::Renamed { replaced: Some(backup), .. } =
-                change
+            if let NameChange::Removed { backup, .. }
+            | NameChange::Renamed {
+                replaced: Some(backup),
+                ..
+            } = change
             {
                 let _ = fs::remove_file(backup);
             }
@@ -251,7 +280,11 @@ impl Disk for FaultyDisk {
             self.remove(path)?;
         }
         let file = SystemDisk.create(path)?;
-        self.0.state.lock().name_changes.push(NameChange::Created(path.to_owned()));
+        self.0
+            .state
+            .lock()
+            .name_changes
+            .push(NameChange::Created(path.to_owned()));
         self.attach(path, file)
     }
 
@@ -275,7 +308,11 @@ impl Disk for FaultyDisk {
         if let Some(file) = state.files.remove(from) {
             state.files.insert(to.to_owned(), file);
         }
-        state.name_changes.push(NameChange::Renamed { from: from.to_owned(), to: to.to_owned(), replaced });
+        state.name_changes.push(NameChange::Renamed {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            replaced,
+        });
         Ok(())
     }
 
@@ -287,20 +324,29 @@ impl Disk for FaultyDisk {
         let mut state = self.0.state.lock();
         state.files.remove(path);
         state.used_bytes = state.used_bytes.saturating_sub(len);
-        state.name_changes.push(NameChange::Removed { path: path.to_owned(), backup });
+        state.name_changes.push(NameChange::Removed {
+            path: path.to_owned(),
+            backup,
+        });
         Ok(())
     }
 
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {
         self.take_descriptor()?;
-        Ok(Arc::new(FaultyDirectory { disk: self.clone(), path: path.to_owned() }))
+        Ok(Arc::new(FaultyDirectory {
+            disk: self.clone(),
+            path: path.to_owned(),
+        }))
     }
 
     fn volume(&self, path: &Path) -> io::Result<Volume> {
         let Some((size, foreign_bytes)) = self.0.state.lock().faults.volume_bytes else {
             return SystemDisk.volume(path);
         };
-        Ok(Volume { size, available: size.saturating_sub(foreign_bytes + allocated_bytes_under(path, 3)) })
+        Ok(Volume {
+            size,
+            available: size.saturating_sub(foreign_bytes + allocated_bytes_under(path, 3)),
+        })
     }
 }
 
@@ -325,8 +371,11 @@ impl DiskDirectory for FaultyDirectory {
         drop(state);
         let synced: Vec<NameChange> = synced;
         for change in synced {
-            if let NameChange::Removed { backup, .. } | NameChange::Renamed { replaced: Some(backup), .. } =
-                change
+            if let NameChange::Removed { backup, .. }
+            | NameChange::Renamed {
+                replaced: Some(backup),
+                ..
+            } = change
             {
                 fs::remove_file(backup)?;
             }
@@ -347,7 +396,9 @@ impl FaultyFile {
     fn with_state<T>(&self, work: impl FnOnce(&mut FileState) -> T) -> Option<T> {
         let mut state = self.disk.0.state.lock();
         let mut path = self.path.lock();
-        if !state.files.contains_key(&*path) && path.extension().is_some_and(|extension| extension == "tmp") {
+        if !state.files.contains_key(&*path)
+            && path.extension().is_some_and(|extension| extension == "tmp")
+        {
             *path = path.with_extension("");
         }
         state.files.get_mut(&*path).map(work)

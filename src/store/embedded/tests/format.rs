@@ -7,7 +7,10 @@ use super::*;
 
 /// Files written by this format version: a hub `chat` with two checkpoints, records 0 to 4 in one segment and
 /// 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/store/embedded/tests/fixture-3");
+const FIXTURE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/src/store/embedded/tests/fixture-3"
+);
 
 pub(super) fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -33,7 +36,10 @@ fn fixture() -> Harness {
 #[ignore = "writes the fixture; run by hand when a new version needs one"]
 async fn manual_write_the_fixture() {
     let mut harness = Harness::new();
-    harness.environment.limits = SegmentLimits { bytes_max: 1, trimmed_bytes_min: u64::MAX };
+    harness.environment.limits = SegmentLimits {
+        bytes_max: 1,
+        trimmed_bytes_min: u64::MAX,
+    };
     let opened = harness.open().await.unwrap();
     opened.store.reconnection_secret().unwrap();
     opened.append(0..5, 40).await.unwrap();
@@ -41,7 +47,11 @@ async fn manual_write_the_fixture() {
     harness.environment.limits = SegmentLimits::default();
     let opened = harness.open().await.unwrap();
     opened.append(5..10, 40).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("a", 3, 100), save("b", 4, 0)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 3, 100), save("b", 4, 0)])
+        .await
+        .unwrap();
     println!("the epoch is {:?}", opened.log.epoch().await.unwrap());
     opened.close().await;
     copy_directory(harness.path(), Path::new(FIXTURE));
@@ -51,14 +61,33 @@ async fn manual_write_the_fixture() {
 async fn files_of_version_3_are_read() {
     let harness = fixture();
     let opened = harness.open().await.unwrap();
-    assert_eq!(opened.log.epoch().await.unwrap().0, 0x6703_7972_697f_b725_530d_f958_d70b_098d);
+    assert_eq!(
+        opened.log.epoch().await.unwrap().0,
+        0x6703_7972_697f_b725_530d_f958_d70b_098d
+    );
     let secret = fs::read(Path::new(FIXTURE).join("reconnection-secret")).unwrap();
-    assert_eq!(opened.store.reconnection_secret().unwrap().as_slice(), secret);
-    assert_eq!(opened.numbers().await, (0..10).map(|n| (n, n)).collect::<Vec<_>>());
+    assert_eq!(
+        opened.store.reconnection_secret().unwrap().as_slice(),
+        secret
+    );
+    assert_eq!(
+        opened.numbers().await,
+        (0..10).map(|n| (n, n)).collect::<Vec<_>>()
+    );
     let mut checkpoints = opened.log.load_checkpoints("");
     let checkpoints = checkpoints.next().await.unwrap().unwrap();
-    let CheckpointChange::Save { covered_offset, bytes, .. } = save("a", 3, 100) else { panic!() };
-    let checkpoint = Checkpoint { covered_offset, bytes };
+    let CheckpointChange::Save {
+        covered_offset,
+        bytes,
+        ..
+    } = save("a", 3, 100)
+    else {
+        panic!()
+    };
+    let checkpoint = Checkpoint {
+        covered_offset,
+        bytes,
+    };
     assert_eq!(checkpoints[0], ("a".to_owned(), checkpoint));
     assert_eq!(checkpoints[1].1.covered_offset, Offset(4));
     assert_eq!(opened.append(10..11, 40).await.unwrap(), [Offset(10)]);
@@ -80,20 +109,30 @@ async fn an_unknown_directory_version_is_refused() {
                 supported_version: 3
             }
         );
-        let text = format!("format version {stored_version} is unknown; this build reads version 3");
+        let text =
+            format!("format version {stored_version} is unknown; this build reads version 3");
         assert!(error.to_string().contains(&text), "{error}");
-        assert_eq!(OfflineStore::open(harness.path()).unwrap_err().cause, error.cause);
+        assert_eq!(
+            OfflineStore::open(harness.path()).unwrap_err().cause,
+            error.cause
+        );
     }
     for (text, detail) in [("one", "no format version"), ("", "no format version")] {
         fs::write(harness.path().join("format"), text).unwrap();
         let detail = detail.to_owned();
         assert_eq!(
             harness.store().err().unwrap().cause,
-            StoreErrorCause::Damaged { location: location.clone(), detail }
+            StoreErrorCause::Damaged {
+                location: location.clone(),
+                detail
+            }
         );
     }
     fs::remove_file(harness.path().join("format")).unwrap();
-    assert!(matches!(harness.store().err().unwrap().cause, StoreErrorCause::Damaged { .. }));
+    assert!(matches!(
+        harness.store().err().unwrap().cause,
+        StoreErrorCause::Damaged { .. }
+    ));
 }
 
 #[tokio::test]
@@ -104,16 +143,26 @@ async fn an_unknown_file_version_is_refused() {
         let path = harness.hub_path().join(name);
         let database = redb::Database::open(&path).unwrap();
         let transaction = database.begin_write().unwrap();
-        transaction.open_table(STATE).unwrap().insert("layout", &7_u32.to_le_bytes()[..]).unwrap();
+        transaction
+            .open_table(STATE)
+            .unwrap()
+            .insert("layout", &7_u32.to_le_bytes()[..])
+            .unwrap();
         transaction.commit().unwrap();
         drop(database);
         let error = harness.open().await.err().unwrap();
         let location = path.display().to_string();
         assert_eq!(
             error.cause,
-            StoreErrorCause::UnknownVersion { location, stored_version: 7, supported_version: 1 }
+            StoreErrorCause::UnknownVersion {
+                location,
+                stored_version: 7,
+                supported_version: 1
+            }
         );
-        let report = OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {});
+        let report = OfflineStore::open(harness.path())
+            .unwrap()
+            .scan(&chat(), |_| {});
         assert_eq!(report.problems, [error.cause]);
     }
 }
@@ -126,7 +175,9 @@ async fn files_that_are_not_databases_are_refused() {
             let path = harness.hub_path().join(name);
             fs::write(&path, content).unwrap();
             let error = harness.open().await.err().unwrap();
-            let StoreErrorCause::Damaged { location, .. } = &error.cause else { panic!("{error}") };
+            let StoreErrorCause::Damaged { location, .. } = &error.cause else {
+                panic!("{error}")
+            };
             assert_eq!(*location, path.display().to_string());
             assert_eq!(fs::read(&path).unwrap(), content, "it is left as it is");
         }
@@ -135,14 +186,19 @@ async fn files_that_are_not_databases_are_refused() {
     let misnamed_segment = harness.hub_path().join("0000000000000000005.redb");
     fs::write(&misnamed_segment, b"").unwrap();
     let error = harness.open().await.err().unwrap();
-    assert!(matches!(error.cause, StoreErrorCause::Damaged { .. }), "{error}");
+    assert!(
+        matches!(error.cause, StoreErrorCause::Damaged { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn leftover_temporary_files_are_removed() {
     let harness = fixture();
-    let unfinished =
-        [harness.path().join("format.tmp"), harness.hub_path().join("00000000000000000010.redb.tmp")];
+    let unfinished = [
+        harness.path().join("format.tmp"),
+        harness.hub_path().join("00000000000000000010.redb.tmp"),
+    ];
     for path in &unfinished {
         fs::write(path, b"unfinished").unwrap();
     }
@@ -166,10 +222,20 @@ async fn a_report_lists_records_checkpoints_and_segments() {
     });
     assert_eq!(records, (0..10).map(|n| (n, n)).collect::<Vec<_>>());
     assert_eq!(checkpoints, [("a".to_owned(), 3), ("b".to_owned(), 4)]);
-    let segments: Vec<_> =
-        report.segments.iter().map(|segment| (segment.first.0, segment.end.0, segment.batches)).collect();
+    let segments: Vec<_> = report
+        .segments
+        .iter()
+        .map(|segment| (segment.first.0, segment.end.0, segment.batches))
+        .collect();
     assert_eq!(segments, [(0, 5, 1), (5, 10, 1)]);
-    assert_eq!((report.problems.len(), report.checkpoints, report.is_unsynced), (0, 2, false));
+    assert_eq!(
+        (
+            report.problems.len(),
+            report.checkpoints,
+            report.is_unsynced
+        ),
+        (0, 2, false)
+    );
     let total = offline.file_bytes(&chat()).unwrap();
     assert!(bytes >= total && bytes < total * 2, "{bytes} of {total}");
 }
@@ -179,7 +245,11 @@ async fn a_report_lists_records_checkpoints_and_segments() {
 async fn damage_is_detected_and_its_file_is_reported() {
     let harness = fixture();
     let mut detected_count = 0;
-    for name in ["meta.redb", "00000000000000000000.redb", "00000000000000000005.redb"] {
+    for name in [
+        "meta.redb",
+        "00000000000000000000.redb",
+        "00000000000000000005.redb",
+    ] {
         let path = harness.hub_path().join(name);
         let intact = fs::read(&path).unwrap();
         let content: Vec<usize> = (0..intact.len()).filter(|at| intact[*at] != 0).collect();
@@ -188,14 +258,19 @@ async fn damage_is_detected_and_its_file_is_reported() {
             damaged[*at] ^= 0x5a;
             overwrite(&path, &damaged);
             let mut records = Vec::new();
-            let report = OfflineStore::open(harness.path()).unwrap().scan(&chat(), |item| {
-                if let ScanItem::Record(offset, record) = item {
-                    assert_eq!(offset.0, number(&record));
-                    records.push(offset.0);
-                }
-            });
+            let report = OfflineStore::open(harness.path())
+                .unwrap()
+                .scan(&chat(), |item| {
+                    if let ScanItem::Record(offset, record) = item {
+                        assert_eq!(offset.0, number(&record));
+                        records.push(offset.0);
+                    }
+                });
             let is_complete = records == (0..10).collect::<Vec<_>>() && report.checkpoints == 2;
-            assert!(is_complete || !report.problems.is_empty(), "{name}, byte {at}: {records:?}");
+            assert!(
+                is_complete || !report.problems.is_empty(),
+                "{name}, byte {at}: {records:?}"
+            );
             detected_count += usize::from(!report.problems.is_empty());
             for damage in &report.problems {
                 assert!(damage.to_string().contains("redb"), "{damage}");
@@ -211,8 +286,19 @@ async fn damage_is_detected_and_its_file_is_reported() {
 async fn a_gap_between_segments_is_found() {
     let harness = fixture();
     let hub = harness.hub_path();
-    fs::rename(hub.join("00000000000000000005.redb"), hub.join("00000000000000000006.redb")).unwrap();
-    let report = OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {});
+    fs::rename(
+        hub.join("00000000000000000005.redb"),
+        hub.join("00000000000000000006.redb"),
+    )
+    .unwrap();
+    let report = OfflineStore::open(harness.path())
+        .unwrap()
+        .scan(&chat(), |_| {});
     assert!(!report.problems.is_empty());
-    assert!(report.problems.iter().all(|damage| damage.to_string().contains("00000000000000000006")));
+    assert!(
+        report
+            .problems
+            .iter()
+            .all(|damage| damage.to_string().contains("00000000000000000006"))
+    );
 }

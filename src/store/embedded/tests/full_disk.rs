@@ -27,28 +27,49 @@ impl Mount {
         let image = tempfile::tempdir().unwrap();
         let file = image.path().join("image");
         let mounted = match file_system {
-            FileSystem::Tmpfs => {
-                command("mount", &["-t", "tmpfs", "-o", "size=6m", "tmpfs"], &[directory.path()])
-            }
+            FileSystem::Tmpfs => command(
+                "mount",
+                &["-t", "tmpfs", "-o", "size=6m", "tmpfs"],
+                &[directory.path()],
+            ),
             FileSystem::Ext4 => std::fs::File::create(&file)
                 .and_then(|image| image.set_len(8 << 20))
                 .map_err(|error| error.to_string())
                 .and_then(|()| command("mkfs.ext4", &["-q", "-m", "0"], &[&file]))
-                .and_then(|()| command("mount", &["-t", "ext4", "-o", "loop"], &[&file, directory.path()])),
+                .and_then(|()| {
+                    command(
+                        "mount",
+                        &["-t", "ext4", "-o", "loop"],
+                        &[&file, directory.path()],
+                    )
+                }),
         };
         mounted.unwrap();
-        Self { directory, _image: image }
+        Self {
+            directory,
+            _image: image,
+        }
     }
 
     fn remount(&self, options: &str) {
-        command("mount", &["-o", &format!("remount,{options}")], &[self.directory.path()]).unwrap();
+        command(
+            "mount",
+            &["-o", &format!("remount,{options}")],
+            &[self.directory.path()],
+        )
+        .unwrap();
     }
 
     fn store(&self, limits: SegmentLimits) -> Result<EmbeddedStore, StoreError> {
-        let environment = Environment { limits, ..Environment::system() };
-        EmbeddedStore::open_with_environment(&self.directory.path().join("data"), environment, |_| {
-            Durability::Sync
-        })
+        let environment = Environment {
+            limits,
+            ..Environment::system()
+        };
+        EmbeddedStore::open_with_environment(
+            &self.directory.path().join("data"),
+            environment,
+            |_| Durability::Sync,
+        )
     }
 }
 
@@ -64,12 +85,19 @@ fn command(program: &str, arguments: &[&str], paths: &[&Path]) -> Result<(), Str
     if output.status.success() {
         return Ok(());
     }
-    Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr)))
+    Err(format!(
+        "{program}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    ))
 }
 
 fn assert_full(error: &StoreError) {
     assert!(matches!(error.cause, StoreErrorCause::Full(_)), "{error}");
-    assert_eq!(error.certainty, oncewire_protocol::log::FailureCertainty::Definite, "{error}");
+    assert_eq!(
+        error.certainty,
+        oncewire_protocol::log::FailureCertainty::Definite,
+        "{error}"
+    );
     assert!(!error.is_fatal());
 }
 
@@ -82,7 +110,10 @@ async fn a_full_file_system_refuses_appends_until_space_is_freed() {
 }
 
 async fn fill_and_free_space(mount: &Mount) {
-    let limits = SegmentLimits { bytes_max: 1_000_000, trimmed_bytes_min: 1_000_000 };
+    let limits = SegmentLimits {
+        bytes_max: 1_000_000,
+        trimmed_bytes_min: 1_000_000,
+    };
     let store = mount.store(limits).unwrap();
     let log = store.open(&chat()).await.unwrap();
     let opened = OpenedHub { log, store };
@@ -102,10 +133,18 @@ async fn fill_and_free_space(mount: &Mount) {
         }
     }
     assert_eq!(refused, 50);
-    assert!(accepted.len() > 150, "{} records of 10 KB in 6 MB", accepted.len());
+    assert!(
+        accepted.len() > 150,
+        "{} records of 10 KB in 6 MB",
+        accepted.len()
+    );
     // Fill the remaining space with smaller records.
-    while let Ok(offsets) =
-        opened.append(100_000 + accepted.len() as u64..100_001 + accepted.len() as u64, 8).await
+    while let Ok(offsets) = opened
+        .append(
+            100_000 + accepted.len() as u64..100_001 + accepted.len() as u64,
+            8,
+        )
+        .await
     {
         assert_eq!(offsets, [Offset(accepted.len() as u64)]);
         accepted.push(100_000 + accepted.len() as u64);
@@ -117,16 +156,31 @@ async fn fill_and_free_space(mount: &Mount) {
     while tailed < accepted.len() {
         tailed += tail.next().await.unwrap().unwrap().len();
     }
-    if let Err(error) = opened.log.checkpoint(Offset(0), vec![save("large", 1, 5_000_000)]).await {
+    if let Err(error) = opened
+        .log
+        .checkpoint(Offset(0), vec![save("large", 1, 5_000_000)])
+        .await
+    {
         assert_full(&error);
     }
     assert_eq!(opened.log.list().await.unwrap(), [""; 0]);
 
     // Trimming frees space.
-    opened.log.trim(Offset(accepted.len() as u64 - 20)).await.unwrap();
+    opened
+        .log
+        .trim(Offset(accepted.len() as u64 - 20))
+        .await
+        .unwrap();
     let end = opened.log.bounds().await.unwrap().end.0;
-    assert_eq!(opened.append(7..9, 10_000).await.unwrap(), [Offset(end), Offset(end + 1)]);
-    opened.log.checkpoint(Offset(0), vec![save("small", 2, 100)]).await.unwrap();
+    assert_eq!(
+        opened.append(7..9, 10_000).await.unwrap(),
+        [Offset(end), Offset(end + 1)]
+    );
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("small", 2, 100)])
+        .await
+        .unwrap();
     let numbers = opened.numbers().await;
     assert_eq!(numbers.last(), Some(&(end + 1, 8)));
     drop(opened);
@@ -146,7 +200,10 @@ async fn a_log_on_a_full_file_system_opens_and_reads() {
 }
 
 async fn open_when_full(mount: &Mount) {
-    let limits = SegmentLimits { bytes_max: 1_000_000, trimmed_bytes_min: 1_000_000 };
+    let limits = SegmentLimits {
+        bytes_max: 1_000_000,
+        trimmed_bytes_min: 1_000_000,
+    };
     let store = mount.store(limits).unwrap();
     let log = store.open(&chat()).await.unwrap();
     let opened = OpenedHub { log, store };
@@ -171,22 +228,42 @@ async fn a_completely_full_disk_stays_readable_and_is_writable_once_space_is_fre
     let mut harness = Harness::with_disk(disk.clone());
     let opened = harness.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 1, 10)])
+        .await
+        .unwrap();
     disk.cut_power();
     drop(opened);
-    let disk = FaultyDisk::with_faults(Faults { is_full: true, ..Faults::default() });
+    let disk = FaultyDisk::with_faults(Faults {
+        is_full: true,
+        ..Faults::default()
+    });
     harness.environment.disk = Arc::new(disk.clone());
     let opened = harness.open().await.unwrap();
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), ["a"]);
     assert_full(&opened.append(10..11, 300).await.unwrap_err());
-    assert_full(&opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap_err());
+    assert_full(
+        &opened
+            .log
+            .checkpoint(Offset(0), vec![save("b", 2, 10)])
+            .await
+            .unwrap_err(),
+    );
     disk.set_faults(Faults::default());
     assert_eq!(opened.append(10..11, 300).await.unwrap(), [Offset(10)]);
-    opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("b", 2, 10)])
+        .await
+        .unwrap();
     drop(opened);
     let reopened = harness.open().await.unwrap();
-    assert_eq!(reopened.numbers().await, (0..11).map(|n| (n, n)).collect::<Vec<_>>());
+    assert_eq!(
+        reopened.numbers().await,
+        (0..11).map(|n| (n, n)).collect::<Vec<_>>()
+    );
     assert_eq!(reopened.log.list().await.unwrap(), ["a", "b"]);
 }
 
@@ -196,20 +273,43 @@ async fn a_write_to_a_full_disk_fails_definitely() {
     let harness = Harness::with_disk(disk.clone());
     let opened = harness.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
-    disk.set_faults(Faults { is_full: true, ..Faults::default() });
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 1, 10)])
+        .await
+        .unwrap();
+    disk.set_faults(Faults {
+        is_full: true,
+        ..Faults::default()
+    });
     for number in 100..105 {
         assert_full(&opened.append(number..number + 1, 300).await.unwrap_err());
-        assert_full(&opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap_err());
+        assert_full(
+            &opened
+                .log
+                .checkpoint(Offset(0), vec![save("b", 2, 10)])
+                .await
+                .unwrap_err(),
+        );
     }
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), ["a"]);
     disk.set_faults(Faults::default());
-    assert_eq!(opened.append(10..12, 300).await.unwrap(), [Offset(10), Offset(11)]);
-    opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap();
+    assert_eq!(
+        opened.append(10..12, 300).await.unwrap(),
+        [Offset(10), Offset(11)]
+    );
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("b", 2, 10)])
+        .await
+        .unwrap();
     drop(opened);
     let reopened = harness.open().await.unwrap();
-    assert_eq!(reopened.numbers().await, (0..12).map(|n| (n, n)).collect::<Vec<_>>());
+    assert_eq!(
+        reopened.numbers().await,
+        (0..12).map(|n| (n, n)).collect::<Vec<_>>()
+    );
     assert_eq!(reopened.log.list().await.unwrap(), ["a", "b"]);
 }
 
@@ -222,12 +322,19 @@ async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
         let harness = Harness::with_disk(disk.clone());
         let opened = harness.open().await.unwrap();
         opened.append(0..10, 300).await.unwrap();
-        disk.set_faults(Faults { writes_fail_after: Some(after), ..Faults::default() });
+        disk.set_faults(Faults {
+            writes_fail_after: Some(after),
+            ..Faults::default()
+        });
         let mut end = 10;
         for number in 10..16 {
             match opened.append(end..end + 1, 5000).await {
                 Ok(offsets) => {
-                    assert_eq!(offsets, [Offset(end)], "after {after} writes, record {number}");
+                    assert_eq!(
+                        offsets,
+                        [Offset(end)],
+                        "after {after} writes, record {number}"
+                    );
                     end += 1;
                     kept += 1;
                 }
@@ -242,7 +349,11 @@ async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
                 }
             }
         }
-        assert_eq!(opened.numbers().await.len() as u64, end, "after {after} writes");
+        assert_eq!(
+            opened.numbers().await.len() as u64,
+            end,
+            "after {after} writes"
+        );
         disk.lose_unsynced(after);
         drop(opened);
         let mut harness = harness;
@@ -263,15 +374,28 @@ async fn after_a_failed_sync_all_writes_are_refused() {
     let harness = Harness::with_disk(disk.clone());
     let opened = harness.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
-    disk.set_faults(Faults { syncs_fail: true, ..Faults::default() });
+    disk.set_faults(Faults {
+        syncs_fail: true,
+        ..Faults::default()
+    });
     let error = opened.append(10..11, 300).await.unwrap_err();
     assert!(error.is_fatal(), "{error}");
-    assert_eq!(error.certainty, oncewire_protocol::log::FailureCertainty::Indefinite);
+    assert_eq!(
+        error.certainty,
+        oncewire_protocol::log::FailureCertainty::Indefinite
+    );
     assert!(error.to_string().contains("the disk is broken"), "{error}");
     disk.set_faults(Faults::default());
     let error = opened.append(11..12, 300).await.unwrap_err();
     assert!(error.is_fatal(), "{error}");
-    assert!(opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
+    assert!(
+        opened
+            .log
+            .checkpoint(Offset(0), vec![save("a", 1, 10)])
+            .await
+            .unwrap_err()
+            .is_fatal()
+    );
     assert_eq!(opened.numbers().await.len(), 10, "reading goes on");
 }
 
@@ -280,8 +404,18 @@ async fn a_failed_checkpoint_sync_is_fatal_for_the_log_too() {
     let disk = FaultyDisk::default();
     let harness = Harness::with_disk(disk.clone());
     let opened = harness.open().await.unwrap();
-    disk.set_faults(Faults { syncs_fail: true, ..Faults::default() });
-    assert!(opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
+    disk.set_faults(Faults {
+        syncs_fail: true,
+        ..Faults::default()
+    });
+    assert!(
+        opened
+            .log
+            .checkpoint(Offset(0), vec![save("a", 1, 10)])
+            .await
+            .unwrap_err()
+            .is_fatal()
+    );
     disk.set_faults(Faults::default());
     assert!(opened.append(0..1, 300).await.unwrap_err().is_fatal());
 }
@@ -295,21 +429,35 @@ async fn a_failed_directory_sync_for_a_new_segment_is_fatal() {
     harness.environment.limits.bytes_max = 10_000;
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 300).await.unwrap();
-    disk.set_faults(Faults { directory_syncs_fail: true, ..Faults::default() });
+    disk.set_faults(Faults {
+        directory_syncs_fail: true,
+        ..Faults::default()
+    });
     let mut acknowledged = 5;
     let failed = loop {
         match opened.append(acknowledged..acknowledged + 1, 3_000).await {
             Ok(_) => acknowledged += 1,
             Err(error) => break error,
         }
-        assert!(acknowledged < 100, "appends continue in a segment that is not the last");
+        assert!(
+            acknowledged < 100,
+            "appends continue in a segment that is not the last"
+        );
     };
     assert!(failed.is_fatal(), "{failed}");
     disk.set_faults(Faults::default());
     drop(opened);
     let opened = harness.open().await.unwrap();
-    let kept: Vec<_> = opened.numbers().await.into_iter().map(|(_, number)| number).collect();
-    assert!(kept.starts_with(&(0..acknowledged).collect::<Vec<_>>()), "{kept:?}");
+    let kept: Vec<_> = opened
+        .numbers()
+        .await
+        .into_iter()
+        .map(|(_, number)| number)
+        .collect();
+    assert!(
+        kept.starts_with(&(0..acknowledged).collect::<Vec<_>>()),
+        "{kept:?}"
+    );
 }
 
 #[tokio::test]
@@ -320,17 +468,28 @@ async fn running_out_of_descriptors_is_not_fatal_and_loses_nothing() {
         let mut harness = Harness::with_disk(disk.clone());
         harness.environment.limits.bytes_max = 10_000;
         let opened = harness.open().await.unwrap();
-        disk.set_faults(Faults { opens_left: Some(opens_left), ..Faults::default() });
+        disk.set_faults(Faults {
+            opens_left: Some(opens_left),
+            ..Faults::default()
+        });
         for number in 0..20 {
             opened.append(number..number + 1, 3_000).await.unwrap();
         }
         disk.set_faults(Faults::default());
         opened.append(20..30, 3_000).await.unwrap();
         opened.append(30..31, 3_000).await.unwrap();
-        assert!(harness.segments().len() > 1, "once there are descriptors again, a new segment is begun");
+        assert!(
+            harness.segments().len() > 1,
+            "once there are descriptors again, a new segment is begun"
+        );
         drop(opened);
         let opened = harness.open().await.unwrap();
-        let kept: Vec<_> = opened.numbers().await.into_iter().map(|(_, number)| number).collect();
+        let kept: Vec<_> = opened
+            .numbers()
+            .await
+            .into_iter()
+            .map(|(_, number)| number)
+            .collect();
         assert_eq!(kept, (0..31).collect::<Vec<_>>());
     }
 }
@@ -341,16 +500,40 @@ async fn a_failed_commit_is_definite_even_without_free_descriptors() {
     let harness = Harness::with_disk(disk.clone());
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 300).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
-    let full = Faults { is_full: true, opens_left: Some(0), ..Faults::default() };
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 1, 10)])
+        .await
+        .unwrap();
+    let full = Faults {
+        is_full: true,
+        opens_left: Some(0),
+        ..Faults::default()
+    };
     disk.set_faults(full);
     let error = opened.append(5..6, 300).await.unwrap_err();
-    assert_eq!((error.certainty, error.is_fatal()), (FailureCertainty::Definite, false), "{error}");
-    let error = opened.log.checkpoint(Offset(0), vec![save("b", 1, 10)]).await.unwrap_err();
-    assert_eq!((error.certainty, error.is_fatal()), (FailureCertainty::Definite, false), "{error}");
+    assert_eq!(
+        (error.certainty, error.is_fatal()),
+        (FailureCertainty::Definite, false),
+        "{error}"
+    );
+    let error = opened
+        .log
+        .checkpoint(Offset(0), vec![save("b", 1, 10)])
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.certainty, error.is_fatal()),
+        (FailureCertainty::Definite, false),
+        "{error}"
+    );
     disk.set_faults(Faults::default());
     opened.append(5..6, 300).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("b", 1, 10)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("b", 1, 10)])
+        .await
+        .unwrap();
     assert_eq!(opened.numbers().await.len(), 6);
 }
 
@@ -365,8 +548,14 @@ async fn a_directory_that_cannot_be_written_to_is_refused_and_can_be_inspected()
     drop(opened);
     mount.remount("ro");
     let error = mount.store(SegmentLimits::default()).err().unwrap();
-    assert!(matches!(error.cause, StoreErrorCause::ReadOnly(_)), "{error}");
+    assert!(
+        matches!(error.cause, StoreErrorCause::ReadOnly(_)),
+        "{error}"
+    );
     let offline = OfflineStore::open(&mount.directory.path().join("data")).unwrap();
     let report = offline.scan(&chat(), |_| {});
-    assert_eq!((report.problems.len(), report.segments[0].end), (0, Offset(10)));
+    assert_eq!(
+        (report.problems.len(), report.segments[0].end),
+        (0, Offset(10))
+    );
 }

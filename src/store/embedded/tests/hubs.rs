@@ -24,15 +24,26 @@ async fn two_hubs() -> Harness {
 async fn unknown_files_and_directories_are_ignored() {
     let harness = two_hubs().await;
     let hub = harness.hub_path();
-    for file in
-        ["notes.txt", "notes.txt.tmp", "meta.redb.bak", "x0.redb", ".redb", "00000000000000000005.redb.orig"]
-    {
+    for file in [
+        "notes.txt",
+        "notes.txt.tmp",
+        "meta.redb.bak",
+        "x0.redb",
+        ".redb",
+        "00000000000000000005.redb.orig",
+    ] {
         fs::write(hub.join(file), "stray").unwrap();
         fs::write(harness.path().join(file), "stray").unwrap();
         fs::write(harness.path().join("hubs").join(file), "stray").unwrap();
     }
     // One has a valid hub name, and another is named like a leftover temporary file.
-    for dir in ["hubs/empty", "hubs/lost+found", "hubs/chat/folder", "hubs/chat/folder.tmp", "lost+found"] {
+    for dir in [
+        "hubs/empty",
+        "hubs/lost+found",
+        "hubs/chat/folder",
+        "hubs/chat/folder.tmp",
+        "lost+found",
+    ] {
         fs::create_dir(harness.path().join(dir)).unwrap();
     }
     let opened = harness.open().await.unwrap();
@@ -56,7 +67,10 @@ async fn unknown_files_and_directories_are_ignored() {
 #[tokio::test]
 async fn a_renamed_segment_is_detected_as_missing() {
     let mut harness = Harness::new();
-    harness.environment.limits = SegmentLimits { bytes_max: 1, trimmed_bytes_min: u64::MAX };
+    harness.environment.limits = SegmentLimits {
+        bytes_max: 1,
+        trimmed_bytes_min: u64::MAX,
+    };
     let opened = harness.open().await.unwrap();
     for n in 0..6 {
         opened.append(n..n + 1, 200).await.unwrap();
@@ -75,7 +89,10 @@ async fn a_renamed_segment_is_detected_as_missing() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(error.cause, StoreErrorCause::Damaged { .. }), "{error}");
+    assert!(
+        matches!(error.cause, StoreErrorCause::Damaged { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -84,13 +101,19 @@ async fn a_new_epoch_of_one_hub_leaves_the_others_as_they_are() {
     let epochs = async || {
         let opened = harness.open().await.unwrap();
         let other_log = opened.store.open(&other_hub()).await.unwrap();
-        let epochs = (opened.log.epoch().await.unwrap(), other_log.epoch().await.unwrap());
+        let epochs = (
+            opened.log.epoch().await.unwrap(),
+            other_log.epoch().await.unwrap(),
+        );
         assert_eq!(other_log.bounds().await.unwrap().end, Offset(1));
         opened.close().await;
         epochs
     };
     let before = epochs().await;
-    assert_eq!(new_epoch(harness.path(), Some(&chat()), false).unwrap(), [chat()]);
+    assert_eq!(
+        new_epoch(harness.path(), Some(&chat()), false).unwrap(),
+        [chat()]
+    );
     let after = epochs().await;
     assert_ne!(after.0, before.0);
     assert_eq!(after.1, before.1);
@@ -103,8 +126,16 @@ async fn offline_commands_report_a_missing_hub() {
     for name in ["nobody", "empty"] {
         let hub = HubName::new(name).unwrap();
         let directory = harness.path().display().to_string();
-        let missing = StoreErrorCause::NoSuchHub { hub: name.to_owned(), directory };
-        assert_eq!(new_epoch(harness.path(), Some(&hub), false).unwrap_err().cause, missing);
+        let missing = StoreErrorCause::NoSuchHub {
+            hub: name.to_owned(),
+            directory,
+        };
+        assert_eq!(
+            new_epoch(harness.path(), Some(&hub), false)
+                .unwrap_err()
+                .cause,
+            missing
+        );
         assert_eq!(remove_hub(harness.path(), &hub).unwrap_err().cause, missing);
         let offline = OfflineStore::open(harness.path()).unwrap();
         assert_eq!(offline.hubs(Some(&hub)).unwrap_err().cause, missing);
@@ -138,9 +169,14 @@ async fn removing_a_damaged_hub_keeps_unknown_files() {
         fs::write(harness.hub_path().join("notes.txt"), "mine").unwrap();
         assert!(harness.open().await.is_err());
         remove_hub(harness.path(), &chat()).unwrap();
-        assert_eq!(harness.store().unwrap().hubs().await.unwrap(), [other_hub()]);
-        let left: Vec<_> =
-            fs::read_dir(harness.hub_path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(
+            harness.store().unwrap().hubs().await.unwrap(),
+            [other_hub()]
+        );
+        let left: Vec<_> = fs::read_dir(harness.hub_path())
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         assert_eq!(left, ["notes.txt"]);
         assert_eq!(harness.open().await.unwrap().numbers().await, []);
     }
@@ -151,8 +187,14 @@ async fn a_hub_whose_epoch_is_lost_is_damaged() {
     let harness = two_hubs().await;
     fs::remove_file(harness.hub_path().join("meta.redb")).unwrap();
     let error = harness.open().await.err().unwrap();
-    assert!(matches!(error.cause, StoreErrorCause::Damaged { .. }), "{error}");
-    assert_eq!(harness.store().unwrap().hubs().await.unwrap(), [chat(), other_hub()]);
+    assert!(
+        matches!(error.cause, StoreErrorCause::Damaged { .. }),
+        "{error}"
+    );
+    assert_eq!(
+        harness.store().unwrap().hubs().await.unwrap(),
+        [chat(), other_hub()]
+    );
     new_epoch(harness.path(), Some(&chat()), false).unwrap();
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
@@ -164,10 +206,23 @@ async fn a_hub_whose_only_segment_is_missing_is_reported_as_damaged() {
         fs::remove_file(segments::segment::path(&harness.hub_path(), base)).unwrap();
     }
     let error = harness.open().await.err().unwrap();
-    assert!(error.to_string().contains("all segments of the log are missing"), "{error}");
-    let report = OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {});
-    assert!(matches!(report.problems[..], [StoreErrorCause::Damaged { .. }]), "{report:?}");
-    assert_eq!(harness.store().unwrap().hubs().await.unwrap(), [chat(), other_hub()]);
+    assert!(
+        error
+            .to_string()
+            .contains("all segments of the log are missing"),
+        "{error}"
+    );
+    let report = OfflineStore::open(harness.path())
+        .unwrap()
+        .scan(&chat(), |_| {});
+    assert!(
+        matches!(report.problems[..], [StoreErrorCause::Damaged { .. }]),
+        "{report:?}"
+    );
+    assert_eq!(
+        harness.store().unwrap().hubs().await.unwrap(),
+        [chat(), other_hub()]
+    );
     new_epoch(harness.path(), Some(&chat()), false).unwrap();
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
@@ -179,7 +234,9 @@ struct CrashingDisk(Mutex<u32>);
 impl CrashingDisk {
     fn take_step(&self) -> std::io::Result<()> {
         let mut left = self.0.lock();
-        *left = left.checked_sub(1).ok_or_else(|| std::io::Error::other("killed"))?;
+        *left = left
+            .checked_sub(1)
+            .ok_or_else(|| std::io::Error::other("killed"))?;
         Ok(())
     }
 }
@@ -215,7 +272,11 @@ async fn an_interrupted_removal_leaves_the_hub_intact_or_removed() {
         drop(directory);
         let opened = harness.open().await.unwrap();
         let records = opened.numbers().await.len();
-        assert_eq!(records, if steps == 0 { 5 } else { 0 }, "after {steps} steps");
+        assert_eq!(
+            records,
+            if steps == 0 { 5 } else { 0 },
+            "after {steps} steps"
+        );
         assert!(!harness.hub_path().join("removed.redb").exists());
         if is_removed {
             assert_eq!(steps, 4, "one file is renamed, three are removed");

@@ -14,7 +14,10 @@ const DIRECTORY: &str = "ONCEWIRE_TEST_STORE_DIRECTORY";
 const DURABILITY: &str = "ONCEWIRE_TEST_STORE_DURABILITY";
 
 /// Small segments, so that many kills happen while a segment is being created.
-const LIMITS: SegmentLimits = SegmentLimits { bytes_max: 100_000, trimmed_bytes_min: 100_000 };
+const LIMITS: SegmentLimits = SegmentLimits {
+    bytes_max: 100_000,
+    trimmed_bytes_min: 100_000,
+};
 
 /// The writer process. Prints `open END`, `record END` and `checkpoint COVERS` after each operation, and
 /// announces writes beforehand in upper case.
@@ -22,10 +25,19 @@ const LIMITS: SegmentLimits = SegmentLimits { bytes_max: 100_000, trimmed_bytes_
 #[ignore = "started by the tests below"]
 async fn manual_writer_process() {
     let directory = std::env::var(DIRECTORY).unwrap();
-    let durability =
-        if std::env::var(DURABILITY).unwrap() == "os" { Durability::Os } else { Durability::Sync };
-    let environment = Environment { limits: LIMITS, ..Environment::system() };
-    let store = EmbeddedStore::open_with_environment(Path::new(&directory), environment, move |_| durability)
+    let durability = if std::env::var(DURABILITY).unwrap() == "os" {
+        Durability::Os
+    } else {
+        Durability::Sync
+    };
+    let environment = Environment {
+        limits: LIMITS,
+        ..Environment::system()
+    };
+    let store =
+        EmbeddedStore::open_with_environment(Path::new(&directory), environment, move |_| {
+            durability
+        })
         .unwrap();
     let log = store.open(&chat()).await.unwrap();
     let opened = OpenedHub { log, store };
@@ -38,7 +50,10 @@ async fn manual_writer_process() {
     report("open", end);
     for round in 1.. {
         report("RECORD", end + 7);
-        let appends = [opened.append(end..end + 3, 200), opened.append(end + 3..end + 7, 3000)];
+        let appends = [
+            opened.append(end..end + 3, 200),
+            opened.append(end + 3..end + 7, 3000),
+        ];
         futures_util::future::try_join_all(appends).await.unwrap();
         end += 7;
         report("record", end);
@@ -46,7 +61,10 @@ async fn manual_writer_process() {
             report("CHECKPOINT", end);
             opened
                 .log
-                .checkpoint(Offset(0), vec![save("one", end, 3000), save("other", end, 5)])
+                .checkpoint(
+                    Offset(0),
+                    vec![save("one", end, 3000), save("other", end, 5)],
+                )
                 .await
                 .unwrap();
             report("checkpoint", end);
@@ -67,7 +85,9 @@ struct Progress {
 
 impl Progress {
     fn parse_line(&mut self, line: &str) {
-        let Some((event, number)) = line.split_once(' ') else { return };
+        let Some((event, number)) = line.split_once(' ') else {
+            return;
+        };
         let Ok(number) = number.parse() else { return };
         match event {
             "open" => {
@@ -86,7 +106,10 @@ impl Progress {
 
 fn start(directory: &Path, durability: &str) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::embedded::tests::kill::manual_writer_process"])
+        .args([
+            "--exact",
+            "store::embedded::tests::kill::manual_writer_process",
+        ])
         .args(["--ignored", "--nocapture", "--test-threads=1"])
         .env(DIRECTORY, directory)
         .env(DURABILITY, durability)
@@ -112,9 +135,15 @@ fn run_and_kill(
     progress: &mut Progress,
 ) {
     let mut child = start(directory, durability);
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let mut lines = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
     while from == DelayFrom::LogOpen && !progress.opened {
-        progress.parse_line(&lines.next().expect("the writer exited before it opened the log"));
+        progress.parse_line(
+            &lines
+                .next()
+                .expect("the writer exited before it opened the log"),
+        );
     }
     let reader_thread = std::thread::spawn(move || lines.collect::<Vec<_>>());
     std::thread::sleep(delay);
@@ -128,7 +157,11 @@ fn run_and_kill(
 async fn kill_many_times(durability: &str, kills: u64) {
     let mut harness = Harness::new();
     harness.environment.limits = LIMITS;
-    harness.durability = if durability == "os" { Durability::Os } else { Durability::Sync };
+    harness.durability = if durability == "os" {
+        Durability::Os
+    } else {
+        Durability::Sync
+    };
     let mut progress = Progress::default();
     let mut opened_by_children = 0;
     for kill in 0..kills {
@@ -136,28 +169,56 @@ async fn kill_many_times(durability: &str, kills: u64) {
         // The delays range from before the first file exists to after many segments.
         let after = Duration::from_micros(2_000 + kill * 7_919 % 60_000);
         // On a loaded machine, a process may need longer than any of these delays to start.
-        let from = if kill % 2 == 0 { DelayFrom::Spawn } else { DelayFrom::LogOpen };
+        let from = if kill % 2 == 0 {
+            DelayFrom::Spawn
+        } else {
+            DelayFrom::LogOpen
+        };
         run_and_kill(harness.path(), durability, after, from, &mut progress);
         opened_by_children += u64::from(progress.opened);
 
-        let opened = harness.open().await.unwrap_or_else(|error| panic!("kill {kill}: {error}"));
+        let opened = harness
+            .open()
+            .await
+            .unwrap_or_else(|error| panic!("kill {kill}: {error}"));
         let bounds = opened.log.bounds().await.unwrap();
         let possible = progress.records..=progress.records_attempted.max(progress.records);
-        assert!(possible.contains(&bounds.end.0), "kill {kill}: {bounds:?} {progress:?}");
+        assert!(
+            possible.contains(&bounds.end.0),
+            "kill {kill}: {bounds:?} {progress:?}"
+        );
         let expected: Vec<_> = (bounds.first.0..bounds.end.0).map(|n| (n, n)).collect();
         assert_eq!(opened.numbers().await, expected, "kill {kill}");
-        let one = opened.log.load("one").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
-        let other =
-            opened.log.load("other").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
+        let one = opened
+            .log
+            .load("one")
+            .await
+            .unwrap()
+            .map_or(0, |checkpoint| checkpoint.covered_offset.0);
+        let other = opened
+            .log
+            .load("other")
+            .await
+            .unwrap()
+            .map_or(0, |checkpoint| checkpoint.covered_offset.0);
         assert_eq!(one, other, "kill {kill}: all or none");
         let possible = progress.checkpoint..=progress.checkpoint_attempted.max(progress.checkpoint);
-        assert!(possible.contains(&one), "kill {kill}: checkpoint {one} {progress:?}");
-        assert!(bounds.first.0 <= one.saturating_sub(one.min(40)), "kill {kill}: trimmed too far");
+        assert!(
+            possible.contains(&one),
+            "kill {kill}: checkpoint {one} {progress:?}"
+        );
+        assert!(
+            bounds.first.0 <= one.saturating_sub(one.min(40)),
+            "kill {kill}: trimmed too far"
+        );
         opened.close().await;
         (progress.records, progress.records_attempted) = (bounds.end.0, bounds.end.0);
         (progress.checkpoint, progress.checkpoint_attempted) = (one, one);
     }
-    assert!(opened_by_children > kills / 3, "only {opened_by_children} of {kills} processes got to write");
+    assert!(
+        opened_by_children > kills / 3,
+        "only {opened_by_children} of {kills} processes got to write"
+    );
     assert!(progress.records > 100, "{progress:?}");
 }
 
@@ -179,15 +240,32 @@ async fn kills_during_the_first_start_leave_a_directory_that_opens() {
         let harness = Harness::new();
         let mut progress = Progress::default();
         let delay = Duration::from_micros(1_000 + kill * 500);
-        run_and_kill(harness.path(), "sync", delay, DelayFrom::Spawn, &mut progress);
+        run_and_kill(
+            harness.path(),
+            "sync",
+            delay,
+            DelayFrom::Spawn,
+            &mut progress,
+        );
         unopened += u64::from(!progress.opened);
-        let opened = harness.open().await.unwrap_or_else(|error| panic!("kill {kill}: {error}"));
-        assert!(opened.log.bounds().await.unwrap().end.0 >= progress.records, "kill {kill}");
+        let opened = harness
+            .open()
+            .await
+            .unwrap_or_else(|error| panic!("kill {kill}: {error}"));
+        assert!(
+            opened.log.bounds().await.unwrap().end.0 >= progress.records,
+            "kill {kill}"
+        );
         let report = {
             opened.close().await;
-            OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {})
+            OfflineStore::open(harness.path())
+                .unwrap()
+                .scan(&chat(), |_| {})
         };
         assert_eq!(report.problems, [], "kill {kill}");
     }
-    assert!(unopened > 5, "only {unopened} kills came before the log was open");
+    assert!(
+        unopened > 5,
+        "only {unopened} kills came before the log was open"
+    );
 }

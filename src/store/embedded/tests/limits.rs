@@ -8,8 +8,12 @@ use super::faulty_disk::FaultyDisk;
 use super::*;
 
 /// Returns a store whose committer is blocked in the sync of one record.
-async fn store_with_blocked_commit()
--> (Harness, FaultyDisk, OpenedHub, futures_util::future::BoxFuture<'static, Result<(), StoreError>>) {
+async fn store_with_blocked_commit() -> (
+    Harness,
+    FaultyDisk,
+    OpenedHub,
+    futures_util::future::BoxFuture<'static, Result<(), StoreError>>,
+) {
     let disk = FaultyDisk::default();
     let harness = Harness::with_disk(disk.clone());
     let opened = harness.open().await.unwrap();
@@ -23,13 +27,22 @@ async fn store_with_blocked_commit()
 async fn the_append_queue_is_limited_in_records() {
     let (_harness, disk, opened, first) = store_with_blocked_commit().await;
     let filler = publish_record(1, 10);
-    let full_append = opened.log.append(vec![Arc::clone(&filler); QUEUE_RECORDS_MAX]);
-    let error = opened.log.append(vec![Arc::clone(&filler)]).await.unwrap_err();
+    let full_append = opened
+        .log
+        .append(vec![Arc::clone(&filler); QUEUE_RECORDS_MAX]);
+    let error = opened
+        .log
+        .append(vec![Arc::clone(&filler)])
+        .await
+        .unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Overloaded);
     disk.block_syncs(false);
     first.await.unwrap();
     full_append.await.unwrap();
-    assert_eq!(opened.log.fetch_end().await.unwrap(), Offset(QUEUE_RECORDS_MAX as u64 + 1));
+    assert_eq!(
+        opened.log.fetch_end().await.unwrap(),
+        Offset(QUEUE_RECORDS_MAX as u64 + 1)
+    );
     opened.log.append(vec![filler]).await.unwrap();
 }
 
@@ -37,18 +50,28 @@ async fn the_append_queue_is_limited_in_records() {
 async fn the_append_queue_is_limited_in_bytes() {
     let (_harness, disk, opened, first) = store_with_blocked_commit().await;
     let filler = publish_record(1, QUEUE_BYTES_MAX / 8);
-    let accepted_appends: Vec<_> = (0..7).map(|_| opened.log.append(vec![Arc::clone(&filler)])).collect();
-    let error = opened.log.append(vec![Arc::clone(&filler)]).await.unwrap_err();
+    let accepted_appends: Vec<_> = (0..7)
+        .map(|_| opened.log.append(vec![Arc::clone(&filler)]))
+        .collect();
+    let error = opened
+        .log
+        .append(vec![Arc::clone(&filler)])
+        .await
+        .unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Overloaded);
     disk.block_syncs(false);
     first.await.unwrap();
-    futures_util::future::try_join_all(accepted_appends).await.unwrap();
+    futures_util::future::try_join_all(accepted_appends)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn an_empty_queue_accepts_an_append_of_any_size() {
     let (_harness, disk, opened, first) = store_with_blocked_commit().await;
-    let large = opened.log.append(vec![publish_record(1, QUEUE_BYTES_MAX / 2 + 1); 2]);
+    let large = opened
+        .log
+        .append(vec![publish_record(1, QUEUE_BYTES_MAX / 2 + 1); 2]);
     disk.block_syncs(false);
     first.await.unwrap();
     large.await.unwrap();
@@ -57,28 +80,40 @@ async fn an_empty_queue_accepts_an_append_of_any_size() {
 #[tokio::test]
 async fn queued_appends_share_a_commit_up_to_its_size_limit() {
     let (_harness, disk, opened, first) = store_with_blocked_commit().await;
-    let small: Vec<_> = (0..100).map(|n| opened.log.append(vec![publish_record(n, 100)])).collect();
+    let small: Vec<_> = (0..100)
+        .map(|n| opened.log.append(vec![publish_record(n, 100)]))
+        .collect();
     let before = disk.sync_count();
     disk.block_syncs(false);
     first.await.unwrap();
     futures_util::future::try_join_all(small).await.unwrap();
     let sync_count = disk.sync_count() - before;
-    assert!(sync_count <= 4, "{sync_count} syncs for 100 appends that waited together");
+    assert!(
+        sync_count <= 4,
+        "{sync_count} syncs for 100 appends that waited together"
+    );
 
     disk.block_syncs(true);
     let first = opened.log.append(vec![publish_record(0, 10)]);
     disk.wait_for_blocked_sync().await;
     let record_bytes = 10_000;
-    let large = opened.log.append((0..300).map(|n| publish_record(n, record_bytes)).collect());
+    let large = opened
+        .log
+        .append((0..300).map(|n| publish_record(n, record_bytes)).collect());
     disk.block_syncs(false);
     first.await.unwrap();
     large.await.unwrap();
     assert_eq!(opened.numbers().await.len(), 402);
     drop(opened);
-    let report = OfflineStore::open(_harness.path()).unwrap().scan(&chat(), |_| {});
+    let report = OfflineStore::open(_harness.path())
+        .unwrap()
+        .scan(&chat(), |_| {});
     let expected = 300_usize.div_ceil(COMMIT_BYTES_MAX / (record_bytes + 100));
     let batches = report.segments[0].batches as usize;
-    assert!((3 + expected..=5 + expected * 4).contains(&batches), "{batches} batches");
+    assert!(
+        (3 + expected..=5 + expected * 4).contains(&batches),
+        "{batches} batches"
+    );
 }
 
 #[tokio::test]
@@ -131,12 +166,18 @@ async fn a_lagging_tail_reads_the_same_records_from_disk() {
     let count = super::super::log::tail_buffer::BUFFER_RECORDS_MAX as u64 + 5000;
     let mut fast_tail_count = 0;
     for start in (0..count).step_by(1000) {
-        opened.append(start..(start + 1000).min(count), 20).await.unwrap();
+        opened
+            .append(start..(start + 1000).min(count), 20)
+            .await
+            .unwrap();
         while let Some(page) = futures_util::FutureExt::now_or_never(fast_tail.next()) {
             fast_tail_count += page.unwrap().unwrap().len() as u64;
         }
     }
-    assert_eq!(fast_tail_count, count, "a tail that keeps up never waits for the disk");
+    assert_eq!(
+        fast_tail_count, count,
+        "a tail that keeps up never waits for the disk"
+    );
     let mut next = 0;
     while next < count {
         for (offset, record) in slow_tail.next().await.unwrap().unwrap() {

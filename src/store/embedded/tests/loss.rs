@@ -31,7 +31,10 @@ async fn append_each(opened: &OpenedHub, numbers: std::ops::Range<u64>) {
 
 /// Returns a killed store with records 0 to 9, whose only segment has been set back to record 4.
 async fn rolled_back(durability: Durability) -> Harness {
-    let harness = Harness { durability, ..Harness::new() };
+    let harness = Harness {
+        durability,
+        ..Harness::new()
+    };
     let opened = harness.open().await.unwrap();
     append_each(&opened, 0..5).await;
     let older = fs::read(harness.path().join(FIRST_SEGMENT)).unwrap();
@@ -44,20 +47,37 @@ async fn rolled_back(durability: Durability) -> Harness {
 async fn assert_lost(harness: &Harness) {
     for _ in 0..3 {
         let error = harness.open().await.err().unwrap();
-        assert!(matches!(error.cause, StoreErrorCause::HistoryLost { .. }), "{error}");
-        assert!(error.to_string().contains("oncewire log new-epoch"), "{error}");
+        assert!(
+            matches!(error.cause, StoreErrorCause::HistoryLost { .. }),
+            "{error}"
+        );
+        assert!(
+            error.to_string().contains("oncewire log new-epoch"),
+            "{error}"
+        );
     }
     let offline = OfflineStore::open(harness.path()).unwrap();
     assert_eq!(offline.hubs(None).unwrap(), [chat()]);
     assert!(!offline.scan(&chat(), |_| {}).problems.is_empty());
     let mut copied = Vec::new();
-    offline.back_up(TempDir::new().unwrap().path(), |_, outcome| copied.push(outcome)).unwrap();
-    assert!(matches!(copied[..], [HubBackupOutcome::Skipped(_)]), "{copied:?}");
+    offline
+        .back_up(TempDir::new().unwrap().path(), |_, outcome| {
+            copied.push(outcome)
+        })
+        .unwrap();
+    assert!(
+        matches!(copied[..], [HubBackupOutcome::Skipped(_)]),
+        "{copied:?}"
+    );
 }
 
 #[tokio::test]
 async fn a_loss_stays_detected_until_a_remedy_is_applied() {
-    for (durability, remedy) in [(Durability::Sync, 0), (Durability::Os, 1), (Durability::Sync, 2)] {
+    for (durability, remedy) in [
+        (Durability::Sync, 0),
+        (Durability::Os, 1),
+        (Durability::Sync, 2),
+    ] {
         let harness = rolled_back(durability).await;
         assert_lost(&harness).await;
         match remedy {
@@ -65,12 +85,21 @@ async fn a_loss_stays_detected_until_a_remedy_is_applied() {
             _ => drop(new_epoch(harness.path(), Some(&chat()), remedy == 2).unwrap()),
         }
         let opened = harness.open().await.unwrap();
-        assert_eq!(opened.numbers().await.len(), if remedy == 2 { 5 } else { 0 });
+        assert_eq!(
+            opened.numbers().await.len(),
+            if remedy == 2 { 5 } else { 0 }
+        );
         if opened.log.is_backup() {
             opened.log.start_epoch().await.unwrap();
         }
         opened.close().await;
-        assert_eq!(OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {}).problems, []);
+        assert_eq!(
+            OfflineStore::open(harness.path())
+                .unwrap()
+                .scan(&chat(), |_| {})
+                .problems,
+            []
+        );
         harness.open().await.unwrap();
     }
 }
@@ -106,14 +135,26 @@ async fn a_file_of_an_earlier_epoch_is_a_loss_even_if_it_is_longer() {
 
 #[tokio::test]
 async fn unsynced_records_lost_in_a_reboot_are_not_reported_as_lost_history() {
-    let mut harness = Harness { durability: Durability::Os, ..Harness::new() };
+    let mut harness = Harness {
+        durability: Durability::Os,
+        ..Harness::new()
+    };
     harness.environment.boot_id = Some("an earlier boot".to_owned());
     let opened = harness.open().await.unwrap();
     let older = fs::read(harness.path().join(FIRST_SEGMENT)).unwrap();
     append_each(&opened, 0..5).await;
-    let harness = Harness { environment: Environment::system(), ..snapshot(&harness) };
+    let harness = Harness {
+        environment: Environment::system(),
+        ..snapshot(&harness)
+    };
     fs::write(harness.path().join(FIRST_SEGMENT), older).unwrap();
-    assert_eq!(OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {}).problems, []);
+    assert_eq!(
+        OfflineStore::open(harness.path())
+            .unwrap()
+            .scan(&chat(), |_| {})
+            .problems,
+        []
+    );
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
 
@@ -133,7 +174,11 @@ async fn a_power_failure_during_an_epoch_change_loses_no_history() {
         disk.lose_unsynced(seed);
         drop(opened);
         harness.environment = Environment::system();
-        assert_eq!(harness.open().await.unwrap().numbers().await.len(), 2, "seed {seed}");
+        assert_eq!(
+            harness.open().await.unwrap().numbers().await.len(),
+            2,
+            "seed {seed}"
+        );
     }
 }
 
@@ -142,7 +187,13 @@ async fn read_all(harness: &Harness) -> Result<(LogEpoch, Vec<u64>), StoreError>
     let OpenedHub { log, store: _store } = harness.open().await?;
     let (mut tail, mut numbers) = (log.tail(Offset(0)), Vec::new());
     while (numbers.len() as u64) < log.fetch_end().await?.0 {
-        numbers.extend(tail.next().await.unwrap()?.iter().map(|(_, record)| number(record)));
+        numbers.extend(
+            tail.next()
+                .await
+                .unwrap()?
+                .iter()
+                .map(|(_, record)| number(record)),
+        );
     }
     Ok((log.epoch().await?, numbers))
 }
@@ -151,37 +202,60 @@ async fn read_all(harness: &Harness) -> Result<(LogEpoch, Vec<u64>), StoreError>
 async fn any_fault_of_one_file_is_survived_or_reported() {
     const RECORDS: u64 = 50;
     const FAULTS: u64 = 6;
-    let rounds = std::env::var("ONCEWIRE_TEST_FAULT_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
+    let rounds =
+        std::env::var("ONCEWIRE_TEST_FAULT_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
     let mut harness = Harness::new();
     harness.environment.limits.bytes_max = 130_000;
     let opened = harness.open().await.unwrap();
     append_each(&opened, 0..5).await;
     let older = snapshot(&harness);
-    opened.log.checkpoint(Offset(0), vec![save("a", 3, 100)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 3, 100)])
+        .await
+        .unwrap();
     append_each(&opened, 5..RECORDS).await;
-    let intact = (opened.log.epoch().await.unwrap(), (0..RECORDS).collect::<Vec<_>>());
+    let intact = (
+        opened.log.epoch().await.unwrap(),
+        (0..RECORDS).collect::<Vec<_>>(),
+    );
     let killed = snapshot(&harness);
     opened.close().await;
     let segments = harness.segments();
     assert!(segments.len() > 1);
     let mut files = vec![Path::new(HIGH_WATER_FILE), Path::new("hubs/chat/meta.redb")];
-    files.extend(segments.iter().map(|path| path.strip_prefix(harness.path()).unwrap()));
+    files.extend(
+        segments
+            .iter()
+            .map(|path| path.strip_prefix(harness.path()).unwrap()),
+    );
 
     for seed in 0..rounds * FAULTS {
         let (mut random, fault) = (StdRng::seed_from_u64(seed), seed % FAULTS);
         for file in &files {
-            let case = snapshot(if (seed / FAULTS).is_multiple_of(2) { &killed } else { &harness });
+            let case = snapshot(if (seed / FAULTS).is_multiple_of(2) {
+                &killed
+            } else {
+                &harness
+            });
             let path = case.path().join(file);
             let mut bytes = fs::read(&path).unwrap();
             let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
             match fault {
                 0 => bytes.truncate(random.random_range(0..bytes.len())),
                 1 => bytes.extend(
-                    (0..[7, 4096, 70_001][(seed / FAULTS % 3) as usize]).map(|_| random.random::<u8>()),
+                    (0..[7, 4096, 70_001][(seed / FAULTS % 3) as usize])
+                        .map(|_| random.random::<u8>()),
                 ),
-                2 => bytes[used[random.random_range(0..used.len())]] ^= 1 << random.random_range(0..8),
+                2 => {
+                    bytes[used[random.random_range(0..used.len())]] ^=
+                        1 << random.random_range(0..8)
+                }
                 // In redb's header.
-                3 => bytes[random.random_range(0..used.len().min(320))] ^= 1 << random.random_range(0..8),
+                3 => {
+                    bytes[random.random_range(0..used.len().min(320))] ^=
+                        1 << random.random_range(0..8)
+                }
                 4 => bytes = fs::read(older.path().join(file)).unwrap_or(bytes),
                 _ => fs::remove_file(&path).unwrap(),
             }
@@ -195,7 +269,10 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
                     Err(error) => {
                         use StoreErrorCause::{Damaged, HistoryLost, Trimmed};
                         assert!(
-                            matches!(error.cause, Damaged { .. } | HistoryLost { .. } | Trimmed { .. }),
+                            matches!(
+                                error.cause,
+                                Damaged { .. } | HistoryLost { .. } | Trimmed { .. }
+                            ),
                             "{context}: {error}"
                         );
                         assert!(

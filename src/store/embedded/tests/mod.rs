@@ -55,7 +55,9 @@ impl Harness {
 
     fn store(&self) -> Result<EmbeddedStore, StoreError> {
         let durability = self.durability;
-        EmbeddedStore::open_with_environment(self.path(), self.environment.clone(), move |_| durability)
+        EmbeddedStore::open_with_environment(self.path(), self.environment.clone(), move |_| {
+            durability
+        })
     }
 
     async fn open(&self) -> Result<OpenedHub, StoreError> {
@@ -84,9 +86,19 @@ struct OpenedHub {
 
 impl OpenedHub {
     /// Appends records and returns their offsets. Must not race with other appends.
-    async fn append(&self, numbers: std::ops::Range<u64>, bytes: usize) -> Result<Vec<Offset>, StoreError> {
+    async fn append(
+        &self,
+        numbers: std::ops::Range<u64>,
+        bytes: usize,
+    ) -> Result<Vec<Offset>, StoreError> {
         let count = numbers.end - numbers.start;
-        self.log.append(numbers.map(|number| publish_record(number, bytes)).collect()).await?;
+        self.log
+            .append(
+                numbers
+                    .map(|number| publish_record(number, bytes))
+                    .collect(),
+            )
+            .await?;
         let end = self.log.fetch_end().await?.0;
         Ok((end - count..end).map(Offset).collect())
     }
@@ -98,7 +110,10 @@ impl OpenedHub {
         let mut read = Vec::new();
         while (read.len() as u64) < bounds.end.0 - bounds.first.0 {
             let page = tail.next().await.unwrap().unwrap();
-            read.extend(page.into_iter().map(|(offset, record)| (offset.0, number(&record))));
+            read.extend(
+                page.into_iter()
+                    .map(|(offset, record)| (offset.0, number(&record))),
+            );
         }
         read
     }
@@ -132,7 +147,10 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
             groups: Vec::new(),
             no_echo: false,
             ttl_seconds: 0,
-            payload: Payload { kind: PayloadKind::Binary, bytes: payload.into() },
+            payload: Payload {
+                kind: PayloadKind::Binary,
+                bytes: payload.into(),
+            },
             metadata: Metadata::default(),
         }),
         producer: None,
@@ -141,15 +159,24 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
 
 /// Returns the number of a record, after checking that its payload is intact.
 fn number(record: &Record) -> u64 {
-    let Body::Published(Published { payload, .. }) = &record.body else { panic!("{record:?}") };
+    let Body::Published(Published { payload, .. }) = &record.body else {
+        panic!("{record:?}")
+    };
     let expected = publish_record(record.time.0, payload.bytes.len());
-    assert_eq!(record, &*expected, "the record differs from what was written");
+    assert_eq!(
+        record, &*expected,
+        "the record differs from what was written"
+    );
     record.time.0
 }
 
 fn save(key: &str, covered_offset: u64, bytes: usize) -> CheckpointChange {
     let bytes = vec![covered_offset as u8; bytes].into();
-    CheckpointChange::Save { key: key.to_owned(), covered_offset: Offset(covered_offset), bytes }
+    CheckpointChange::Save {
+        key: key.to_owned(),
+        covered_offset: Offset(covered_offset),
+        bytes,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,14 +201,24 @@ async fn records_checkpoints_epoch_and_secret_survive_a_restart() {
     let secret = opened.store.reconnection_secret().unwrap();
     opened.append(0..100, 200).await.unwrap();
     opened.append(100..101, 3_000_000).await.unwrap();
-    opened.log.checkpoint(Offset(0), vec![save("a", 5, 70_000), save("b", 6, 1)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 5, 70_000), save("b", 6, 1)])
+        .await
+        .unwrap();
     drop(opened);
     let reopened = harness.open().await.unwrap();
     assert_eq!(reopened.log.epoch().await.unwrap(), epoch);
     assert_eq!(reopened.store.reconnection_secret().unwrap(), secret);
-    assert_eq!(reopened.numbers().await, (0..101).map(|n| (n, n)).collect::<Vec<_>>());
+    assert_eq!(
+        reopened.numbers().await,
+        (0..101).map(|n| (n, n)).collect::<Vec<_>>()
+    );
     assert_eq!(reopened.log.list().await.unwrap(), ["a", "b"]);
-    assert_eq!(reopened.log.load("a").await.unwrap().unwrap().bytes.len(), 70_000);
+    assert_eq!(
+        reopened.log.load("a").await.unwrap().unwrap().bytes.len(),
+        70_000
+    );
     assert_eq!(reopened.append(101..102, 10).await.unwrap(), [Offset(101)]);
     assert_eq!(reopened.store.hubs().await.unwrap(), [chat()]);
 }
@@ -196,7 +233,11 @@ async fn a_closed_log_refuses_writes_but_can_be_read() {
     opened.store.close().await.unwrap();
     let error = opened.append(10..11, 200).await.unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Closed);
-    let error = opened.log.checkpoint(Offset(0), vec![save("a", 1, 1)]).await.unwrap_err();
+    let error = opened
+        .log
+        .checkpoint(Offset(0), vec![save("a", 1, 1)])
+        .await
+        .unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Closed);
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), [""; 0]);
@@ -205,7 +246,10 @@ async fn a_closed_log_refuses_writes_but_can_be_read() {
 #[tokio::test]
 async fn segments_roll_when_full_and_are_removed_when_trimmed() {
     let mut harness = Harness::new();
-    harness.environment.limits = SegmentLimits { bytes_max: 400_000, trimmed_bytes_min: 400_000 };
+    harness.environment.limits = SegmentLimits {
+        bytes_max: 400_000,
+        trimmed_bytes_min: 400_000,
+    };
     let opened = harness.open().await.unwrap();
     for n in 0..40 {
         opened.append(n * 10..n * 10 + 10, 8000).await.unwrap();
@@ -228,21 +272,42 @@ async fn segments_roll_when_full_and_are_removed_when_trimmed() {
 #[tokio::test]
 async fn a_continuously_trimmed_log_stays_small() {
     let mut harness = Harness::new();
-    harness.environment.limits = SegmentLimits { bytes_max: 64_000_000, trimmed_bytes_min: 400_000 };
+    harness.environment.limits = SegmentLimits {
+        bytes_max: 64_000_000,
+        trimmed_bytes_min: 400_000,
+    };
     let opened = harness.open().await.unwrap();
     for n in 0..200 {
         let offsets = opened.append(n * 10..n * 10 + 10, 8000).await.unwrap();
         opened.log.trim(offsets[0]).await.unwrap();
     }
-    let bytes: u64 = harness.segments().iter().map(|path| path.metadata().unwrap().len()).sum();
-    assert!(bytes < 3_000_000, "{bytes} bytes for the last 10 of 2,000 records with 16 MB");
+    let bytes: u64 = harness
+        .segments()
+        .iter()
+        .map(|path| path.metadata().unwrap().len())
+        .sum();
+    assert!(
+        bytes < 3_000_000,
+        "{bytes} bytes for the last 10 of 2,000 records with 16 MB"
+    );
     opened.log.trim(Offset(u64::MAX)).await.unwrap();
     // The committer rolls the segment, so the next append completes after the roll.
     opened.append(2000..2001, 10).await.unwrap();
     opened.log.trim(Offset(2000)).await.unwrap();
     assert_eq!(opened.numbers().await, [(2000, 2000)]);
     drop(opened);
-    assert_eq!(harness.open().await.unwrap().log.bounds().await.unwrap().end, Offset(2001));
+    assert_eq!(
+        harness
+            .open()
+            .await
+            .unwrap()
+            .log
+            .bounds()
+            .await
+            .unwrap()
+            .end,
+        Offset(2001)
+    );
 }
 
 #[tokio::test]
@@ -250,16 +315,26 @@ async fn a_checkpoint_file_is_rewritten_after_most_content_is_deleted() {
     let harness = Harness::new();
     let opened = harness.open().await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
-    let large = (0..400).map(|n| save(&format!("chunk/{n}"), n, 65_000)).collect();
+    let large = (0..400)
+        .map(|n| save(&format!("chunk/{n}"), n, 65_000))
+        .collect();
     opened.log.checkpoint(Offset(0), large).await.unwrap();
     let meta = harness.hub_path().join("meta.redb");
     let before = meta.metadata().unwrap().len();
     assert!(before > 26_000_000, "{before}");
-    let deletes = (1..400).map(|n| CheckpointChange::Delete { key: format!("chunk/{n}") }).collect();
+    let deletes = (1..400)
+        .map(|n| CheckpointChange::Delete {
+            key: format!("chunk/{n}"),
+        })
+        .collect();
     opened.log.checkpoint(Offset(0), deletes).await.unwrap();
     let after = meta.metadata().unwrap().len();
     assert!(after < 1_000_000, "{after} of {before}");
-    opened.log.checkpoint(Offset(0), vec![save("last", 1, 10)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("last", 1, 10)])
+        .await
+        .unwrap();
     drop(opened);
     let reopened = harness.open().await.unwrap();
     assert_eq!(reopened.log.epoch().await.unwrap(), epoch);
@@ -276,8 +351,13 @@ async fn an_idle_checkpoint_file_shrinks_to_150_percent_of_its_content() {
     for round in 0..3 {
         for first in (0..MESSAGES).step_by(250) {
             let messages = (first..first + 250).map(|n| save(&format!("message/{n}"), n, 1_060));
-            let chunks = (first / 10..first / 10 + 25).map(|n| save(&format!("chunk/{n}"), round, 6_600));
-            opened.log.checkpoint(Offset(0), messages.chain(chunks).collect()).await.unwrap();
+            let chunks =
+                (first / 10..first / 10 + 25).map(|n| save(&format!("chunk/{n}"), round, 6_600));
+            opened
+                .log
+                .checkpoint(Offset(0), messages.chain(chunks).collect())
+                .await
+                .unwrap();
         }
     }
     let content_bytes = MESSAGES * 1_060 + CHUNKS * 6_600;
@@ -291,10 +371,17 @@ async fn an_idle_checkpoint_file_shrinks_to_150_percent_of_its_content() {
     let before = file_bytes();
     assert!(before > 2 * content_bytes, "{before}: no space to reclaim");
     wait_until_shrunk().await;
-    opened.log.checkpoint(Offset(0), vec![save("last", 1, 10)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("last", 1, 10)])
+        .await
+        .unwrap();
     drop(opened);
     let reopened = harness.open().await.unwrap();
-    assert_eq!(reopened.log.list().await.unwrap().len() as u64, MESSAGES + CHUNKS + 1);
+    assert_eq!(
+        reopened.log.list().await.unwrap().len() as u64,
+        MESSAGES + CHUNKS + 1
+    );
     // The writes have grown the file again.
     wait_until_shrunk().await;
 }
@@ -305,8 +392,14 @@ async fn a_directory_serves_one_store_at_a_time() {
     let first = harness.store().unwrap();
     let in_use = StoreErrorCause::Locked(harness.path().display().to_string());
     assert_eq!(harness.store().err().unwrap().cause, in_use);
-    assert_eq!(OfflineStore::open(harness.path()).unwrap_err().cause, in_use);
-    assert_eq!(new_epoch(harness.path(), None, false).unwrap_err().cause, in_use);
+    assert_eq!(
+        OfflineStore::open(harness.path()).unwrap_err().cause,
+        in_use
+    );
+    assert_eq!(
+        new_epoch(harness.path(), None, false).unwrap_err().cause,
+        in_use
+    );
     drop(first);
     harness.store().unwrap();
 }
@@ -318,9 +411,22 @@ async fn only_the_file_owner_can_read_the_secret() {
     let secret = harness.store().unwrap().reconnection_secret().unwrap();
     let path = harness.path().join("reconnection-secret");
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(harness.store().unwrap().reconnection_secret().unwrap(), secret);
-    assert_ne!(Harness::new().store().unwrap().reconnection_secret().unwrap(), secret);
+    assert_eq!(
+        harness.store().unwrap().reconnection_secret().unwrap(),
+        secret
+    );
+    assert_ne!(
+        Harness::new()
+            .store()
+            .unwrap()
+            .reconnection_secret()
+            .unwrap(),
+        secret
+    );
     std::fs::write(&path, b"short").unwrap();
     let error = harness.store().unwrap().reconnection_secret().unwrap_err();
-    assert!(matches!(error.cause, StoreErrorCause::Damaged { .. }), "{error}");
+    assert!(
+        matches!(error.cause, StoreErrorCause::Damaged { .. }),
+        "{error}"
+    );
 }

@@ -48,9 +48,15 @@ async fn run(harness: &Harness, acknowledged: &mut Acknowledged) -> Result<(), S
 
 /// Checks that a restart finds all acknowledged writes, and at most the in-flight ones in addition.
 async fn check(harness: &Harness, acknowledged: &Acknowledged, context: &str) {
-    let opened = harness.open().await.unwrap_or_else(|error| panic!("{context}: {error}"));
+    let opened = harness
+        .open()
+        .await
+        .unwrap_or_else(|error| panic!("{context}: {error}"));
     let bounds = opened.log.bounds().await.unwrap();
-    assert!(bounds.first.0 <= acknowledged.trimmed, "{context}: {bounds:?}");
+    assert!(
+        bounds.first.0 <= acknowledged.trimmed,
+        "{context}: {bounds:?}"
+    );
     assert!(
         (acknowledged.records..=acknowledged.attempted).contains(&bounds.end.0),
         "{context}: {bounds:?} {acknowledged:?}"
@@ -60,19 +66,41 @@ async fn check(harness: &Harness, acknowledged: &Acknowledged, context: &str) {
     }
     let expected: Vec<_> = (bounds.first.0..bounds.end.0).map(|n| (n, n)).collect();
     assert_eq!(opened.numbers().await, expected, "{context}");
-    let one = opened.log.load("one").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
-    let other = opened.log.load("other").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
+    let one = opened
+        .log
+        .load("one")
+        .await
+        .unwrap()
+        .map_or(0, |checkpoint| checkpoint.covered_offset.0);
+    let other = opened
+        .log
+        .load("other")
+        .await
+        .unwrap()
+        .map_or(0, |checkpoint| checkpoint.covered_offset.0);
     assert_eq!(one, other, "{context}: all or none");
     assert!(
         (acknowledged.checkpoint..=acknowledged.attempted_checkpoint).contains(&one),
         "{context}: {one} {acknowledged:?}"
     );
     let end = bounds.end.0;
-    assert_eq!(opened.append(end..end + 1, 100).await.unwrap(), [bounds.end], "{context}");
-    opened.log.checkpoint(Offset(0), vec![save("one", 99, 1)]).await.unwrap();
+    assert_eq!(
+        opened.append(end..end + 1, 100).await.unwrap(),
+        [bounds.end],
+        "{context}"
+    );
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("one", 99, 1)])
+        .await
+        .unwrap();
     opened.close().await;
     let reopened = harness.open().await.unwrap();
-    assert_eq!(reopened.numbers().await.len(), expected.len() + 1, "{context}");
+    assert_eq!(
+        reopened.numbers().await.len(),
+        expected.len() + 1,
+        "{context}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,23 +110,39 @@ async fn acknowledged_writes_survive_a_power_failure_at_every_sync() {
     for after in 0.. {
         let mut reached_end = false;
         for seed in 0..4 {
-            let disk =
-                FaultyDisk::with_faults(Faults { power_fails_after_syncs: Some(after), ..Faults::default() });
+            let disk = FaultyDisk::with_faults(Faults {
+                power_fails_after_syncs: Some(after),
+                ..Faults::default()
+            });
             let mut harness = Harness::with_disk(disk.clone());
-            harness.environment.limits = SegmentLimits { bytes_max: 60_000, trimmed_bytes_min: 60_000 };
+            harness.environment.limits = SegmentLimits {
+                bytes_max: 60_000,
+                trimmed_bytes_min: 60_000,
+            };
             let mut acknowledged = Acknowledged::default();
             reached_end = run(&harness, &mut acknowledged).await.is_ok();
             sync_count = disk.sync_count();
             lost += disk.lose_unsynced(after * 1000 + seed);
             harness.environment.disk = Arc::new(FaultyDisk::default());
-            check(&harness, &acknowledged, &format!("power lost after {after} syncs, seed {seed}")).await;
+            check(
+                &harness,
+                &acknowledged,
+                &format!("power lost after {after} syncs, seed {seed}"),
+            )
+            .await;
         }
         if reached_end {
             break;
         }
     }
-    assert!(sync_count > 60, "{sync_count} syncs: the scenario has become too small");
-    assert!(lost > 500, "{lost} pages, lengths and names were lost: too few to mean anything");
+    assert!(
+        sync_count > 60,
+        "{sync_count} syncs: the scenario has become too small"
+    );
+    assert!(
+        lost > 500,
+        "{lost} pages, lengths and names were lost: too few to mean anything"
+    );
 }
 
 /// The bytes of the last, unacknowledged commit are mixed with old ones by sector, and some of its bits are flipped.
@@ -118,8 +162,9 @@ async fn a_damaged_unacknowledged_commit_loses_no_acknowledged_records() {
     let newer = std::fs::read(&path).unwrap();
     disk.cut_power();
     drop(opened);
-    let differing: Vec<usize> =
-        (0..newer.len()).filter(|at| acknowledged.get(*at) != newer.get(*at)).collect();
+    let differing: Vec<usize> = (0..newer.len())
+        .filter(|at| acknowledged.get(*at) != newer.get(*at))
+        .collect();
     assert!(differing.len() > 10_000, "{}", differing.len());
 
     let mut harness = harness;
@@ -129,7 +174,8 @@ async fn a_damaged_unacknowledged_commit_loses_no_acknowledged_records() {
         let mut damaged = newer.clone();
         if seed % 2 == 0 {
             for _ in 0..random.random_range(1..20) {
-                damaged[differing[random.random_range(0..differing.len())]] ^= 1 << random.random_range(0..8);
+                damaged[differing[random.random_range(0..differing.len())]] ^=
+                    1 << random.random_range(0..8);
             }
         } else {
             for (sector, old) in acknowledged.chunks(512).enumerate() {
@@ -142,15 +188,24 @@ async fn a_damaged_unacknowledged_commit_loses_no_acknowledged_records() {
         // The high-water mark advances only after a commit has been synced.
         overwrite(&mark_path, &mark);
         harness.environment.disk = Arc::new(FaultyDisk::default());
-        let opened = harness.open().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let opened = harness
+            .open()
+            .await
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let numbers = opened.numbers().await;
         match numbers.len() {
             60 => dropped += 1,
             75 => kept += 1,
             other => panic!("seed {seed}: {other} records"),
         }
-        assert!(numbers.iter().all(|(offset, number)| offset == number), "seed {seed}");
+        assert!(
+            numbers.iter().all(|(offset, number)| offset == number),
+            "seed {seed}"
+        );
         drop(opened);
     }
-    assert!(dropped > 100, "{dropped} commits were rolled back, {kept} kept");
+    assert!(
+        dropped > 100,
+        "{dropped} commits were rolled back, {kept} kept"
+    );
 }

@@ -10,11 +10,22 @@ use super::*;
 const VOLUME_BYTES: u64 = 16 << 20;
 
 fn volume(foreign_bytes: u64) -> Faults {
-    Faults { volume_bytes: Some((VOLUME_BYTES, foreign_bytes)), ..Faults::default() }
+    Faults {
+        volume_bytes: Some((VOLUME_BYTES, foreign_bytes)),
+        ..Faults::default()
+    }
 }
 
 async fn append_essential(opened: &OpenedHub) {
-    opened.log.append(vec![Arc::new(Shard::booted_record(BootId(1), Time(0), false))]).await.unwrap();
+    opened
+        .log
+        .append(vec![Arc::new(Shard::booted_record(
+            BootId(1),
+            Time(0),
+            false,
+        ))])
+        .await
+        .unwrap();
 }
 
 async fn wait_until_normal(store: &EmbeddedStore) {
@@ -25,8 +36,10 @@ async fn wait_until_normal(store: &EmbeddedStore) {
 
 #[tokio::test]
 async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
-    let harness =
-        Harness { durability: Durability::Os, ..Harness::with_disk(FaultyDisk::with_faults(volume(0))) };
+    let harness = Harness {
+        durability: Durability::Os,
+        ..Harness::with_disk(FaultyDisk::with_faults(volume(0)))
+    };
     let opened = harness.open().await.unwrap();
     assert_eq!(opened.store.check_space().await, StoragePressure::Normal);
     let mut accepted = 0;
@@ -41,8 +54,13 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
     assert!(new_hub.err().unwrap().is_full());
 
     let copy = |number| {
-        let key = CheckpointKey::Message(MessageRef { offset: Offset(number), part: 0 });
-        opened.log.checkpoint(Offset(0), vec![save(&key.to_string(), number, 60_000)])
+        let key = CheckpointKey::Message(MessageRef {
+            offset: Offset(number),
+            part: 0,
+        });
+        opened
+            .log
+            .checkpoint(Offset(0), vec![save(&key.to_string(), number, 60_000)])
     };
     let mut copies = 0;
     while copy(copies).await.is_ok() {
@@ -51,7 +69,11 @@ async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
     }
     assert!(copies > 10, "{copies} copies");
     assert_eq!(opened.store.check_space().await, StoragePressure::Full);
-    opened.log.checkpoint(Offset(0), vec![save("chunk/0001", 1, 100_000)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("chunk/0001", 1, 100_000)])
+        .await
+        .unwrap();
     append_essential(&opened).await;
 
     opened.log.trim(Offset(accepted + 1)).await.unwrap();
@@ -70,10 +92,16 @@ async fn the_ballast_serves_checkpoints_and_acks_but_no_publishes_when_others_fi
     opened.close().await;
     assert!(harness.path().join(BALLAST_FILE).exists());
 
-    disk.set_faults(volume(VOLUME_BYTES - allocated_bytes_under(harness.path(), 3)));
+    disk.set_faults(volume(
+        VOLUME_BYTES - allocated_bytes_under(harness.path(), 3),
+    ));
     let opened = harness.open().await.unwrap();
     append_essential(&opened).await;
-    opened.log.checkpoint(Offset(0), vec![save("hub", 0, 100_000)]).await.unwrap();
+    opened
+        .log
+        .checkpoint(Offset(0), vec![save("hub", 0, 100_000)])
+        .await
+        .unwrap();
     assert!(opened.append(0..1, 10).await.unwrap_err().is_full());
     assert_eq!(opened.store.check_space().await, StoragePressure::Full);
 
@@ -83,12 +111,20 @@ async fn the_ballast_serves_checkpoints_and_acks_but_no_publishes_when_others_fi
 
 #[tokio::test]
 async fn small_logs_that_were_trimmed_earlier_are_released_when_space_runs_short() {
-    let harness =
-        Harness { durability: Durability::Os, ..Harness::with_disk(FaultyDisk::with_faults(volume(0))) };
+    let harness = Harness {
+        durability: Durability::Os,
+        ..Harness::with_disk(FaultyDisk::with_faults(volume(0)))
+    };
     let store = harness.store().unwrap();
     for hub in ["a", "b", "c", "d", "e"] {
         let log = store.open(&HubName::new(hub).unwrap()).await.unwrap();
-        log.append((0..20).map(|number| publish_record(number, 60_000)).collect()).await.unwrap();
+        log.append(
+            (0..20)
+                .map(|number| publish_record(number, 60_000))
+                .collect(),
+        )
+        .await
+        .unwrap();
         log.trim(Offset(20)).await.unwrap();
     }
     wait_until_normal(&store).await;

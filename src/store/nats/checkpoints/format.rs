@@ -53,7 +53,12 @@ pub fn encode_pieces(
         let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = &change;
         put_length_prefixed(&mut write, key.as_bytes());
         write.put_u8(matches!(change, CheckpointChange::Save { .. }).into());
-        if let CheckpointChange::Save { covered_offset, bytes, .. } = change {
+        if let CheckpointChange::Save {
+            covered_offset,
+            bytes,
+            ..
+        } = change
+        {
             write.put_u64_le(covered_offset.0);
             put_length_prefixed(&mut write, &bytes);
         }
@@ -67,7 +72,8 @@ pub fn encode_pieces(
 /// Some of the old pieces may already be stored, and a reader must not mix them with the new ones. Readers
 /// group pieces by write number and hash, so this changes the hash by appending a change that has no effect.
 pub fn split_again(write_number: u64, pieces: &[Bytes], piece_bytes: usize) -> Vec<Bytes> {
-    let mut write = Vec::from_iter(pieces.iter().map(|piece| &piece[PIECE_HEADER_BYTES..])).concat();
+    let mut write =
+        Vec::from_iter(pieces.iter().map(|piece| &piece[PIECE_HEADER_BYTES..])).concat();
     // Append a delete of the empty key. It has no effect, because no part has that key.
     put_length_prefixed(&mut write, b"");
     write.put_u8(0);
@@ -78,9 +84,20 @@ fn split(write_number: u64, write: &[u8], piece_bytes: usize) -> Vec<Bytes> {
     let (hash, piece_count) = (xxh3_64(write), write.len().div_ceil(piece_bytes) as u32);
     let header = [&write_number.to_le_bytes()[..], &hash.to_le_bytes()].concat();
     let encode_piece = |(bytes, index): (&[u8], u32)| {
-        [&header[..], &index.to_le_bytes(), &piece_count.to_le_bytes(), bytes].concat().into()
+        [
+            &header[..],
+            &index.to_le_bytes(),
+            &piece_count.to_le_bytes(),
+            bytes,
+        ]
+        .concat()
+        .into()
     };
-    write.chunks(piece_bytes).zip(0..).map(encode_piece).collect()
+    write
+        .chunks(piece_bytes)
+        .zip(0..)
+        .map(encode_piece)
+        .collect()
 }
 
 /// A checkpoint set, rebuilt from the pieces read so far.
@@ -115,13 +132,20 @@ impl CheckpointSet {
         if write_number <= self.write_number {
             return Some(());
         }
-        let pieces = self.incomplete_writes.entry((write_number, hash)).or_default();
+        let pieces = self
+            .incomplete_writes
+            .entry((write_number, hash))
+            .or_default();
         pieces.insert(index, piece);
         if pieces.len() < piece_count as usize {
             return Some(());
         }
-        let write =
-            Vec::from_iter(self.incomplete_writes.remove(&(write_number, hash))?.into_values()).concat();
+        let write = Vec::from_iter(
+            self.incomplete_writes
+                .remove(&(write_number, hash))?
+                .into_values(),
+        )
+        .concat();
         let (is_base, changes) = write.split_first().filter(|_| xxh3_64(&write) == hash)?;
         if *is_base == 1 {
             self.parts.clear();
@@ -145,7 +169,13 @@ impl CheckpointSet {
             }
             let covered_offset = Offset(changes.try_get_u64_le().ok()?);
             let bytes = Bytes::copy_from_slice(get_length_prefixed(&mut changes)?);
-            self.parts.insert(key.to_owned(), Checkpoint { covered_offset, bytes });
+            self.parts.insert(
+                key.to_owned(),
+                Checkpoint {
+                    covered_offset,
+                    bytes,
+                },
+            );
         }
         Some(())
     }

@@ -22,7 +22,9 @@ use super::client::stream::{READ_BYTES, Stream};
 use super::errors::damaged;
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
-use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces, split_again};
+use format::{
+    CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces, split_again,
+};
 
 /// The upper limit of the *compaction slack*, the number of bytes by which a set's stored size may exceed
 /// twice its live size before a compaction is due.
@@ -87,7 +89,11 @@ impl SetWriter {
 
 impl CheckpointSets {
     pub fn new(stream: Stream, subject_prefix: String) -> Self {
-        Self { stream, subject_prefix, writer: Mutex::default() }
+        Self {
+            stream,
+            subject_prefix,
+            writer: Mutex::default(),
+        }
     }
 
     /// Returns the parts of the complete set with the highest term, or an empty map if no set is complete. A
@@ -95,7 +101,9 @@ impl CheckpointSets {
     pub async fn load_newest(&self) -> Result<BTreeMap<String, Checkpoint>> {
         'attempts: for _ in 0..LOAD_ATTEMPTS {
             for term in self.terms().await?.into_keys().rev() {
-                let Some(set) = self.read(term).await? else { continue 'attempts };
+                let Some(set) = self.read(term).await? else {
+                    continue 'attempts;
+                };
                 if set.parts.contains_key(&CheckpointKey::Hub.to_string()) {
                     return Ok(set.parts);
                 }
@@ -114,7 +122,9 @@ impl CheckpointSets {
             Some(writer) if writer.term == term => writer,
             other => other.insert(self.load_writer(term).await?),
         };
-        self.prepare(writer).await.map_err(|error| definite(error.cause))?;
+        self.prepare(writer)
+            .await
+            .map_err(|error| definite(error.cause))?;
         let (space, (priority, bytes)) = (&self.stream.connection.space, classify(&changes));
         space.measure_if_due().await;
         space.check(priority, bytes)?;
@@ -136,7 +146,9 @@ impl CheckpointSets {
         // The hub part completes a checkpoint, and the caller then trims the log. After that, a lost write
         // could no longer be rebuilt from the log's records. So check now that NATS still has all of the
         // set's writes.
-        if completes_set && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.piece_count) {
+        if completes_set
+            && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.piece_count)
+        {
             return Err(in_doubt(self.damaged_error()));
         }
         Ok(())
@@ -144,19 +156,31 @@ impl CheckpointSets {
 
     /// Deletes the sets of all terms before `term`.
     pub async fn delete_before(&self, term: Offset) -> Result<()> {
-        for old_term in self.terms().await?.into_keys().filter(|old_term| *old_term < term) {
-            self.stream.purge(Some(&self.subject_of(old_term)), None).await?;
+        for old_term in self
+            .terms()
+            .await?
+            .into_keys()
+            .filter(|old_term| *old_term < term)
+        {
+            self.stream
+                .purge(Some(&self.subject_of(old_term)), None)
+                .await?;
         }
         Ok(())
     }
 
     /// Creates the writer for `term`, continuing its set if one is stored.
     async fn load_writer(&self, term: Offset) -> Result<SetWriter> {
-        let mut writer = SetWriter { term, ..SetWriter::default() };
+        let mut writer = SetWriter {
+            term,
+            ..SetWriter::default()
+        };
         if self.terms().await?.contains_key(&term) {
             let set = self.read(term).await?.ok_or_else(|| self.damaged_error())?;
             (writer.write_number, writer.stored_bytes) = (set.write_number, set.stored_bytes);
-            set.parts.iter().for_each(|(key, part)| writer.track_part(key, Some(&part.bytes)));
+            set.parts
+                .iter()
+                .for_each(|(key, part)| writer.track_part(key, Some(&part.bytes)));
         }
         Ok(writer)
     }
@@ -166,23 +190,37 @@ impl CheckpointSets {
     async fn prepare(&self, writer: &mut SetWriter) -> Result<()> {
         self.finish_write(writer).await?;
         let space = &self.stream.connection.space;
-        let slack = (space.capacity() / COMPACTION_SLACK_DIVISOR).min(COMPACTION_SLACK_BYTES as u64) as usize;
+        let slack = (space.capacity() / COMPACTION_SLACK_DIVISOR).min(COMPACTION_SLACK_BYTES as u64)
+            as usize;
         // If NATS has no space for the base, postpone the compaction rather than fail. A failure would also
         // block the caller's write, which may delete parts and so make the base small enough.
         if writer.stored_bytes <= 2 * writer.live_bytes + slack
-            || space.check(Priority::Checkpoint, writer.live_bytes).is_err()
+            || space
+                .check(Priority::Checkpoint, writer.live_bytes)
+                .is_err()
         {
             return Ok(());
         }
         let _claim = space.claim(writer.live_bytes);
-        let set = self.read(writer.term).await?.filter(|set| set.write_number == writer.write_number);
+        let set = self
+            .read(writer.term)
+            .await?
+            .filter(|set| set.write_number == writer.write_number);
         let parts = set.ok_or_else(|| self.damaged_error())?.parts.into_iter();
         (writer.stored_bytes, writer.piece_count) = (0, 0);
-        let saves = parts.map(|(key, Checkpoint { covered_offset, bytes })| CheckpointChange::Save {
-            key,
-            covered_offset,
-            bytes,
-        });
+        let saves = parts.map(
+            |(
+                key,
+                Checkpoint {
+                    covered_offset,
+                    bytes,
+                },
+            )| CheckpointChange::Save {
+                key,
+                covered_offset,
+                bytes,
+            },
+        );
         self.start_write(writer, true, saves);
         self.finish_write(writer).await
     }
@@ -195,7 +233,8 @@ impl CheckpointSets {
         changes: impl IntoIterator<Item = CheckpointChange>,
     ) {
         writer.write_number += 1;
-        writer.unsent_pieces = encode_pieces(writer.write_number, is_base, changes, self.piece_bytes());
+        writer.unsent_pieces =
+            encode_pieces(writer.write_number, is_base, changes, self.piece_bytes());
         writer.unsent_is_base = is_base;
         writer.stored_bytes += writer.unsent_pieces.iter().map(Bytes::len).sum::<usize>();
         writer.piece_count += writer.unsent_pieces.len() as u64;
@@ -203,30 +242,43 @@ impl CheckpointSets {
 
     /// Returns how many of a write's bytes fit in one piece.
     fn piece_bytes(&self) -> usize {
-        self.stream.connection.payload_bytes_max().saturating_sub(PIECE_HEADER_BYTES).clamp(1, PIECE_BYTES)
+        self.stream
+            .connection
+            .payload_bytes_max()
+            .saturating_sub(PIECE_HEADER_BYTES)
+            .clamp(1, PIECE_BYTES)
     }
 
     /// Stores the writer's unsent pieces, if any. After a base, purges the messages before it.
     async fn finish_write(&self, writer: &mut SetWriter) -> Result<()> {
         let (connection, subject) = (&self.stream.connection, self.subject_of(writer.term));
         let piece_bytes = self.piece_bytes();
-        if writer.unsent_pieces.first().is_some_and(|piece| piece.len() > PIECE_HEADER_BYTES + piece_bytes) {
+        if writer
+            .unsent_pieces
+            .first()
+            .is_some_and(|piece| piece.len() > PIECE_HEADER_BYTES + piece_bytes)
+        {
             // The pieces no longer fit, because the message size limit of NATS (`max_payload`) has been
             // lowered.
             let pieces = split_again(writer.write_number, &writer.unsent_pieces, piece_bytes);
-            writer.piece_count = writer.piece_count - writer.unsent_pieces.len() as u64 + pieces.len() as u64;
+            writer.piece_count =
+                writer.piece_count - writer.unsent_pieces.len() as u64 + pieces.len() as u64;
             writer.unsent_pieces = pieces;
         }
         let mut sequences = Vec::new();
         for pieces in writer.unsent_pieces.chunks(PIECES_IN_FLIGHT) {
             let publishes = pieces.iter().map(|piece| {
-                connection.with_retries(|| connection.publish(&subject, None, piece.clone(), REQUEST_TIMEOUT))
+                connection.with_retries(|| {
+                    connection.publish(&subject, None, piece.clone(), REQUEST_TIMEOUT)
+                })
             });
             sequences.extend(try_join_all(publishes).await?);
         }
         writer.unsent_pieces.clear();
         match sequences.into_iter().min() {
-            Some(first) if writer.unsent_is_base => self.stream.purge(Some(&subject), Some(first)).await,
+            Some(first) if writer.unsent_is_base => {
+                self.stream.purge(Some(&subject), Some(first)).await
+            }
             _ => Ok(()),
         }
     }
@@ -235,13 +287,19 @@ impl CheckpointSets {
     /// set or any write is missing.
     async fn read(&self, term: Offset) -> Result<Option<CheckpointSet>> {
         let (connection, subject) = (&self.stream.connection, &self.subject_of(term));
-        let Some(last_message) = connection.with_retries(|| self.stream.last_message(subject)).await? else {
+        let Some(last_message) = connection
+            .with_retries(|| self.stream.last_message(subject))
+            .await?
+        else {
             return Ok(None);
         };
         let (mut set, mut next_sequence) = (CheckpointSet::default(), 1);
         while next_sequence <= last_message.sequence {
             let read = || async move {
-                let mut messages = self.stream.read_direct(subject, next_sequence, READ_BYTES).await?;
+                let mut messages = self
+                    .stream
+                    .read_direct(subject, next_sequence, READ_BYTES)
+                    .await?;
                 if messages.is_empty() {
                     // The replica that served the read may lag, so ask the stream's leader.
                     messages.extend(self.stream.next_message(subject, next_sequence).await?);
@@ -255,7 +313,8 @@ impl CheckpointSets {
             }
             for message in messages {
                 next_sequence = message.sequence + 1;
-                set.add_piece(message.bytes).ok_or_else(|| self.damaged_error())?;
+                set.add_piece(message.bytes)
+                    .ok_or_else(|| self.damaged_error())?;
             }
         }
         Ok(Some(set).filter(CheckpointSet::has_no_gaps))
@@ -295,5 +354,12 @@ fn classify(changes: &[CheckpointChange]) -> (Priority, usize) {
             }
         }
     }
-    (if copied_bytes > SMALL_COPY_BYTES_MAX { Priority::MessageCopy } else { Priority::Checkpoint }, size)
+    (
+        if copied_bytes > SMALL_COPY_BYTES_MAX {
+            Priority::MessageCopy
+        } else {
+            Priority::Checkpoint
+        },
+        size,
+    )
 }

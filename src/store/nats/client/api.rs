@@ -10,7 +10,9 @@ use async_nats::jetstream::context::{
     RequestErrorKind,
 };
 use async_nats::jetstream::response::Response;
-use async_nats::jetstream::stream::{PurgeError, PurgeErrorKind, RawMessageError, RawMessageErrorKind};
+use async_nats::jetstream::stream::{
+    PurgeError, PurgeErrorKind, RawMessageError, RawMessageErrorKind,
+};
 use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{Client, Request};
 use serde::de::DeserializeOwned;
@@ -24,9 +26,9 @@ use crate::telemetry::LogThrottle;
 /// The hint in the error message for a request that no NATS server is listening for.
 pub const NO_RESPONDERS_ADVICE: &str = "are most of the servers up, with JetStream?";
 
-const PARSE_FAILURE: &str =
-    "a JetStream response can't be parsed, so a full NATS account or an isolated server may go unnoticed";
-static PARSE_FAILURE_THROTTLE: LazyLock<LogThrottle> = LazyLock::new(|| LogThrottle::new(PARSE_FAILURE, ""));
+const PARSE_FAILURE: &str = "a JetStream response can't be parsed, so a full NATS account or an isolated server may go unnoticed";
+static PARSE_FAILURE_THROTTLE: LazyLock<LogThrottle> =
+    LazyLock::new(|| LogThrottle::new(PARSE_FAILURE, ""));
 
 /// A failed JetStream request. The `async_nats` library has one error type per operation, and they all
 /// convert to this.
@@ -39,10 +41,14 @@ pub struct ApiError {
 impl ApiError {
     /// Converts a failure to send a request or to parse its response.
     pub fn without_response(error: &(dyn Error + 'static)) -> Self {
-        let request_error = error.downcast_ref().or_else(|| error.source()?.downcast_ref());
+        let request_error = error
+            .downcast_ref()
+            .or_else(|| error.source()?.downcast_ref());
         let text = match request_error.map(RequestError::kind) {
             // The library's own text would claim that a resource does not exist.
-            Some(RequestErrorKind::NoResponders) => format!("no server responds: {NO_RESPONDERS_ADVICE}"),
+            Some(RequestErrorKind::NoResponders) => {
+                format!("no server responds: {NO_RESPONDERS_ADVICE}")
+            }
             _ => error.to_string(),
         };
         Self { code: None, text }
@@ -51,7 +57,10 @@ impl ApiError {
 
 impl From<jetstream::Error> for ApiError {
     fn from(response: jetstream::Error) -> Self {
-        Self { code: Some(response.error_code()), text: response.to_string() }
+        Self {
+            code: Some(response.error_code()),
+            text: response.to_string(),
+        }
     }
 }
 
@@ -86,9 +95,10 @@ impl From<RawMessageError> for ApiError {
     fn from(error: RawMessageError) -> Self {
         match error.kind() {
             RawMessageErrorKind::JetStream(response) => response.into(),
-            RawMessageErrorKind::NoMessageFound => {
-                Self { code: Some(ErrorCode::NO_MESSAGE_FOUND), text: error.to_string() }
-            }
+            RawMessageErrorKind::NoMessageFound => Self {
+                code: Some(ErrorCode::NO_MESSAGE_FOUND),
+                text: error.to_string(),
+            },
             _ => Self::without_response(&error),
         }
     }
@@ -105,9 +115,9 @@ impl From<ApiError> for StoreError {
                 && text.contains("insufficient storage")
                 && !text.contains("offline"));
         match code.unwrap_or_default() {
-            ErrorCode::ACCOUNT_RESOURCES_EXCEEDED | ErrorCode::INSUFFICIENT_RESOURCES => {
-                definite(StoreErrorCause::Full(format!("{text}: give JetStream more file storage")))
-            }
+            ErrorCode::ACCOUNT_RESOURCES_EXCEEDED | ErrorCode::INSUFFICIENT_RESOURCES => definite(
+                StoreErrorCause::Full(format!("{text}: give JetStream more file storage")),
+            ),
             // This failure is definite: a stream that refuses messages when full (`discard: new`) checks its
             // size before it replicates a message.
             ErrorCode::STREAM_STORE_FAILED if text.contains("maximum bytes exceeded") => {
@@ -122,11 +132,15 @@ impl From<ApiError> for StoreError {
             // The NATS account requires a `max_bytes` on each stream. A retry can succeed, because it queries
             // the account's limits again and then sets one.
             ErrorCode::STREAM_MAX_BYTES_REQUIRED => transient(text),
-            ErrorCode::NO_LIMITS => needs_change("set nats_replicas to a tier that the NATS account has"),
-            ErrorCode::CLUSTER_NO_PEERS => {
-                transient(format!("{text}: a new stream needs nats_replicas running servers"))
+            ErrorCode::NO_LIMITS => {
+                needs_change("set nats_replicas to a tier that the NATS account has")
             }
-            ErrorCode::MAXIMUM_STREAMS_LIMIT => needs_change("raise max_streams of the NATS account"),
+            ErrorCode::CLUSTER_NO_PEERS => transient(format!(
+                "{text}: a new stream needs nats_replicas running servers"
+            )),
+            ErrorCode::MAXIMUM_STREAMS_LIMIT => {
+                needs_change("raise max_streams of the NATS account")
+            }
             ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT => {
                 needs_change("enable JetStream for the NATS account")
             }
@@ -149,12 +163,19 @@ impl From<ApiError> for StoreError {
 /// Use this function for requests that are repeated throughout an outage. It gives each request an inbox
 /// (reply subject) of its own. A [`jetstream::Context`] would use the NATS client's shared inbox, which leaks
 /// memory for each unanswered request.
-pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_limit: Duration) -> Option<T> {
+pub async fn query<T: DeserializeOwned>(
+    client: &Client,
+    subject: String,
+    time_limit: Duration,
+) -> Option<T> {
     if client.connection_state() != State::Connected {
         return None;
     }
     let request = Request::new().inbox(client.new_inbox());
-    let message = timeout(time_limit, client.send_request(subject.clone(), request)).await.ok()?.ok()?;
+    let message = timeout(time_limit, client.send_request(subject.clone(), request))
+        .await
+        .ok()?
+        .ok()?;
     match serde_json::from_slice::<Response<T>>(&message.payload) {
         Ok(Response::Ok(response)) => Some(response),
         Ok(Response::Err { .. }) => None,
@@ -162,8 +183,9 @@ pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_l
             if PARSE_FAILURE_THROTTLE.should_log(Instant::now()) {
                 // `Response` is an untagged serde enum, so its error does not name the field at fault. Parse
                 // the response again as `T` for a better error.
-                let error =
-                    serde_json::from_slice::<T>(&message.payload).err().map(|error| error.to_string());
+                let error = serde_json::from_slice::<T>(&message.payload)
+                    .err()
+                    .map(|error| error.to_string());
                 tracing::warn!(%subject, error = error.as_deref(), "{PARSE_FAILURE}");
             }
             None

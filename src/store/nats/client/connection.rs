@@ -12,8 +12,8 @@ use async_nats::connection::State;
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{
-    Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request, RequestErrorKind,
-    ServerAddr, Subscriber,
+    Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request,
+    RequestErrorKind, ServerAddr, Subscriber,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -71,7 +71,9 @@ impl NextServer {
         let (next, throttle) = (self.clone(), KeyedLogThrottle::new(RECONNECT_FAILURE));
         options.reconnect_to_server_callback(move |pool, _| {
             for failed in &pool {
-                let Some(error) = &failed.last_error else { continue };
+                let Some(error) = &failed.last_error else {
+                    continue;
+                };
                 let server = server_name(failed.addr.as_url_str());
                 if throttle.should_log(&format!("{server}: {error}"), Instant::now()) {
                     tracing::warn!(%server, %error, "{RECONNECT_FAILURE}");
@@ -79,7 +81,8 @@ impl NextServer {
             }
             let address = next.0.lock().take().and_then(|next| {
                 let mut addresses = pool.into_iter().map(|server| server.addr);
-                addresses.find(|address| (address.host(), address.port()) == (next.host(), next.port()))
+                addresses
+                    .find(|address| (address.host(), address.port()) == (next.host(), next.port()))
             });
             std::future::ready(address.map(|addr| ReconnectToServer { addr, delay: None }))
         })
@@ -130,10 +133,20 @@ impl Connection {
             error_throttle: Arc::new(KeyedLogThrottle::new(SERVER_ERROR)),
         };
         let next_server = NextServer::default();
-        let (client, login) = retry(timeouts.operation, || dial(&settings, &next_server, &events)).await?;
-        let (standbys, leader_failures) = (dial_standbys(&settings, &login).await, watch::Sender::default());
+        let (client, login) = retry(timeouts.operation, || {
+            dial(&settings, &next_server, &events)
+        })
+        .await?;
+        let (standbys, leader_failures) = (
+            dial_standbys(&settings, &login).await,
+            watch::Sender::default(),
+        );
         let (jetstream, monitor) = (jetstream::new(client.clone()), Monitor::new()?);
-        let space = Arc::new(SpaceTracker::new(client.clone(), monitor.clone(), &settings));
+        let space = Arc::new(SpaceTracker::new(
+            client.clone(),
+            monitor.clone(),
+            &settings,
+        ));
         space.measure().await;
         Ok(Self {
             client,
@@ -194,12 +207,17 @@ impl Connection {
         &self,
         attempt: impl FnMut() -> F,
     ) -> Result<T> {
-        retry(self.timeouts.operation, attempt).await.map_err(|error| self.space.explain_error(error))
+        retry(self.timeouts.operation, attempt)
+            .await
+            .map_err(|error| self.space.explain_error(error))
     }
 
     pub async fn subscribe(&self, subject: String) -> Result<Subscriber> {
         self.check_connected()?;
-        timeout(REQUEST_TIMEOUT, self.client.subscribe(subject)).await.map_err(transient)?.map_err(transient)
+        timeout(REQUEST_TIMEOUT, self.client.subscribe(subject))
+            .await
+            .map_err(transient)?
+            .map_err(transient)
     }
 
     /// Sends a request once, and waits up to `time_limit` for the response. Returns `None` if the subject has
@@ -213,7 +231,13 @@ impl Connection {
         self.check_connected()?;
         let bytes = request.payload.as_ref().map_or(0, Bytes::len);
         // The NATS client's own timeout does not cover waiting for space in its send queue.
-        match timeout(time_limit, self.client.send_request(subject.to_owned(), request.timeout(None))).await {
+        match timeout(
+            time_limit,
+            self.client
+                .send_request(subject.to_owned(), request.timeout(None)),
+        )
+        .await
+        {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(error)) => match error.kind() {
                 RequestErrorKind::NoResponders => Ok(None),
@@ -242,10 +266,15 @@ impl Connection {
                 // Report the failure as definite, even if the call may have taken effect. The difference
                 // matters only where a retry could do something twice, and all API calls are safe to repeat.
                 Ok(Err(error)) => Err(definite(StoreError::from(error).cause)),
-                Err(_) => Err(transient(format!("no response from {}", stream.unwrap_or("JetStream")))),
+                Err(_) => Err(transient(format!(
+                    "no response from {}",
+                    stream.unwrap_or("JetStream")
+                ))),
             }
         };
-        attempt.await.inspect_err(|error| self.report_failure(stream, error))
+        attempt
+            .await
+            .inspect_err(|error| self.report_failure(stream, error))
     }
 
     /// Sends a JetStream API request that `async_nats` has no suitable method for. Pass the future to
@@ -282,14 +311,25 @@ impl Connection {
             error: Option<jetstream::Error>,
             seq: Option<u64>,
         }
-        let request = headers.into_iter().fold(Request::new().payload(bytes), Request::headers);
+        let request = headers
+            .into_iter()
+            .fold(Request::new().payload(bytes), Request::headers);
         let Some(response) = self.request(subject, request, time_limit).await? else {
-            return Err(transient(format!("no server responds to {subject}: {NO_RESPONDERS_ADVICE}")));
+            return Err(transient(format!(
+                "no server responds to {subject}: {NO_RESPONDERS_ADVICE}"
+            )));
         };
         let outcome: Result<u64> = match serde_json::from_slice(&response.payload) {
-            Ok(Ack { error: Some(error), .. }) => Err(ApiError::from(error).into()),
-            Ok(Ack { seq: Some(sequence), .. }) => Ok(sequence),
-            _ => Err(in_doubt(transient(format!("the response to {subject} is malformed")))),
+            Ok(Ack {
+                error: Some(error), ..
+            }) => Err(ApiError::from(error).into()),
+            Ok(Ack {
+                seq: Some(sequence),
+                ..
+            }) => Ok(sequence),
+            _ => Err(in_doubt(transient(format!(
+                "the response to {subject} is malformed"
+            )))),
         };
         if outcome.as_ref().err().is_none_or(StoreError::is_full) {
             self.space.set_rejecting(outcome.is_err());
@@ -308,7 +348,11 @@ impl Connection {
     /// Fails while disconnected. The client would otherwise buffer the request and send it after
     /// reconnecting, which would make the failure indefinite.
     fn check_connected(&self) -> Result<()> {
-        if self.is_connected() { Ok(()) } else { Err(transient("no server is connected")) }
+        if self.is_connected() {
+            Ok(())
+        } else {
+            Err(transient("no server is connected"))
+        }
     }
 }
 
@@ -333,7 +377,11 @@ async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
     if settings.replicas == 1 && settings.urls.len() == 1 {
         return standbys;
     }
-    for address in settings.urls.iter().filter_map(|url| url.parse::<ServerAddr>().ok()) {
+    for address in settings
+        .urls
+        .iter()
+        .filter_map(|url| url.parse::<ServerAddr>().ok())
+    {
         let options = login
             .options()
             .name("oncewire standby")
@@ -355,7 +403,11 @@ async fn dial_standbys(settings: &NatsSettings, login: &Login) -> Vec<Standby> {
 /// it connects once more and waits for the greeting. It tries them in this order because a wrong first guess
 /// then fails at once, on the server's greeting, whereas waiting for a greeting that never comes would take a
 /// timeout.
-async fn dial(settings: &NatsSettings, next_server: &NextServer, events: &Events) -> Result<(Client, Login)> {
+async fn dial(
+    settings: &NatsSettings,
+    next_server: &NextServer,
+    events: &Events,
+) -> Result<(Client, Login)> {
     let mut login = Login::new(settings)?;
     login.is_tls_first = settings.requires_tls();
     loop {
@@ -363,13 +415,19 @@ async fn dial(settings: &NatsSettings, next_server: &NextServer, events: &Events
         let options = next_server
             .install(login.options())
             .name("oncewire")
-            .reconnect_delay_callback(|attempts| RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32)
+            .reconnect_delay_callback(|attempts| {
+                RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32
+            })
             .subscription_capacity(SUBSCRIPTION_MESSAGES_MAX)
             .event_callback(move |event| {
                 events.report(&event);
                 std::future::ready(())
             });
-        match options.connect(&settings.urls).await.map_err(|error| login.explain(&error)) {
+        match options
+            .connect(&settings.urls)
+            .await
+            .map_err(|error| login.explain(&error))
+        {
             Err(error) if error.is_transient() && login.is_tls_first => login.is_tls_first = false,
             outcome => return outcome.map(|client| (client, login)),
         }
@@ -395,7 +453,8 @@ impl Events {
             Event::ServerError(error) => self.report_error(error.to_string()),
             event => tracing::debug!(%event, "NATS client event"),
         }
-        self.state_changes.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
+        self.state_changes
+            .send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
     }
 
     fn report_error(&self, mut error: String) {

@@ -98,16 +98,23 @@ impl Failover {
         // A stream leader that is cut off from the other servers keeps responding. So for a standby, count
         // only the leaders that have heard from a majority of their stream's replicas since the failure.
         let count_via = |client, max_age| count_reachable_leaders(client, streams, max_age);
-        let standby_counts =
-            join_all(self.standbys.iter().map(|standby| count_via(&standby.client, failing_for)));
+        let standby_counts = join_all(
+            self.standbys
+                .iter()
+                .map(|standby| count_via(&standby.client, failing_for)),
+        );
         let (main_count, standby_counts) =
             join(count_via(&self.main_client, Duration::MAX), standby_counts).await;
-        if main_count == streams.len() || self.main_client.server_info().client_id != current_server.client_id
+        if main_count == streams.len()
+            || self.main_client.server_info().client_id != current_server.client_id
         {
             return true;
         }
         let is_on_other_server = |standby: &Standby| {
-            standby.client.try_server_info().is_none_or(|server| server.server_id != current_server.server_id)
+            standby
+                .client
+                .try_server_info()
+                .is_none_or(|server| server.server_id != current_server.server_id)
         };
         let best_standby = self
             .standbys
@@ -121,7 +128,10 @@ impl Failover {
             if count_via(&self.main_client, Duration::MAX).await >= standby_count {
                 return false;
             }
-            let (from, to) = (current_server.server_name, standby.client.server_info().server_name);
+            let (from, to) = (
+                current_server.server_name,
+                standby.client.server_info().server_name,
+            );
             tracing::warn!(%from, %to, "changing the NATS server: this one does not reach the others");
             self.next_server.set(standby.address.clone());
             reconnect(&self.main_client).await;
@@ -129,7 +139,12 @@ impl Failover {
         }
         if self.standbys.len() == 1 && !self.standbys.iter().any(is_on_other_server) {
             // The only URL may be a load balancer, where another attempt leads to another server.
-            join_all(self.standbys.iter().map(|standby| reconnect(&standby.client))).await;
+            join_all(
+                self.standbys
+                    .iter()
+                    .map(|standby| reconnect(&standby.client)),
+            )
+            .await;
         }
         false
     }
@@ -138,10 +153,19 @@ impl Failover {
 /// Counts the streams whose leader responds through `client` and has recently heard from a majority of the
 /// stream's replicas: within `max_age` or 3 s (`LEADER_LEASE` in `stream.rs`), whichever is shorter.
 async fn count_reachable_leaders(client: &Client, streams: &[String], max_age: Duration) -> usize {
-    let query_info =
-        |name| query::<StreamInfo>(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT);
+    let query_info = |name| {
+        query::<StreamInfo>(
+            client,
+            format!("$JS.API.STREAM.INFO.{name}"),
+            COMPARE_TIMEOUT,
+        )
+    };
     let infos = join_all(streams.iter().map(query_info)).await;
-    infos.iter().flatten().filter(|info| info.has_majority_within(max_age)).count()
+    infos
+        .iter()
+        .flatten()
+        .filter(|info| info.has_majority_within(max_age))
+        .count()
 }
 
 async fn reconnect(client: &Client) {

@@ -73,7 +73,11 @@ impl Login {
         if let Some((certificate, key)) = self.settings.tls_cert_and_key.clone() {
             options = options.add_client_certificate(certificate, key);
         }
-        if self.is_tls_first { options.tls_first() } else { options }
+        if self.is_tls_first {
+            options.tls_first()
+        } else {
+            options
+        }
     }
 
     /// Reads the credentials again, and answers the server's challenge `nonce` with them.
@@ -89,7 +93,8 @@ impl Login {
         match &*self.credentials.lock() {
             Credentials::None => {}
             Credentials::Password { user, password } => {
-                (auth.username, auth.password) = (Some(user.clone()), Some(password.expose().to_owned()));
+                (auth.username, auth.password) =
+                    (Some(user.clone()), Some(password.expose().to_owned()));
             }
             Credentials::Jwt { jwt, key } => {
                 (auth.jwt, auth.signature) = (Some(jwt.clone()), key.sign(nonce).ok())
@@ -114,14 +119,16 @@ impl Login {
                 "NATS at {servers} refused the TLS handshake ({text}): set nats_tls_cert and nats_tls_key to a \
                  client certificate that it trusts"
             )),
-            kind if kind == ConnectErrorKind::Tls || is_io_error("certificate") => misconfigured(format!(
-                "NATS at {servers}: {text}: check nats_tls_ca, nats_tls_cert, nats_tls_key and the certificates \
+            kind if kind == ConnectErrorKind::Tls || is_io_error("certificate") => {
+                misconfigured(format!(
+                    "NATS at {servers}: {text}: check nats_tls_ca, nats_tls_cert, nats_tls_key and the certificates \
                  of the NATS servers"
-            )),
-            // Omit the error's text, which may quote a URL with a password.
-            ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
-                misconfigured("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
+                ))
             }
+            // Omit the error's text, which may quote a URL with a password.
+            ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => misconfigured(
+                "nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT",
+            ),
             _ => transient(format!(
                 "tried {servers}: {text}: check that the servers are running, and check nats_urls (a server with \
                  handshake_first needs tls://)"
@@ -134,13 +141,20 @@ impl Credentials {
     fn read(settings: &NatsSettings) -> Result<Self> {
         if let Some(path) = &settings.credentials {
             return Self::read_file(path).map_err(|error| {
-                misconfigured(format!("nats_credentials {} can't be used: {error}", path.display()))
+                misconfigured(format!(
+                    "nats_credentials {} can't be used: {error}",
+                    path.display()
+                ))
             });
         }
-        let Some((user, mut password)) = settings.user_and_password.clone() else { return Ok(Self::None) };
+        let Some((user, mut password)) = settings.user_and_password.clone() else {
+            return Ok(Self::None);
+        };
         password.reload();
         match password.problem() {
-            Some(problem) => Err(misconfigured(format!("nats_password can't be used: {problem}"))),
+            Some(problem) => Err(misconfigured(format!(
+                "nats_password can't be used: {problem}"
+            ))),
             None => Ok(Self::Password { user, password }),
         }
     }
@@ -151,10 +165,18 @@ impl Credentials {
         let text = std::fs::read_to_string(path)?;
         let lines = Vec::from_iter(text.lines().map(str::trim));
         let is_start = |line: &str| line.starts_with("---") && line.contains("BEGIN");
-        let mut values = lines.windows(2).filter(|pair| is_start(pair[0])).map(|pair| pair[1]);
+        let mut values = lines
+            .windows(2)
+            .filter(|pair| is_start(pair[0]))
+            .map(|pair| pair[1]);
         match (values.next(), values.next().map(KeyPair::from_seed)) {
-            (Some(jwt), Some(Ok(key))) => Ok(Self::Jwt { jwt: jwt.to_owned(), key: Box::new(key) }),
-            _ => Err(io::Error::other("it must hold a user's JWT and then its seed")),
+            (Some(jwt), Some(Ok(key))) => Ok(Self::Jwt {
+                jwt: jwt.to_owned(),
+                key: Box::new(key),
+            }),
+            _ => Err(io::Error::other(
+                "it must hold a user's JWT and then its seed",
+            )),
         }
     }
 }

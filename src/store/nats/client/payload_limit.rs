@@ -30,12 +30,16 @@ async fn run(connection: Weak<Connection>) {
     let throttle = LogThrottle::new(TOO_SMALL, "");
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Some(connection) = connection.upgrade() else { return };
+        let Some(connection) = connection.upgrade() else {
+            return;
+        };
         let max_payload = connection.client.max_payload();
         // The limit is too small if it does not fit the configured message size, or if a message was refused
         // as too large since the last check. The second can happen without the first: a subscription's
         // backlog can hold larger messages, which were published before the configured size was lowered.
-        let has_refused = connection.has_refused_payload.swap(false, Ordering::Relaxed);
+        let has_refused = connection
+            .has_refused_payload
+            .swap(false, Ordering::Relaxed);
         if !has_refused && max_payload >= connection.settings.max_payload_min() {
             continue;
         }

@@ -157,14 +157,26 @@ impl SpaceTracker {
         let (monitor_urls, replicas) = (settings.monitor_urls.clone(), settings.replicas);
         let (state, measure_lock) = Default::default();
         let checkpoint_stream = settings.checkpoint_stream();
-        Self { client, monitor, monitor_urls, replicas, checkpoint_stream, state, measure_lock }
+        Self {
+            client,
+            monitor,
+            monitor_urls,
+            replicas,
+            checkpoint_stream,
+            state,
+            measure_lock,
+        }
     }
 
     /// Measures all limits, and waits for the responses for at most [`WRITER_TIMEOUT`]. Later responses are
     /// recorded in the background.
     pub async fn measure(self: &Arc<Self>) {
         let space = Arc::clone(self);
-        let _ = timeout(WRITER_TIMEOUT, tokio::spawn(async move { space.measure_all().await })).await;
+        let _ = timeout(
+            WRITER_TIMEOUT,
+            tokio::spawn(async move { space.measure_all().await }),
+        )
+        .await;
     }
 
     /// Measures all limits, and waits for each response or its timeout. Then forgets the limits that have not
@@ -176,19 +188,29 @@ impl SpaceTracker {
             if self.stream_budget().is_some()
                 && let Some(info) = query::<Value>(&self.client, subject, MEASURE_TIMEOUT).await
             {
-                let usage = info["state"]["bytes"].as_u64().zip(info["config"]["max_bytes"].as_u64());
+                let usage = info["state"]["bytes"]
+                    .as_u64()
+                    .zip(info["config"]["max_bytes"].as_u64());
                 let usage = usage.map(|(used, capacity)| Usage { used, capacity });
                 self.record(Scope::Checkpoints(self.checkpoint_stream.clone()), usage);
             }
         };
         let servers = self.monitor_urls.iter().map(|url| async move {
-            let Some(page) = self.monitor.fetch_page(url, "jsz").await else { return };
+            let Some(page) = self.monitor.fetch_page(url, "jsz").await else {
+                return;
+            };
             // Keep only the host and port, because a URL may hold a password.
-            let address = url.rsplit(['@', '/']).find(|part| !part.is_empty()).unwrap_or_default();
+            let address = url
+                .rsplit(['@', '/'])
+                .find(|part| !part.is_empty())
+                .unwrap_or_default();
             self.record(Scope::Server(address.to_owned()), server_usage(&page));
         });
         join3(self.measure_account(), checkpoints, join_all(servers)).await;
-        self.state.lock().limits.retain(|_, limit| limit.measured_at.elapsed() < LIMIT_EXPIRY);
+        self.state
+            .lock()
+            .limits
+            .retain(|_, limit| limit.measured_at.elapsed() < LIMIT_EXPIRY);
     }
 
     /// Asks NATS for the account's limits, and waits for the response or its timeout.
@@ -225,7 +247,10 @@ impl SpaceTracker {
     /// Counts `bytes` as in flight until the returned claim is dropped. This does not check for free space,
     /// so call [`SpaceTracker::check`] first.
     pub fn claim(&self, bytes: usize) -> Claim<'_> {
-        let mut claim = Claim { space: self, bytes: 0 };
+        let mut claim = Claim {
+            space: self,
+            bytes: 0,
+        };
         claim.resize(bytes);
         claim
     }
@@ -241,8 +266,13 @@ impl SpaceTracker {
             }
             // Gateways can't see each other's checkpoint writes, and NATS reports an account's usage late. So
             // assume that the other gateways are copying as many message bytes as this one.
-            let is_hidden_from_peers = priority == Priority::MessageCopy && *scope == Scope::Account;
-            let weight = if is_hidden_from_peers { CONCURRENT_GATEWAYS } else { 1 };
+            let is_hidden_from_peers =
+                priority == Priority::MessageCopy && *scope == Scope::Account;
+            let weight = if is_hidden_from_peers {
+                CONCURRENT_GATEWAYS
+            } else {
+                1
+            };
             limit.add((bytes as u64 + MESSAGE_OVERHEAD_BYTES) * weight);
         }
     }
@@ -255,16 +285,31 @@ impl SpaceTracker {
 
     /// Returns the total size of the smallest storage limit, or `u64::MAX` if no limit is known.
     pub fn capacity(&self) -> u64 {
-        self.state.lock().limits.values().map(|limit| limit.reported_usage.capacity).min().unwrap_or(u64::MAX)
+        self.state
+            .lock()
+            .limits
+            .values()
+            .map(|limit| limit.reported_usage.capacity)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     /// Returns the storage that streams can reserve, or `None` if the account does not require `max_bytes`.
     pub fn stream_budget(&self) -> Option<StreamBudget> {
         let state = self.state.lock();
-        let Limits { max_bytes_required, storage_max_stream_bytes, .. } = state.account_limits;
-        let shared_limits = state.limits.iter().filter(|(scope, _)| !matches!(scope, Scope::Checkpoints(_)));
+        let Limits {
+            max_bytes_required,
+            storage_max_stream_bytes,
+            ..
+        } = state.account_limits;
+        let shared_limits = state
+            .limits
+            .iter()
+            .filter(|(scope, _)| !matches!(scope, Scope::Checkpoints(_)));
         max_bytes_required.then(|| StreamBudget {
-            capacity: shared_limits.map(|(_, limit)| limit.reported_usage.capacity).min(),
+            capacity: shared_limits
+                .map(|(_, limit)| limit.reported_usage.capacity)
+                .min(),
             stream_bytes_max: storage_max_stream_bytes
                 .filter(|bytes| *bytes > 0)
                 .map_or(u64::MAX, i64::cast_unsigned),
@@ -276,7 +321,13 @@ impl SpaceTracker {
     pub fn pressure(&self) -> StoragePressure {
         if self.is_exhausted() || self.check(Priority::Publish, 0).is_err() {
             StoragePressure::Full
-        } else if self.state.lock().limits.values().any(|limit| limit.free() < 2 * limit.reserve()) {
+        } else if self
+            .state
+            .lock()
+            .limits
+            .values()
+            .any(|limit| limit.free() < 2 * limit.reserve())
+        {
             StoragePressure::Low
         } else {
             StoragePressure::Normal
@@ -312,9 +363,15 @@ impl SpaceTracker {
         }
         let state = self.state.lock();
         let is_exhausted = |Usage { used, capacity }| used + EXHAUSTED_BYTES > capacity;
-        match state.limits.iter().find(|(_, limit)| is_exhausted(limit.reported_usage)) {
+        match state
+            .limits
+            .iter()
+            .find(|(_, limit)| is_exhausted(limit.reported_usage))
+        {
             Some((scope, limit)) => Some(describe(scope, limit)),
-            None => state.is_rejecting.then(|| "raise max_file_store, or the account's max_file".to_owned()),
+            None => state
+                .is_rejecting
+                .then(|| "raise max_file_store, or the account's max_file".to_owned()),
         }
     }
 
@@ -322,7 +379,10 @@ impl SpaceTracker {
     fn record(&self, scope: Scope, usage: Option<Usage>) {
         let (limits, now) = (&mut self.state.lock().limits, Instant::now());
         match usage {
-            Some(usage) => limits.entry(scope).or_insert_with(|| Limit::new(usage, now)).update(usage, now),
+            Some(usage) => limits
+                .entry(scope)
+                .or_insert_with(|| Limit::new(usage, now))
+                .update(usage, now),
             None => drop(limits.remove(&scope)),
         }
     }
@@ -330,15 +390,21 @@ impl SpaceTracker {
 
 impl State {
     fn is_measurement_due(&self) -> bool {
-        self.limits
-            .values()
-            .any(|limit| self.unmeasured_bytes > limit.free().max(limit.reserve()) / MEASURE_DIVISOR)
+        self.limits.values().any(|limit| {
+            self.unmeasured_bytes > limit.free().max(limit.reserve()) / MEASURE_DIVISOR
+        })
     }
 }
 
 impl Limit {
     fn new(reported_usage: Usage, now: Instant) -> Self {
-        Self { reported_usage, measured_at: now, unreported_bytes: 0, recent_bytes: [0; 2], rotated_at: now }
+        Self {
+            reported_usage,
+            measured_at: now,
+            unreported_bytes: 0,
+            recent_bytes: [0; 2],
+            rotated_at: now,
+        }
     }
 
     fn add(&mut self, bytes: u64) {
@@ -352,12 +418,17 @@ impl Limit {
         if now >= self.rotated_at + REPORT_LAG {
             (self.recent_bytes, self.rotated_at) = ([0, self.recent_bytes[0]], now);
         }
-        self.unreported_bytes = self.used().saturating_sub(usage.used).min(self.recent_bytes.iter().sum());
+        self.unreported_bytes = self
+            .used()
+            .saturating_sub(usage.used)
+            .min(self.recent_bytes.iter().sum());
         (self.reported_usage, self.measured_at) = (usage, now);
     }
 
     fn used(&self) -> u64 {
-        self.reported_usage.used.saturating_add(self.unreported_bytes)
+        self.reported_usage
+            .used
+            .saturating_add(self.unreported_bytes)
     }
 
     fn free(&self) -> u64 {
@@ -379,10 +450,14 @@ impl Limit {
             // while `pressure`, which checks a publish of size zero, does not report `Full` yet. They could
             // then stay refused for long, because a hub's log is trimmed immediately only when `Full` is
             // reported.
-            Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
+            Priority::Publish => {
+                CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2)
+            }
             // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
             // messages, because the log can't be trimmed without those copies.
-            Priority::Worker => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2 + reserve / 16,
+            Priority::Worker => {
+                CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2 + reserve / 16
+            }
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,
             Priority::Checkpoint => in_flight_bytes + bytes + reserve / 8,
@@ -416,8 +491,14 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
         Scope::Server(address) => (format!("the NATS server at {address}"), "max_file_store"),
         Scope::Checkpoints(name) => (format!("the NATS stream {name}"), "max_bytes"),
     };
-    let reserve_note = if percent < 100 { ", and the rest is reserved" } else { "" };
-    format!("{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts")
+    let reserve_note = if percent < 100 {
+        ", and the rest is reserved"
+    } else {
+        ""
+    };
+    format!(
+        "{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts"
+    )
 }
 
 /// Returns an account's usage and limit per replica, or `None` if it has no limit.
@@ -435,14 +516,26 @@ fn account_usage(account: &Account, replicas: u8) -> Option<Usage> {
         Some(tier) => (tier.storage, tier.limits, 1),
         None => (account.storage, account.limits, replicas),
     };
-    let capacity = limits.max_storage.filter(|bytes| *bytes > 0)?.cast_unsigned() / divisor;
-    Some(Usage { used: zero_if_negative(storage) / replicas, capacity })
+    let capacity = limits
+        .max_storage
+        .filter(|bytes| *bytes > 0)?
+        .cast_unsigned()
+        / divisor;
+    Some(Usage {
+        used: zero_if_negative(storage) / replicas,
+        capacity,
+    })
 }
 
 /// Returns a server's usage from its `/jsz` page, or `None` if it has no limit.
 fn server_usage(page: &Value) -> Option<Usage> {
-    let capacity = page["config"]["max_storage"].as_u64().filter(|bytes| *bytes > 0)?;
-    Some(Usage { used: zero_if_negative(page["storage"].as_u64()?), capacity })
+    let capacity = page["config"]["max_storage"]
+        .as_u64()
+        .filter(|bytes| *bytes > 0)?;
+    Some(Usage {
+        used: zero_if_negative(page["storage"].as_u64()?),
+        capacity,
+    })
 }
 
 /// Returns a usage counter, or zero if it is negative. The counter in NATS can drift below zero for a moment,
@@ -459,14 +552,44 @@ mod tests {
 
     #[test]
     fn account_limits_are_converted_to_one_replica() {
-        let limits = |max_storage| Limits { max_storage, ..Limits::default() };
-        let account = |storage, max| Account { storage, limits: limits(max), ..Account::default() };
-        let tier = |storage, max| Tier { storage, limits: limits(Some(max)), ..Tier::default() };
-        assert_eq!(account_usage(&account(30, Some(96)), 3), Some(Usage { used: 10, capacity: 32 }));
+        let limits = |max_storage| Limits {
+            max_storage,
+            ..Limits::default()
+        };
+        let account = |storage, max| Account {
+            storage,
+            limits: limits(max),
+            ..Account::default()
+        };
+        let tier = |storage, max| Tier {
+            storage,
+            limits: limits(Some(max)),
+            ..Tier::default()
+        };
+        assert_eq!(
+            account_usage(&account(30, Some(96)), 3),
+            Some(Usage {
+                used: 10,
+                capacity: 32
+            })
+        );
         assert_eq!(account_usage(&account(30, None), 3), None);
-        let tiers = [("R1".to_owned(), tier(5, 7)), ("R3".to_owned(), tier(30, 96))].into();
-        let tiered = Account { tiers, ..account(35, Some(0)) };
-        assert_eq!(account_usage(&tiered, 3), Some(Usage { used: 10, capacity: 96 }));
+        let tiers = [
+            ("R1".to_owned(), tier(5, 7)),
+            ("R3".to_owned(), tier(30, 96)),
+        ]
+        .into();
+        let tiered = Account {
+            tiers,
+            ..account(35, Some(0))
+        };
+        assert_eq!(
+            account_usage(&tiered, 3),
+            Some(Usage {
+                used: 10,
+                capacity: 96
+            })
+        );
         assert_eq!(account_usage(&tiered, 5), None);
         assert_eq!(zero_if_negative(u64::MAX), 0);
     }
@@ -474,7 +597,15 @@ mod tests {
     #[test]
     fn each_priority_may_use_only_its_share_of_the_reserve() {
         for (capacity, reserve) in [(2_400, 800), (1 << 40, RESERVE_BYTES_MAX)] {
-            let with_free = |free| Limit::new(Usage { used: capacity - free, capacity }, Instant::now());
+            let with_free = |free| {
+                Limit::new(
+                    Usage {
+                        used: capacity - free,
+                        capacity,
+                    },
+                    Instant::now(),
+                )
+            };
             for (write, free) in [
                 (Priority::Publish, reserve),
                 (Priority::Worker, reserve / 2 + reserve / 16 + 10),
@@ -492,10 +623,17 @@ mod tests {
 
     #[test]
     fn usage_includes_unreported_writes_and_drops_after_a_trim() {
-        let (usage, start) = (|used| Usage { used, capacity: 1_000 }, Instant::now());
+        let (usage, start) = (
+            |used| Usage {
+                used,
+                capacity: 1_000,
+            },
+            Instant::now(),
+        );
         let mut limit = Limit::new(usage(100), start);
         limit.add(300);
-        for (periods, reported, used) in [(0, 200, 400), (1, 400, 400), (2, 50, 50), (2, 700, 700)] {
+        for (periods, reported, used) in [(0, 200, 400), (1, 400, 400), (2, 50, 50), (2, 700, 700)]
+        {
             limit.update(usage(reported), start + REPORT_LAG * periods);
             assert_eq!(limit.used(), used);
         }

@@ -33,8 +33,11 @@ pub const READ_BYTES: usize = 2 << 20;
 /// The times at which a direct read is sent, measured from its start. No further request is sent once a
 /// response has arrived. Resending helps because NATS picks a replica at random for each request, and may
 /// pick a frozen one. Resends are few, because each may transfer the same bytes again.
-const READ_ATTEMPT_DELAYS: [Duration; 3] =
-    [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
+const READ_ATTEMPT_DELAYS: [Duration; 3] = [
+    Duration::ZERO,
+    Duration::from_millis(200),
+    Duration::from_millis(600),
+];
 /// The *leader's lease*: a stream's leader is trusted only if it has heard from a majority of the stream's
 /// replicas within this time. No other leader can exist yet, because an election starts only after 4 s of
 /// silence.
@@ -59,8 +62,16 @@ impl StoredMessage {
     /// Converts a message from a direct read, or the copy that NATS sends to subscribers after storing a
     /// message. Returns `None` if it has no valid sequence header.
     pub fn from_message(message: Message) -> Option<Self> {
-        let sequence = message.headers?.get(header::NATS_SEQUENCE)?.as_str().parse().ok()?;
-        Some(Self { sequence, bytes: message.payload })
+        let sequence = message
+            .headers?
+            .get(header::NATS_SEQUENCE)?
+            .as_str()
+            .parse()
+            .ok()?;
+        Some(Self {
+            sequence,
+            bytes: message.payload,
+        })
     }
 }
 
@@ -115,7 +126,10 @@ pub fn clock_skew_ms(
     responded_at: OffsetDateTime,
 ) -> Option<i64> {
     let server_time = OffsetDateTime::parse(server_time, &Rfc3339).ok()?;
-    (server_time.max(requested_at).min(responded_at) - server_time).whole_milliseconds().try_into().ok()
+    (server_time.max(requested_at).min(responded_at) - server_time)
+        .whole_milliseconds()
+        .try_into()
+        .ok()
 }
 
 impl StreamInfo {
@@ -129,7 +143,11 @@ impl StreamInfo {
     /// Returns true if the response is from a leader that has heard from a majority within `period` or
     /// `LEADER_LEASE`, whichever is shorter. Always true for a stream with one replica.
     pub fn has_majority_within(&self, period: Duration) -> bool {
-        let followers = self.cluster.replicas.iter().filter(|replica| is_active_within(replica, period));
+        let followers = self
+            .cluster
+            .replicas
+            .iter()
+            .filter(|replica| is_active_within(replica, period));
         let replicas = self.config.num_replicas;
         replicas == 1 || (self.cluster.leader.is_some() && 1 + followers.count() > replicas / 2)
     }
@@ -139,7 +157,10 @@ impl Stream {
     /// Returns the hubs that have a stream. Retries during an election.
     pub async fn hubs(connection: &Connection) -> Result<Vec<HubName>> {
         let names = Self::names(connection, &connection.settings.subject("log.>")).await?;
-        Ok(names.iter().filter_map(|name| connection.settings.hub_of(name)).collect())
+        Ok(names
+            .iter()
+            .filter_map(|name| connection.settings.hub_of(name))
+            .collect())
     }
 
     /// Returns the names of the streams with a subject that matches `subjects`. Retries during an election.
@@ -178,7 +199,10 @@ impl Stream {
     /// `parent`. Retries during an election.
     pub async fn tokens_under(&self, parent: &str) -> Result<Vec<(String, u64)>> {
         let query = json!({ "subjects_filter": format!("{parent}.*") });
-        let info = self.connection.with_retries(|| self.query_leader(&query)).await?;
+        let info = self
+            .connection
+            .with_retries(|| self.query_leader(&query))
+            .await?;
         let subjects = info.into_iter().flat_map(|info| info.state.subjects);
         Ok(subjects
             .filter_map(|(subject, count)| Some((subject.rsplit_once('.')?.1.to_owned(), count)))
@@ -192,7 +216,9 @@ impl Stream {
     /// that error to the connection, which may then move to another server.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
-        let Some(info) = self.request_info(query).await? else { return Ok(None) };
+        let Some(info) = self.request_info(query).await? else {
+            return Ok(None);
+        };
         if !info.is_from_leader() {
             let error = transient(format!(
                 "stream {} has no leader: are most of the servers up, and below their max_file_store?",
@@ -202,11 +228,16 @@ impl Stream {
             return Err(error);
         }
         let clock_skew_ms = clock_skew_ms(requested_at, &info.ts, SystemTime::now().into());
-        Ok(Some(StreamInfo { clock_skew_ms, ..info }))
+        Ok(Some(StreamInfo {
+            clock_skew_ms,
+            ..info
+        }))
     }
 
     async fn request_info(&self, query: &Value) -> Result<Option<StreamInfo>> {
-        let request = self.connection.api_request(format!("STREAM.INFO.{}", self.name), query);
+        let request = self
+            .connection
+            .api_request(format!("STREAM.INFO.{}", self.name), query);
         self.call(ErrorCode::STREAM_NOT_FOUND, request).await
     }
 
@@ -214,7 +245,9 @@ impl Stream {
     pub async fn create(&self, config: Config) -> Result<StreamInfo> {
         let request = self.connection.jetstream.create_stream(config).err_into();
         self.call(ErrorCode::STREAM_NAME_EXIST, request).await?;
-        self.info().await?.ok_or_else(|| transient(format!("stream {} is still being created", self.name)))
+        self.info()
+            .await?
+            .ok_or_else(|| transient(format!("stream {} is still being created", self.name)))
     }
 
     /// Adds subjects to the stream, if it exists. Does not retry. NATS has no conditional update, so a
@@ -228,15 +261,27 @@ impl Stream {
                 all_subjects.retain(|subject| !subjects.iter().any(|added| subject == added));
                 all_subjects.extend(subjects.iter().map(|subject| json!(subject)));
             }
-            self.connection.api_request::<IgnoredAny>(api("UPDATE"), &info["config"]).await
+            self.connection
+                .api_request::<IgnoredAny>(api("UPDATE"), &info["config"])
+                .await
         };
-        self.call(ErrorCode::STREAM_NOT_FOUND, request).await.map(drop)
+        self.call(ErrorCode::STREAM_NOT_FOUND, request)
+            .await
+            .map(drop)
     }
 
     /// Deletes the stream if it exists. Retries during an election.
     pub async fn delete(&self) -> Result<()> {
-        let request = || self.connection.jetstream.delete_stream(&self.name).err_into();
-        self.connection.with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request())).await.map(drop)
+        let request = || {
+            self.connection
+                .jetstream
+                .delete_stream(&self.name)
+                .err_into()
+        };
+        self.connection
+            .with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request()))
+            .await
+            .map(drop)
     }
 
     /// Asks the leader to hand over to another replica, if there is one, and waits briefly for that. A
@@ -262,16 +307,28 @@ impl Stream {
             return Ok(());
         }
         let request = || async move {
-            let stream = self.connection.jetstream.get_stream_no_info(&self.name).await?;
+            let stream = self
+                .connection
+                .jetstream
+                .get_stream_no_info(&self.name)
+                .await?;
             // NATS ignores an empty filter and a sequence of zero.
-            Ok(stream.purge().filter(subjects.unwrap_or("")).sequence(before.unwrap_or(0)).await?)
+            Ok(stream
+                .purge()
+                .filter(subjects.unwrap_or(""))
+                .sequence(before.unwrap_or(0))
+                .await?)
         };
-        self.connection.with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request())).await.map(drop)
+        self.connection
+            .with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request()))
+            .await
+            .map(drop)
     }
 
     /// Returns the first message on `subject` at or after the sequence `from`.
     pub async fn next_message(&self, subject: &str, from: u64) -> Result<Option<StoredMessage>> {
-        self.get(|request| request.sequence(from).next_by_subject(subject)).await
+        self.get(|request| request.sequence(from).next_by_subject(subject))
+            .await
     }
 
     /// Returns the last message on `subject`.
@@ -294,16 +351,20 @@ impl Stream {
         // The responses arrive on a NATS subscription that buffers at most `SUBSCRIPTION_MESSAGES_MAX`
         // messages. Leave space in it for the status message that marks their end.
         let batch = SUBSCRIPTION_MESSAGES_MAX - 1;
-        let body = json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
+        let body =
+            json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
         let attempts = READ_ATTEMPT_DELAYS.map(|delay| Box::pin(self.query_replica(delay, &body)));
-        let Ok(first_response) = timeout(REQUEST_TIMEOUT, async { select_all(attempts).await.0 }).await
+        let Ok(first_response) =
+            timeout(REQUEST_TIMEOUT, async { select_all(attempts).await.0 }).await
         else {
             return Ok(Vec::new());
         };
         let (first_response, subscription) = first_response?;
         let (mut responses, mut messages) = (iter(first_response).chain(subscription), Vec::new());
         while let Ok(Some(response)) = timeout(REQUEST_TIMEOUT, responses.next()).await
-            && response.status.is_none_or(|status| status == StatusCode::OK)
+            && response
+                .status
+                .is_none_or(|status| status == StatusCode::OK)
         {
             messages.extend(StoredMessage::from_message(response));
         }
@@ -312,14 +373,24 @@ impl Stream {
 
     /// Sends a direct read after a delay. Returns its first response, and the subscription on which the
     /// remaining responses arrive.
-    async fn query_replica(&self, delay: Duration, body: &Value) -> Result<(Option<Message>, Subscriber)> {
+    async fn query_replica(
+        &self,
+        delay: Duration,
+        body: &Value,
+    ) -> Result<(Option<Message>, Subscriber)> {
         if !delay.is_zero() {
             sleep(delay).await;
         }
         let client = &self.connection.client;
-        let (subject, inbox) = (format!("$JS.API.DIRECT.GET.{}", self.name), client.new_inbox());
+        let (subject, inbox) = (
+            format!("$JS.API.DIRECT.GET.{}", self.name),
+            client.new_inbox(),
+        );
         let mut responses = self.connection.subscribe(inbox.clone()).await?;
-        client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(transient)?;
+        client
+            .publish_with_reply(subject, inbox, body.to_string().into())
+            .await
+            .map_err(transient)?;
         Ok((responses.next().await, responses))
     }
 
@@ -330,9 +401,16 @@ impl Stream {
         select: impl FnOnce(RawMessageBuilder) -> RawMessageBuilder,
     ) -> Result<Option<StoredMessage>> {
         let request = async {
-            let stream = self.connection.jetstream.get_stream_no_info(&self.name).await?;
+            let stream = self
+                .connection
+                .jetstream
+                .get_stream_no_info(&self.name)
+                .await?;
             let message = select(stream.raw_message_builder()).send().await?;
-            Ok(StoredMessage { sequence: message.sequence, bytes: message.payload })
+            Ok(StoredMessage {
+                sequence: message.sequence,
+                bytes: message.payload,
+            })
         };
         self.call(ErrorCode::NO_MESSAGE_FOUND, request).await
     }
@@ -344,6 +422,8 @@ impl Stream {
         tolerated_code: ErrorCode,
         request: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<Option<T>> {
-        self.connection.call(Some(&self.name), tolerated_code, request).await
+        self.connection
+            .call(Some(&self.name), tolerated_code, request)
+            .await
     }
 }

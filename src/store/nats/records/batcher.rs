@@ -132,7 +132,9 @@ impl Append {
 
     /// Returns true if a queue that is `excess` bytes over its limit still accepts all these records.
     fn fits_reserve(&self, excess: u64) -> bool {
-        self.records.iter().all(|record| fits_reserve(&record.body, excess))
+        self.records
+            .iter()
+            .all(|record| fits_reserve(&record.body, excess))
     }
 
     /// Fails if NATS has too little space for this append. Never fails for an append whose sending has begun,
@@ -153,17 +155,32 @@ impl Queue {
     /// Builds the next record batch, of at most `bytes_max` bytes unless its first record is larger, and
     /// marks its records as in flight. Returns those records and the encoded message, or `None` if no records
     /// are queued.
-    fn build_batch(&mut self, header: BatchHeader, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
+    fn build_batch(
+        &mut self,
+        header: BatchHeader,
+        bytes_max: usize,
+    ) -> Option<(Vec<Arc<Record>>, Bytes)> {
         let (mut records, mut slices, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
-        for Append { records: append_records, encoded, stored_end, sent_end, .. } in &mut self.appends {
+        for Append {
+            records: append_records,
+            encoded,
+            stored_end,
+            sent_end,
+            ..
+        } in &mut self.appends
+        {
             let sizes = encoded.sizes_from(stored_end.bytes);
             for (record, size) in append_records[stored_end.records..].iter().zip(sizes) {
                 bytes += size;
-                if records.len() == BATCH_RECORDS_MAX || (bytes > bytes_max && !records.is_empty()) {
+                if records.len() == BATCH_RECORDS_MAX || (bytes > bytes_max && !records.is_empty())
+                {
                     break;
                 }
                 records.push(Arc::clone(record));
-                *sent_end = Position { records: sent_end.records + 1, bytes: sent_end.bytes + size };
+                *sent_end = Position {
+                    records: sent_end.records + 1,
+                    bytes: sent_end.bytes + size,
+                };
             }
             slices.push(&encoded.as_bytes()[stored_end.bytes..sent_end.bytes]);
             if sent_end.records < append_records.len() {
@@ -176,8 +193,10 @@ impl Queue {
     /// Returns the bytes still to be stored for the appends whose sending has begun. Such appends can no
     /// longer be refused, so the batcher reserves this much of NATS's free space.
     fn irrevocable_bytes(&self) -> usize {
-        let sent_appends =
-            self.appends.iter().take_while(|append| !append.is_unsent() || append.records.is_empty());
+        let sent_appends = self
+            .appends
+            .iter()
+            .take_while(|append| !append.is_unsent() || append.records.is_empty());
         sent_appends.map(Append::unstored_bytes).sum()
     }
 
@@ -198,7 +217,11 @@ impl Queue {
         for append in std::mem::take(&mut self.appends) {
             if should_fail(&append) {
                 let error = definite(error.cause.clone());
-                let error = if append.is_unsent() { error } else { in_doubt(error) };
+                let error = if append.is_unsent() {
+                    error
+                } else {
+                    in_doubt(error)
+                };
                 self.resolve(append, Err(error));
             } else {
                 self.appends.push_back(append);
@@ -215,7 +238,12 @@ impl Queue {
 
 impl Batcher {
     pub fn new(fetcher: Arc<Fetcher>, bytes_max: Option<u64>) -> Self {
-        Self { fetcher, bytes_max, queue: Mutex::default(), wakeup: Notify::new() }
+        Self {
+            fetcher,
+            bytes_max,
+            queue: Mutex::default(),
+            wakeup: Notify::new(),
+        }
     }
 
     /// Queues records after those of all earlier calls. The returned receiver gets the outcome.
@@ -232,16 +260,30 @@ impl Batcher {
                 return Err(definite(StoreErrorCause::TooLarge { bytes }));
             }
         }
-        let bytes =
-            encoded.memory_bytes() + records.iter().map(|record| record.memory_bytes()).sum::<usize>();
+        let bytes = encoded.memory_bytes()
+            + records
+                .iter()
+                .map(|record| record.memory_bytes())
+                .sum::<usize>();
         let ((reply, receiver), start) = (oneshot::channel(), Position::default());
         let queued_at = Instant::now();
-        let append = Append { records, encoded, stored_end: start, sent_end: start, bytes, queued_at, reply };
+        let append = Append {
+            records,
+            encoded,
+            stored_end: start,
+            sent_end: start,
+            bytes,
+            queued_at,
+            reply,
+        };
         let mut queue = self.queue.lock();
         if let Some(refusal) = &queue.refusal {
             return Err(refusal.clone());
         }
-        if queue.bytes.checked_sub(QUEUE_BYTES_MAX).is_some_and(|excess| !append.fits_reserve(excess as u64))
+        if queue
+            .bytes
+            .checked_sub(QUEUE_BYTES_MAX)
+            .is_some_and(|excess| !append.fits_reserve(excess as u64))
         {
             return Err(definite(StoreErrorCause::Overloaded));
         }
@@ -253,7 +295,10 @@ impl Batcher {
 
     /// Refuses further appends. The batcher stops the fetcher once the queue is empty.
     pub fn close(&self) {
-        self.queue.lock().refusal.get_or_insert(definite(StoreErrorCause::Closed));
+        self.queue
+            .lock()
+            .refusal
+            .get_or_insert(definite(StoreErrorCause::Closed));
         self.wakeup.notify_one();
     }
 
@@ -269,7 +314,11 @@ impl Batcher {
 
     /// Sends one record batch after another. Returns only with the error that stops the batcher.
     async fn send_all(&self) -> Result<Infallible> {
-        let mut header = BatchHeader { batcher_id: rand::random(), number: 1, previous_sequence: 0 };
+        let mut header = BatchHeader {
+            batcher_id: rand::random(),
+            number: 1,
+            previous_sequence: 0,
+        };
         let mut claim = self.connection().space.claim(0);
         let mut placeholder = None;
         loop {
@@ -289,7 +338,11 @@ impl Batcher {
                 }
                 refusal = self.publish(message.clone(), placeholder.clone()) => refusal?,
             };
-            self.queue.lock().appends.iter_mut().for_each(|append| append.sent_end = append.stored_end);
+            self.queue
+                .lock()
+                .appends
+                .iter_mut()
+                .for_each(|append| append.sent_end = append.stored_end);
             if matches!(refusal.cause, StoreErrorCause::TooLarge { .. }) {
                 self.refuse_too_large(&refusal)?;
             }
@@ -305,10 +358,17 @@ impl Batcher {
     fn refuse_too_large(&self, error: &StoreError) -> Result<()> {
         let bytes_max = self.record_bytes_max();
         let is_too_large = |append: &Append| {
-            append.encoded.sizes_from(append.stored_end.bytes).any(|bytes| bytes > bytes_max)
+            append
+                .encoded
+                .sizes_from(append.stored_end.bytes)
+                .any(|bytes| bytes > bytes_max)
         };
         let mut queue = self.queue.lock();
-        if queue.appends.front().is_some_and(|append| !append.is_unsent() && is_too_large(append)) {
+        if queue
+            .appends
+            .front()
+            .is_some_and(|append| !append.is_unsent() && is_too_large(append))
+        {
             let advice = "the max_payload of NATS was lowered during a write: raise it again, or lower \
                           websocket_message_bytes_max and http_body_bytes_max";
             return Err(definite(StoreErrorCause::Fatal(advice.to_owned())));
@@ -319,17 +379,21 @@ impl Batcher {
 
     /// Returns the log's size limit, if it has one.
     pub fn limit(&self) -> Option<LogLimit> {
-        self.bytes_max.map(|bytes_max| LogLimit::new(bytes_max, self.fetcher.state.lock().max_bytes))
+        self.bytes_max
+            .map(|bytes_max| LogLimit::new(bytes_max, self.fetcher.state.lock().max_bytes))
     }
 
     /// Returns the size in bytes of the largest record that fits in a NATS message.
     fn record_bytes_max(&self) -> usize {
-        self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES)
+        self.connection()
+            .payload_bytes_max()
+            .saturating_sub(HEADER_BYTES)
     }
 
     /// Returns the size in bytes of the largest delivery to a worker that the stream always has room for.
     pub fn delivery_bytes_max(&self) -> usize {
-        self.limit().map_or(usize::MAX, |limit| limit.delivery_bytes_max())
+        self.limit()
+            .map_or(usize::MAX, |limit| limit.delivery_bytes_max())
     }
 
     /// Waits for queued records, refuses the appends that there is no space for, and builds the next record
@@ -365,7 +429,9 @@ impl Batcher {
     ///
     /// Does nothing for the heartbeat log, which has no size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
-        let Some(limit @ LogLimit { bytes_max, .. }) = self.limit() else { return };
+        let Some(limit @ LogLimit { bytes_max, .. }) = self.limit() else {
+            return;
+        };
         let space = &self.connection().space;
         if let Err(error) = space.check(Priority::Publish, queue.bytes) {
             queue.fail(&error, |append| append.check_space(space).is_err());
@@ -375,15 +441,21 @@ impl Batcher {
         if start.saturating_add(queue.bytes as u64) < bytes_max {
             return;
         }
-        queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
-            let end = start.saturating_add(append.unstored_bytes() as u64);
-            let is_refused = append.is_unsent()
-                && !append.records.iter().all(|record| limit.admits(&record.body, start, end));
-            if !is_refused {
-                start = end;
-            }
-            is_refused
-        });
+        queue.fail(
+            &definite(StoreErrorCause::LogFull { bytes_max }),
+            |append| {
+                let end = start.saturating_add(append.unstored_bytes() as u64);
+                let is_refused = append.is_unsent()
+                    && !append
+                        .records
+                        .iter()
+                        .all(|record| limit.admits(&record.body, start, end));
+                if !is_refused {
+                    start = end;
+                }
+                is_refused
+            },
+        );
     }
 
     /// Publishes a record batch, and resends it while the outcome is unknown. On success this never returns:
@@ -397,17 +469,29 @@ impl Batcher {
     /// * `Ok(error)`: the batch was definitely not stored, because NATS refused it or it was withdrawn. The
     ///   batcher can continue.
     /// * `Err(error)`: the stream lost the batch, or the fetcher has stopped. The batcher must stop.
-    async fn publish(&self, mut batch: Bytes, mut placeholder: Option<Bytes>) -> Result<StoreError> {
+    async fn publish(
+        &self,
+        mut batch: Bytes,
+        mut placeholder: Option<Bytes>,
+    ) -> Result<StoreError> {
         let (connection, source) = (self.connection(), &self.fetcher.source);
         let headers = (batch.len() > WITHDRAWABLE_BYTES_MIN).then(|| {
             let mut headers = HeaderMap::new();
-            headers.insert(header::NATS_MESSAGE_ID, format!("{:032x}", rand::random::<u128>()));
+            headers.insert(
+                header::NATS_MESSAGE_ID,
+                format!("{:032x}", rand::random::<u128>()),
+            );
             headers
         });
         let (mut is_in_doubt, mut withdrawal) = (false, None);
         let sequence = loop {
             match connection
-                .publish(&source.subject, headers.clone(), batch.clone(), connection.timeouts.resend)
+                .publish(
+                    &source.subject,
+                    headers.clone(),
+                    batch.clone(),
+                    connection.timeouts.resend,
+                )
                 .await
             {
                 Ok(sequence) => break sequence,
@@ -416,8 +500,8 @@ impl Batcher {
                 }
                 Err(error) => {
                     is_in_doubt = true;
-                    let must_withdraw =
-                        headers.is_some() && matches!(error.cause, StoreErrorCause::TooLarge { .. });
+                    let must_withdraw = headers.is_some()
+                        && matches!(error.cause, StoreErrorCause::TooLarge { .. });
                     if let Some(placeholder) = placeholder.take_if(|_| must_withdraw) {
                         (batch, withdrawal) = (placeholder, Some(error));
                         continue;
@@ -435,7 +519,8 @@ impl Batcher {
             // * After a withdrawal, the placeholder was stored, and the batch was not.
             // * Otherwise NATS has lost the batch, and has given its number to another message.
             let missed_batch = self.fetcher.wait_for(|state| {
-                (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
+                (state.last_sequence >= sequence && state.in_flight_sequence.is_none())
+                    .then_some(())
             });
             if let Ok(missed_batch) = timeout(connection.timeouts.resend, missed_batch).await {
                 missed_batch?;
@@ -443,10 +528,15 @@ impl Batcher {
                     return Ok(error);
                 }
                 let evidence = format!("two messages were stored as message {sequence}");
-                self.fetcher.report_loss(history_lost(&source.stream.name, &evidence));
+                self.fetcher
+                    .report_loss(history_lost(&source.stream.name, &evidence));
                 return Err(self.fetcher.stopped().await);
             }
-            self.back_off(&transient(format!("stream {} can't be read", source.stream.name))).await;
+            self.back_off(&transient(format!(
+                "stream {} can't be read",
+                source.stream.name
+            )))
+            .await;
         }
     }
 
@@ -458,9 +548,14 @@ impl Batcher {
         connection.report_failure(Some(&self.fetcher.source.stream.name), error);
         // Waiting helps with a brief outage, such as a NATS leader election. A full store stays full, so in
         // that case fail the appends at once.
-        let time_limit = if error.is_full() { Duration::ZERO } else { connection.timeouts.operation };
+        let time_limit = if error.is_full() {
+            Duration::ZERO
+        } else {
+            connection.timeouts.operation
+        };
         let error = connection.space.explain_error(error.clone());
-        let has_timed_out = |append: &Append| append.is_unsent() && append.queued_at.elapsed() >= time_limit;
+        let has_timed_out =
+            |append: &Append| append.is_unsent() && append.queued_at.elapsed() >= time_limit;
         self.queue.lock().fail(&error, has_timed_out);
         sleep(RETRY_PAUSE).await;
     }

@@ -122,8 +122,11 @@ impl State {
     /// Returns the sequence that the slowest tail needs next.
     fn release_batches(&mut self) -> u64 {
         self.cursors.retain(|cursor| cursor.strong_count() > 0);
-        let cursors =
-            self.cursors.iter().filter_map(Weak::upgrade).map(|cursor| cursor.load(Ordering::Relaxed));
+        let cursors = self
+            .cursors
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|cursor| cursor.load(Ordering::Relaxed));
         let needed_sequence = cursors.fold(self.last_sequence + 1, u64::min);
         while let Some((batch, bytes)) = self.buffer.front()
             && (batch.sequence < needed_sequence
@@ -139,7 +142,10 @@ impl State {
 impl Fetcher {
     /// Creates a fetcher positioned at the end of the stream.
     pub async fn at_end(source: LogSource, info: &StreamInfo) -> Result<Self> {
-        let mut state = State { last_sequence: info.state.last_seq, ..State::default() };
+        let mut state = State {
+            last_sequence: info.state.last_seq,
+            ..State::default()
+        };
         state.verified_connect_count = Some(source.stream.connection.connect_count());
         state.update_from_info(info);
         if let Some(message) = source.stream.last_message(&source.subject).await? {
@@ -152,7 +158,13 @@ impl Fetcher {
         state.known_sequence = state.last_sequence.max(info.state.last_seq);
         let health = watch::Sender::new(LogHealth::LOCAL);
         let (state_changed, lag_signal) = (Notify::new(), Notify::new());
-        Ok(Self { source, state: Mutex::new(state), health, state_changed, lag_signal })
+        Ok(Self {
+            source,
+            state: Mutex::new(state),
+            health,
+            state_changed,
+            lag_signal,
+        })
     }
 
     pub fn connection(&self) -> &Connection {
@@ -169,7 +181,11 @@ impl Fetcher {
         };
         // Any failure other than lost history is fatal, because only a restart can then determine what the
         // stream holds.
-        if error.is_history_lost() { error } else { definite(StoreErrorCause::Fatal(error.to_string())) }
+        if error.is_history_lost() {
+            error
+        } else {
+            definite(StoreErrorCause::Fatal(error.to_string()))
+        }
     }
 
     /// Reports that the log has lost history. The fetcher stops following the stream, and fails after the
@@ -187,7 +203,11 @@ impl Fetcher {
 
     /// Returns the fetcher's failure if it is a loss of history.
     pub fn loss(&self) -> Option<StoreError> {
-        self.state.lock().failure.clone().filter(StoreError::is_history_lost)
+        self.state
+            .lock()
+            .failure
+            .clone()
+            .filter(StoreError::is_history_lost)
     }
 
     /// Stops the fetcher, the batcher and the tails with `error`. Only the first error is kept.
@@ -202,7 +222,9 @@ impl Fetcher {
             let state_changed = self.state_changed.notified();
             let outcome = {
                 let state = self.state.lock();
-                check(&state).map(Ok).or_else(|| state.failure.clone().map(Err))
+                check(&state)
+                    .map(Ok)
+                    .or_else(|| state.failure.clone().map(Err))
             };
             match outcome {
                 Some(outcome) => return outcome,
@@ -248,11 +270,14 @@ impl Fetcher {
         self.loss().map_or(Ok(()), Err)?;
         let known_sequence = self.state.lock().known_sequence;
         let info = self.source.stream.info().await?;
-        Ok(self.source.check(info.as_ref(), known_sequence).map(|info| {
-            self.update_known_sequence(info.state.last_seq);
-            self.state.lock().update_from_info(info);
-            info.state.last_seq
-        }))
+        Ok(self
+            .source
+            .check(info.as_ref(), known_sequence)
+            .map(|info| {
+                self.update_known_sequence(info.state.last_seq);
+                self.state.lock().update_from_info(info);
+                info.state.last_seq
+            }))
     }
 
     /// Periodically checks the stream with its leader. Fails on a confirmed loss, or if the leader responds
@@ -302,12 +327,17 @@ impl Fetcher {
     /// Accepts republished messages, and reads from the stream after a gap, a silence or a reconnect.
     async fn follow(&self, mut subscription: Subscriber) -> Result<Infallible> {
         let connection = &self.source.stream.connection;
-        let (mut state_changes, mut poll_interval) = (connection.state_changes.clone(), POLL_INTERVAL_MIN);
+        let (mut state_changes, mut poll_interval) =
+            (connection.state_changes.clone(), POLL_INTERVAL_MIN);
         loop {
             self.release_and_update_health();
             // If the next message is known to be stored, its republished copy is usually on its way. So wait
             // briefly for that copy before reading from the stream.
-            let wait = if self.next_missing().is_some() { RETRY_PAUSE } else { poll_interval };
+            let wait = if self.next_missing().is_some() {
+                RETRY_PAUSE
+            } else {
+                poll_interval
+            };
             tokio::select! {
                 biased;
                 Some(message) = subscription.next() => {
@@ -333,12 +363,21 @@ impl Fetcher {
         self.verify(subscription).await?;
         let (last_sequence, last_bytes, known_sequence) = {
             let state = self.state.lock();
-            (state.last_sequence, state.last_message.map_or(0, |(_, bytes)| bytes), state.known_sequence)
+            (
+                state.last_sequence,
+                state.last_message.map_or(0, |(_, bytes)| bytes),
+                state.known_sequence,
+            )
         };
         // Start the read at the last accepted message, so that `accept` notices if a rollback has replaced
         // it.
-        let LogSource { stream, subject, .. } = &self.source;
-        for message in stream.read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES).await? {
+        let LogSource {
+            stream, subject, ..
+        } = &self.source;
+        for message in stream
+            .read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES)
+            .await?
+        {
             self.accept(&message)?;
         }
         self.verify(subscription).await?;
@@ -355,7 +394,9 @@ impl Fetcher {
     /// last one that the fetcher accepted. Fails with `HistoryLost` if the leader has another message at that
     /// sequence, and with a transient error if the leader's stream ends before it.
     async fn verify(&self, subscription: &mut Subscriber) -> Result<()> {
-        let LogSource { stream, subject, .. } = &self.source;
+        let LogSource {
+            stream, subject, ..
+        } = &self.source;
         let connect_count = Some(stream.connection.connect_count());
         let (last_sequence, last_message) = match &*self.state.lock() {
             state if state.verified_connect_count == connect_count => return Ok(()),
@@ -367,13 +408,25 @@ impl Fetcher {
             tokio::task::unconstrained(subscription.next()).now_or_never();
         }
         if let Some((header, _)) = last_message {
-            let too_short_error =
-                || transient(format!("stream {} does not reach message {last_sequence}", stream.name));
+            let too_short_error = || {
+                transient(format!(
+                    "stream {} does not reach message {last_sequence}",
+                    stream.name
+                ))
+            };
             // If the leader returns a later message, the one at `last_sequence` was trimmed, which is no
             // loss.
-            let message = stream.next_message(subject, last_sequence).await?.ok_or_else(too_short_error)?;
-            if message.sequence == last_sequence && BatchHeader::decode(&message.bytes) != Some(header) {
-                return Err(history_lost(&stream.name, &format!("message {last_sequence} has changed")));
+            let message = stream
+                .next_message(subject, last_sequence)
+                .await?
+                .ok_or_else(too_short_error)?;
+            if message.sequence == last_sequence
+                && BatchHeader::decode(&message.bytes) != Some(header)
+            {
+                return Err(history_lost(
+                    &stream.name,
+                    &format!("message {last_sequence} has changed"),
+                ));
             }
         }
         self.state.lock().verified_connect_count = connect_count;
@@ -397,12 +450,17 @@ impl Fetcher {
     /// * The message has the sequence of the last accepted one, but another header. This marks the stream as
     ///   unverified.
     fn accept(&self, message: &StoredMessage) -> Result<bool> {
-        let (name, sequence, header) =
-            (&self.source.stream.name, message.sequence, BatchHeader::decode(&message.bytes));
+        let (name, sequence, header) = (
+            &self.source.stream.name,
+            message.sequence,
+            BatchHeader::decode(&message.bytes),
+        );
         let mut state = self.state.lock();
         state.known_sequence = state.known_sequence.max(sequence);
         if sequence == state.last_sequence
-            && state.last_message.is_some_and(|(last_header, _)| Some(last_header) != header)
+            && state
+                .last_message
+                .is_some_and(|(last_header, _)| Some(last_header) != header)
         {
             // This message differs from the one accepted at the same sequence. It may come from a stale
             // replica, so verify with the leader before reporting a loss.
@@ -414,20 +472,33 @@ impl Fetcher {
         if sequence != state.last_sequence + 1 {
             return Ok(sequence <= state.last_sequence);
         }
-        let batch = match state.in_flight_batch.take_if(|(sent_header, _)| Some(*sent_header) == header) {
+        let batch = match state
+            .in_flight_batch
+            .take_if(|(sent_header, _)| Some(*sent_header) == header)
+        {
             Some((header, records)) => {
                 state.in_flight_sequence = Some(sequence);
-                RecordBatch { sequence, header, records }
+                RecordBatch {
+                    sequence,
+                    header,
+                    records,
+                }
             }
             None => MutexGuard::unlocked(&mut state, || RecordBatch::decode(name, message))?,
         };
         let bytes = size_of::<RecordBatch>()
-            + batch.records.iter().map(|record| record.memory_bytes()).sum::<usize>();
+            + batch
+                .records
+                .iter()
+                .map(|record| record.memory_bytes())
+                .sum::<usize>();
         (state.last_sequence, state.end) = (sequence, batch.end());
         state.last_message = Some((batch.header, message.bytes.len()));
         if sequence > state.counted_sequence {
             state.stream_bytes += message.bytes.len() as u64;
-            self.connection().space.record_stored(Priority::Publish, message.bytes.len());
+            self.connection()
+                .space
+                .record_stored(Priority::Publish, message.bytes.len());
         }
         state.buffer_bytes += bytes;
         state.buffer.push_back((batch, bytes));
@@ -447,6 +518,7 @@ impl Fetcher {
             lag_records: state.known_sequence + 1 - needed_sequence,
         };
         drop(state);
-        self.health.send_if_modified(|current| std::mem::replace(current, health) != health);
+        self.health
+            .send_if_modified(|current| std::mem::replace(current, health) != health);
     }
 }

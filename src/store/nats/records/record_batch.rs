@@ -68,8 +68,9 @@ impl BatchHeader {
     /// Encodes a record batch with this header. The `slices` follow the header in order. Each holds whole
     /// records, taken from an [`EncodedRecords`].
     pub fn encode(self, slices: &[&[u8]]) -> Bytes {
-        let mut out =
-            Vec::with_capacity(HEADER_BYTES + slices.iter().map(|slice| slice.len()).sum::<usize>());
+        let mut out = Vec::with_capacity(
+            HEADER_BYTES + slices.iter().map(|slice| slice.len()).sum::<usize>(),
+        );
         out.put_u8(FORMAT_VERSION);
         out.put_u128_le(self.batcher_id);
         out.put_u64_le(self.number);
@@ -103,7 +104,8 @@ impl EncodedRecords {
     /// Returns the size of each record, including its length prefix, starting at byte position `position`.
     pub fn sizes_from(&self, mut position: usize) -> impl Iterator<Item = usize> {
         std::iter::from_fn(move || {
-            let size = LENGTH_BYTES + u32::from_le_bytes(*self.0[position..].first_chunk()?) as usize;
+            let size =
+                LENGTH_BYTES + u32::from_le_bytes(*self.0[position..].first_chunk()?) as usize;
             position += size;
             Some(size)
         })
@@ -143,7 +145,11 @@ impl RecordBatch {
             })?;
             records.push(Arc::new(record));
             if remaining.is_empty() {
-                return Ok(Self { sequence: *sequence, header, records: records.into() });
+                return Ok(Self {
+                    sequence: *sequence,
+                    header,
+                    records: records.into(),
+                });
             }
         }
         Err(malformed())
@@ -156,7 +162,9 @@ impl RecordBatch {
 
     /// Appends the records at or after `from` to `page`.
     pub fn copy_to(&self, page: &mut RecordPage, from: Offset) {
-        let records = (offset_of(self.sequence).0..).map(Offset).zip(self.records.iter().cloned());
+        let records = (offset_of(self.sequence).0..)
+            .map(Offset)
+            .zip(self.records.iter().cloned());
         page.extend(records.filter(|(offset, _)| *offset >= from));
     }
 }
@@ -177,7 +185,10 @@ pub struct ContinuityChecker {
 
 impl ContinuityChecker {
     pub fn starting_at(sequence: u64) -> Self {
-        Self { start_sequence: sequence, highest_numbers: HashMap::new() }
+        Self {
+            start_sequence: sequence,
+            highest_numbers: HashMap::new(),
+        }
     }
 
     /// Checks the stream's next record batch, which has `header` and was stored at `sequence`. Fails if its
@@ -189,7 +200,11 @@ impl ContinuityChecker {
         {
             *self = Self::starting_at(sequence);
         }
-        let BatchHeader { batcher_id, number, previous_sequence } = header;
+        let BatchHeader {
+            batcher_id,
+            number,
+            previous_sequence,
+        } = header;
         let highest_number = self.highest_numbers.entry(batcher_id).or_default();
         if previous_sequence >= self.start_sequence && number.saturating_sub(1) > *highest_number {
             let evidence = format!(

@@ -35,28 +35,42 @@ pub struct LogSource {
 
 impl LogSource {
     pub fn new(connection: &Arc<Connection>, kind: &StreamKind, epoch: LogEpoch) -> Self {
-        Self { stream: kind.stream(connection), subject: kind.subject(&connection.settings, epoch), epoch }
+        Self {
+            stream: kind.stream(connection),
+            subject: kind.subject(&connection.settings, epoch),
+            epoch,
+        }
     }
 
     /// Reads one or more consecutive messages starting at `from`, a sequence that must be known to have been
     /// stored. Fails with `Trimmed` if that message has been trimmed, and with a transient error if it is
     /// missing for another reason.
     pub async fn read(&self, from: u64) -> Result<Vec<StoredMessage>> {
-        let direct_messages =
-            contiguous_prefix(from, self.stream.read_direct(&self.subject, from, READ_BYTES).await?);
+        let direct_messages = contiguous_prefix(
+            from,
+            self.stream
+                .read_direct(&self.subject, from, READ_BYTES)
+                .await?,
+        );
         if !direct_messages.is_empty() {
             return Ok(direct_messages);
         }
         // The read above was served by an arbitrary replica, which may be behind. Ask the leader.
-        let leader_messages = contiguous_prefix(from, self.stream.next_message(&self.subject, from).await?);
+        let leader_messages =
+            contiguous_prefix(from, self.stream.next_message(&self.subject, from).await?);
         if !leader_messages.is_empty() {
             return Ok(leader_messages);
         }
         match self.stream.info().await? {
             Some(info) if info.state.first_seq > from && self.check(Some(&info), from).is_ok() => {
-                Err(definite(StoreErrorCause::Trimmed { first: offset_of(info.state.first_seq).0 }))
+                Err(definite(StoreErrorCause::Trimmed {
+                    first: offset_of(info.state.first_seq).0,
+                }))
             }
-            _ => Err(transient(format!("no server has message {from} of stream {}", self.stream.name))),
+            _ => Err(transient(format!(
+                "no server has message {from} of stream {}",
+                self.stream.name
+            ))),
         }
     }
 
@@ -70,10 +84,17 @@ impl LogSource {
     pub async fn recheck_intact(&self, known_sequence: u64) -> Result<StreamInfo> {
         let (mut leaders, mut response_count) = (BTreeSet::<String>::new(), 0);
         loop {
-            let info = self.stream.connection.with_retries(|| self.stream.info()).await?;
+            let info = self
+                .stream
+                .connection
+                .with_retries(|| self.stream.info())
+                .await?;
             let Err(loss) = self.check(info.as_ref(), known_sequence) else {
                 let info = info.ok_or_else(|| transient("the stream has no leader"))?;
-                for server in leaders.iter().filter(|server| info.cluster.leader.as_ref() != Some(server)) {
+                for server in leaders
+                    .iter()
+                    .filter(|server| info.cluster.leader.as_ref() != Some(server))
+                {
                     tracing::warn!(
                         server,
                         stream = self.stream.name,
@@ -87,14 +108,27 @@ impl LogSource {
                 Some(StreamInfo { cluster, .. }) => {
                     leaders.extend(cluster.leader.filter(|_| !cluster.replicas.is_empty()));
                 }
-                None if self.stream.read_direct(&self.subject, 1, 1).await?.is_empty() => {}
+                None if self
+                    .stream
+                    .read_direct(&self.subject, 1, 1)
+                    .await?
+                    .is_empty() => {}
                 None => {
-                    return Err(transient(format!("the servers disagree on stream {}", self.stream.name)));
+                    return Err(transient(format!(
+                        "the servers disagree on stream {}",
+                        self.stream.name
+                    )));
                 }
             }
             response_count += 1;
             let needs_second_leader = leaders.len() == 1;
-            if response_count >= if needs_second_leader { LOSS_RESPONSES_MAX } else { LOSS_RESPONSES_MIN } {
+            if response_count
+                >= if needs_second_leader {
+                    LOSS_RESPONSES_MAX
+                } else {
+                    LOSS_RESPONSES_MIN
+                }
+            {
                 return Err(loss);
             }
             if needs_second_leader {
@@ -109,18 +143,30 @@ impl LogSource {
     ///
     /// The message at `known_sequence` must have been stored before `info` was requested. Otherwise `info`
     /// might not include it yet, which would look like a loss.
-    pub fn check<'a>(&self, info: Option<&'a StreamInfo>, known_sequence: u64) -> Result<&'a StreamInfo> {
+    pub fn check<'a>(
+        &self,
+        info: Option<&'a StreamInfo>,
+        known_sequence: u64,
+    ) -> Result<&'a StreamInfo> {
         let evidence = match info {
             None => "the stream is gone".to_owned(),
-            Some(info) if epoch_of(info) != Ok(self.epoch) => "the stream has another epoch now".to_owned(),
+            Some(info) if epoch_of(info) != Ok(self.epoch) => {
+                "the stream has another epoch now".to_owned()
+            }
             Some(StreamInfo { state, .. }) if state.last_seq < known_sequence => {
-                format!("the stream ends at message {}, but it had message {known_sequence}", state.last_seq)
+                format!(
+                    "the stream ends at message {}, but it had message {known_sequence}",
+                    state.last_seq
+                )
             }
             // This is the heartbeat stream, the only one that expires messages. Old heartbeats are never
             // read, so gaps are harmless.
             Some(info) if !info.config.max_age.is_zero() => return Ok(info),
             Some(StreamInfo { state, .. }) if state.num_deleted > 0 => {
-                format!("{} messages are missing inside the stream", state.num_deleted)
+                format!(
+                    "{} messages are missing inside the stream",
+                    state.num_deleted
+                )
             }
             // A trim always leaves the last message, so an emptied stream means a loss.
             Some(StreamInfo { state, .. }) if state.messages == 0 && state.last_seq > 0 => {
@@ -133,8 +179,13 @@ impl LogSource {
 }
 
 /// Returns the leading messages whose sequences are `from`, `from + 1` and so on.
-fn contiguous_prefix(from: u64, messages: impl IntoIterator<Item = StoredMessage>) -> Vec<StoredMessage> {
-    let prefix =
-        messages.into_iter().zip(from..).take_while(|(message, expected)| message.sequence == *expected);
+fn contiguous_prefix(
+    from: u64,
+    messages: impl IntoIterator<Item = StoredMessage>,
+) -> Vec<StoredMessage> {
+    let prefix = messages
+        .into_iter()
+        .zip(from..)
+        .take_while(|(message, expected)| message.sequence == *expected);
     prefix.map(|(message, _)| message).collect()
 }

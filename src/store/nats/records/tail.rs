@@ -79,13 +79,15 @@ impl Reader {
                 Some(batch) => {
                     let stream = &self.fetcher.source.stream.name;
                     if offset_of(batch.sequence) >= self.from
-                        && let Err(loss) = self.continuity.check(stream, batch.sequence, batch.header)
+                        && let Err(loss) =
+                            self.continuity.check(stream, batch.sequence, batch.header)
                     {
                         self.fetcher.report_loss(loss);
                         return Err(self.fetcher.stopped().await);
                     }
                     batch.copy_to(&mut page, self.from);
-                    self.next_sequence.store(batch.sequence + 1, Ordering::Relaxed);
+                    self.next_sequence
+                        .store(batch.sequence + 1, Ordering::Relaxed);
                 }
                 None if page.is_empty() => self.wait_for_batch().await?,
                 None => break,
@@ -98,8 +100,15 @@ impl Reader {
     fn next_buffered_batch(&mut self) -> Result<Option<RecordBatch>> {
         let next_sequence = self.next_sequence.load(Ordering::Relaxed);
         match self.unread_messages.pop_front() {
-            Some(message) => RecordBatch::decode(&self.fetcher.source.stream.name, &message).map(Some),
-            None => Ok(self.fetcher.state.lock().buffered_batch(next_sequence).cloned()),
+            Some(message) => {
+                RecordBatch::decode(&self.fetcher.source.stream.name, &message).map(Some)
+            }
+            None => Ok(self
+                .fetcher
+                .state
+                .lock()
+                .buffered_batch(next_sequence)
+                .cloned()),
         }
     }
 
@@ -108,10 +117,13 @@ impl Reader {
     /// a transient error, pauses and returns `Ok` with nothing read, so that the caller tries again.
     async fn wait_for_batch(&mut self) -> Result<()> {
         let next_sequence = self.next_sequence.load(Ordering::Relaxed);
-        let is_buffered = self.fetcher.wait_for(|state| match state.buffered_batch(next_sequence) {
-            Some(_) => Some(true),
-            None => (state.last_sequence >= next_sequence && state.failure.is_none()).then_some(false),
-        });
+        let is_buffered =
+            self.fetcher
+                .wait_for(|state| match state.buffered_batch(next_sequence) {
+                    Some(_) => Some(true),
+                    None => (state.last_sequence >= next_sequence && state.failure.is_none())
+                        .then_some(false),
+                });
         if !is_buffered.await? {
             match self.fetcher.source.read(next_sequence).await {
                 Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
@@ -120,7 +132,8 @@ impl Reader {
             // Drop the messages that the fetcher has not reached yet, because only the fetcher verifies that
             // the stream has not lost or replaced messages.
             let last_sequence = self.fetcher.state.lock().last_sequence;
-            self.unread_messages.retain(|message| message.sequence <= last_sequence);
+            self.unread_messages
+                .retain(|message| message.sequence <= last_sequence);
         }
         Ok(())
     }

@@ -11,20 +11,33 @@ use crate::store::nats::layout::{LogLimit, RESERVE_BYTES};
 use crate::store::nats::records::batcher::fits_reserve;
 
 fn checkpoints_state(nats: &Nats) -> Value {
-    nats.request("$JS.API.STREAM.INFO.OW_CHECKPOINTS", "").unwrap()["state"].take()
+    nats.request("$JS.API.STREAM.INFO.OW_CHECKPOINTS", "")
+        .unwrap()["state"]
+        .take()
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn the_newest_complete_set_is_loaded_despite_writes_by_a_former_leader() {
     let nats = Nats::start(1).unwrap();
-    let (old, new) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
-    old.checkpoint(Offset(9), vec![save("old", 1, "")]).await.unwrap();
+    let (old, new) = (
+        connect_log(settings(&nats)).await,
+        connect_log(settings(&nats)).await,
+    );
+    old.checkpoint(Offset(9), vec![save("old", 1, "")])
+        .await
+        .unwrap();
     assert_eq!(new.list().await.unwrap(), [""; 0]);
-    old.checkpoint(Offset(9), vec![save("hub", 1, "")]).await.unwrap();
-    new.checkpoint(Offset(10), vec![save("new", 2, "")]).await.unwrap();
+    old.checkpoint(Offset(9), vec![save("hub", 1, "")])
+        .await
+        .unwrap();
+    new.checkpoint(Offset(10), vec![save("new", 2, "")])
+        .await
+        .unwrap();
     assert_eq!(new.list().await.unwrap(), ["hub", "old"]);
-    new.checkpoint(Offset(10), vec![save("hub", 2, "")]).await.unwrap();
+    new.checkpoint(Offset(10), vec![save("hub", 2, "")])
+        .await
+        .unwrap();
     assert_eq!(old.list().await.unwrap(), ["hub", "new"]);
     new.delete_checkpoints_before(Offset(10)).await.unwrap();
     assert_eq!(checkpoints_state(&nats)["num_subjects"], 1);
@@ -38,9 +51,18 @@ async fn the_newest_complete_set_is_loaded_despite_writes_by_a_former_leader() {
     assert_eq!(old.list().await.unwrap(), ["hub", "new"]);
 
     let store = connect(settings(&nats)).await;
-    open(&store).await.checkpoint(Offset(10), vec![delete("new")]).await.unwrap();
-    assert_eq!(old.list().await.unwrap(), ["hub"], "a log that is opened again goes on with its set");
-    nats.request("$JS.API.STREAM.PURGE.OW_CHECKPOINTS", r#"{"keep":1}"#).unwrap();
+    open(&store)
+        .await
+        .checkpoint(Offset(10), vec![delete("new")])
+        .await
+        .unwrap();
+    assert_eq!(
+        old.list().await.unwrap(),
+        ["hub"],
+        "a log that is opened again goes on with its set"
+    );
+    nats.request("$JS.API.STREAM.PURGE.OW_CHECKPOINTS", r#"{"keep":1}"#)
+        .unwrap();
     assert!(fails_with(old.list().await, "missing or damaged"));
     store.remove(&hub()).await.unwrap();
     assert_eq!(checkpoints_state(&nats)["messages"], 0);
@@ -50,12 +72,24 @@ async fn the_newest_complete_set_is_loaded_despite_writes_by_a_former_leader() {
 #[ignore = "needs nats-server"]
 async fn a_repeatedly_written_set_is_compacted_and_stays_complete() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
-    writer.checkpoint(Offset(1), vec![save("kept", 0, "once"), save("gone", 0, "")]).await.unwrap();
+    let (writer, reader) = (
+        connect_log(settings(&nats)).await,
+        connect_log(settings(&nats)).await,
+    );
+    writer
+        .checkpoint(
+            Offset(1),
+            vec![save("kept", 0, "once"), save("gone", 0, "")],
+        )
+        .await
+        .unwrap();
     let large = "x".repeat(PIECE_BYTES + 1);
     let (mut rewrites, mut first) = (0, json!(1));
     for round in 0..(3 * COMPACTION_SLACK_BYTES / PIECE_BYTES) as u64 {
-        writer.checkpoint(Offset(1), vec![save("hub", round, &large), delete("gone")]).await.unwrap();
+        writer
+            .checkpoint(Offset(1), vec![save("hub", round, &large), delete("gone")])
+            .await
+            .unwrap();
         let now = checkpoints_state(&nats)["first_seq"].take();
         if std::mem::replace(&mut first, now.clone()) != now {
             rewrites += 1;
@@ -74,15 +108,28 @@ fn a_write_applies_atomically_and_once_and_a_missing_one_is_detected() {
     let base = encode_pieces(3, true, [save("c", 3, "")], 10);
     let read = |messages: &[&[Bytes]]| {
         let mut set = CheckpointSet::default();
-        messages.concat().into_iter().try_for_each(|piece| set.add_piece(piece))?;
+        messages
+            .concat()
+            .into_iter()
+            .try_for_each(|piece| set.add_piece(piece))?;
         set.has_no_gaps().then(|| {
-            set.parts.iter().map(|(key, part)| format!("{key}{}", part.covered_offset.0)).collect::<String>()
+            set.parts
+                .iter()
+                .map(|(key, part)| format!("{key}{}", part.covered_offset.0))
+                .collect::<String>()
         })
     };
     for killed_at in 0..second.len() {
-        assert_eq!(read(&[&first, &second[..killed_at], &second[..killed_at]]).unwrap(), "a1b1");
+        assert_eq!(
+            read(&[&first, &second[..killed_at], &second[..killed_at]]).unwrap(),
+            "a1b1"
+        );
     }
-    assert_eq!(read(&[&first, &second[1..], &first, &second[..1], &first]).unwrap(), "a2", "late copies");
+    assert_eq!(
+        read(&[&first, &second[1..], &first, &second[..1], &first]).unwrap(),
+        "a2",
+        "late copies"
+    );
     assert_eq!(read(&[&first[1..], &second]), None);
     assert_eq!(read(&[&first, &base[1..]]), None);
     assert_eq!(read(&[&second, &base, &first]).unwrap(), "c3");
@@ -96,8 +143,17 @@ fn a_write_applies_atomically_and_once_and_a_missing_one_is_detected() {
 fn a_write_has_the_documented_bytes() {
     let write = b"\x01\x01\0\0\0a\x01\x05\0\0\0\0\0\0\0\x01\0\0\0x\x01\0\0\0b\0";
     let hash = xxhash_rust::xxh3::xxh3_64(write).to_le_bytes();
-    let piece = [&b"\x07\0\0\0\0\0\0\0"[..], &hash, b"\0\0\0\0\x01\0\0\0", write].concat();
-    assert_eq!(encode_pieces(7, true, [save("a", 5, "x"), delete("b")], 100), [piece]);
+    let piece = [
+        &b"\x07\0\0\0\0\0\0\0"[..],
+        &hash,
+        b"\0\0\0\0\x01\0\0\0",
+        write,
+    ]
+    .concat();
+    assert_eq!(
+        encode_pieces(7, true, [save("a", 5, "x"), delete("b")], 100),
+        [piece]
+    );
 }
 
 #[test]
@@ -119,20 +175,32 @@ fn each_kind_of_record_may_end_only_within_its_share_of_the_reserve() {
     });
     let limit = LogLimit::new(u64::MAX, 8 << 20);
     let published = &record(1, 0).body;
-    for (body, kibibytes) in
-        [(published, 448), (&assigned, 1_568), (&joined, 1_792), (&Body::LogStart(Offset(1)), 3_584)]
-    {
+    for (body, kibibytes) in [
+        (published, 448),
+        (&assigned, 1_568),
+        (&joined, 1_792),
+        (&Body::LogStart(Offset(1)), 3_584),
+    ] {
         let end = (4 << 20) + (kibibytes << 10);
-        assert!(limit.admits(body, 0, end) && !limit.admits(body, 0, end + 1), "{body:?}");
+        assert!(
+            limit.admits(body, 0, end) && !limit.admits(body, 0, end + 1),
+            "{body:?}"
+        );
     }
-    assert!(limit.admits(published, (4 << 20) - 1, 4 << 20) && !limit.admits(published, 4 << 20, 4 << 20));
+    assert!(
+        limit.admits(published, (4 << 20) - 1, 4 << 20)
+            && !limit.admits(published, 4 << 20, 4 << 20)
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed() {
     let nats = Nats::start(1).unwrap();
-    let small = NatsSettings { hub_log_bytes_max: 100_000, ..settings(&nats) };
+    let small = NatsSettings {
+        hub_log_bytes_max: 100_000,
+        ..settings(&nats)
+    };
     let (leader, other) = (connect_log(small.clone()).await, connect_log(small).await);
     for n in 0..2 {
         leader.append(vec![record(n, 60_000)]).await.unwrap();
@@ -142,9 +210,14 @@ async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed
         other.append(records(9..10)).await,
         Err(definite(StoreErrorCause::LogFull { bytes_max: 100_000 }))
     );
-    let notified = Body::Notified { connection_ids: vec![oncewire_protocol::wire::ConnectionId::new("ann")] };
+    let notified = Body::Notified {
+        connection_ids: vec![oncewire_protocol::wire::ConnectionId::new("ann")],
+    };
     other
-        .append(vec![Arc::new(Record { body: notified.clone(), ..Record::clone(&record(2, 0)) })])
+        .append(vec![Arc::new(Record {
+            body: notified.clone(),
+            ..Record::clone(&record(2, 0))
+        })])
         .await
         .unwrap();
 
@@ -157,8 +230,11 @@ async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed
     eventually(async || other.append(records(3..4)).await.ok()).await;
     expect_records(&mut fresh.tail(fresh.bounds().await.unwrap().first), 2..4).await;
 
-    let node_gone =
-        Body::NodeGone(NodeGone { boot: BootId(1), is_graceful: false, notify_disconnected: false });
+    let node_gone = Body::NodeGone(NodeGone {
+        boot: BootId(1),
+        is_graceful: false,
+        notify_disconnected: false,
+    });
     assert!(fits_reserve(&notified, RESERVE_BYTES - 1) && !fits_reserve(&notified, RESERVE_BYTES));
     assert!(fits_reserve(&node_gone, u64::MAX));
 }
@@ -166,27 +242,55 @@ async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn message_copies_are_refused_when_full_and_deleting_them_frees_space() {
-    let nats = Nats::start_with(1, "jetstream { sync_interval: always, max_file_store: 6MB }").unwrap();
-    let store = connect(NatsSettings { monitor_urls: nats.monitor_urls(), ..settings(&nats) }).await;
+    let nats = Nats::start_with(
+        1,
+        "jetstream { sync_interval: always, max_file_store: 6MB }",
+    )
+    .unwrap();
+    let store = connect(NatsSettings {
+        monitor_urls: nats.monitor_urls(),
+        ..settings(&nats)
+    })
+    .await;
     let (log, text) = (open(&store).await, "x".repeat(250_000));
     store.connection.space.measure_all().await;
     let key = |number| format!("message/{number:020}.0");
     let mut copies = 0;
     let refusal = loop {
-        match log.checkpoint(Offset(1), vec![save(&key(copies), 0, &text)]).await {
+        match log
+            .checkpoint(Offset(1), vec![save(&key(copies), 0, &text)])
+            .await
+        {
             Ok(()) => copies += 1,
             Err(error) => break error,
         }
     };
-    assert!(refusal.is_full() && refusal.certainty == FailureCertainty::Definite, "{refusal}");
+    assert!(
+        refusal.is_full() && refusal.certainty == FailureCertainty::Definite,
+        "{refusal}"
+    );
     assert_eq!(store.check_space().await, StoragePressure::Full);
     assert!(log.append(records(0..1)).await.unwrap_err().is_full());
-    let release = Record { body: Body::Released { releases: Vec::new() }, ..Record::clone(&record(1, 0)) };
+    let release = Record {
+        body: Body::Released {
+            releases: Vec::new(),
+        },
+        ..Record::clone(&record(1, 0))
+    };
     log.append(vec![release.into()]).await.unwrap();
 
-    log.checkpoint(Offset(1), vec![save(&key(copies), 0, "of an idle session")]).await.unwrap();
-    log.checkpoint(Offset(1), (0..copies).map(|number| delete(&key(number))).collect()).await.unwrap();
-    log.checkpoint(Offset(1), vec![save("hub", 0, "")]).await.unwrap();
+    log.checkpoint(Offset(1), vec![save(&key(copies), 0, "of an idle session")])
+        .await
+        .unwrap();
+    log.checkpoint(
+        Offset(1),
+        (0..copies).map(|number| delete(&key(number))).collect(),
+    )
+    .await
+    .unwrap();
+    log.checkpoint(Offset(1), vec![save("hub", 0, "")])
+        .await
+        .unwrap();
     eventually(async || (store.check_space().await == StoragePressure::Normal).then_some(())).await;
     log.append(records(2..3)).await.unwrap();
 }

@@ -8,18 +8,29 @@ use crate::store::nats::client::stream::StreamInfo;
 use crate::store::nats::layout::live_subject;
 
 /// Timeouts that resend a batch as quickly as a real gateway does.
-const QUICK_RESEND_TIMEOUTS: Timeouts = Timeouts { resend: Duration::from_secs(1), ..LONG_TIMEOUTS };
+const QUICK_RESEND_TIMEOUTS: Timeouts = Timeouts {
+    resend: Duration::from_secs(1),
+    ..LONG_TIMEOUTS
+};
 
 async fn connect_through_proxy(nats: &Nats, timeouts: Timeouts) -> (Proxy, Arc<NatsLog>) {
-    let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), nats.address(0)).await.unwrap();
-    let settings = NatsSettings { urls: vec![format!("nats://{}", proxy.address())], ..settings(nats) };
+    let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), nats.address(0))
+        .await
+        .unwrap();
+    let settings = NatsSettings {
+        urls: vec![format!("nats://{}", proxy.address())],
+        ..settings(nats)
+    };
     (proxy, connect_log_with(settings, timeouts).await)
 }
 
 async fn cut_off(proxy: &Proxy, log: &NatsLog) {
     proxy.refuse(u64::MAX);
     proxy.inject_all(Action::CutRst);
-    log.health().wait_for(|health| !health.is_connected).await.unwrap();
+    log.health()
+        .wait_for(|health| !health.is_connected)
+        .await
+        .unwrap();
 }
 
 /// Returns the numbers of all records in the log, without duplicates.
@@ -41,14 +52,28 @@ async fn deduplicated_numbers(log: &NatsLog) -> Vec<u64> {
 #[ignore = "needs nats-server"]
 async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
     let nats = Nats::start(1).unwrap();
-    let short_timeouts = Timeouts { resend: Duration::from_millis(100), operation: Duration::from_secs(1) };
-    let ((proxy, log), witness) =
-        (connect_through_proxy(&nats, short_timeouts).await, connect_log(settings(&nats)).await);
+    let short_timeouts = Timeouts {
+        resend: Duration::from_millis(100),
+        operation: Duration::from_secs(1),
+    };
+    let ((proxy, log), witness) = (
+        connect_through_proxy(&nats, short_timeouts).await,
+        connect_log(settings(&nats)).await,
+    );
     proxy.stall(Direction::ServerToClient);
     let mut in_doubt = log.append(records(0..1));
-    assert_eq!(witness.tail(Offset(0)).next().await.unwrap().unwrap()[0].1.time.0, 0);
+    assert_eq!(
+        witness.tail(Offset(0)).next().await.unwrap().unwrap()[0]
+            .1
+            .time
+            .0,
+        0
+    );
     cut_off(&proxy, &log).await;
-    assert_eq!(log.append(records(1..2)).await.unwrap_err().certainty, FailureCertainty::Definite);
+    assert_eq!(
+        log.append(records(1..2)).await.unwrap_err().certainty,
+        FailureCertainty::Definite
+    );
     assert!((&mut in_doubt).now_or_never().is_none());
     proxy.resume(Direction::ServerToClient);
     proxy.refuse(0);
@@ -56,7 +81,10 @@ async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
 
     // The number of a batch that definitely failed is reused.
     cut_off(&proxy, &log).await;
-    assert_eq!(log.append(records(2..3)).await.unwrap_err().certainty, FailureCertainty::Definite);
+    assert_eq!(
+        log.append(records(2..3)).await.unwrap_err().certainty,
+        FailureCertainty::Definite
+    );
     assert!(log.fetch_end().await.is_err());
     proxy.refuse(0);
     eventually(async || log.append(records(3..4)).await.ok()).await;
@@ -67,8 +95,10 @@ async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
 #[ignore = "needs nats-server"]
 async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
     let nats = Nats::start(1).unwrap();
-    let ((proxy, reader), writer) =
-        (connect_through_proxy(&nats, LONG_TIMEOUTS).await, connect_log(settings(&nats)).await);
+    let ((proxy, reader), writer) = (
+        connect_through_proxy(&nats, LONG_TIMEOUTS).await,
+        connect_log(settings(&nats)).await,
+    );
     let mut tail = reader.tail(Offset(0));
     cut_off(&proxy, &reader).await;
     // More messages than one read returns.
@@ -84,11 +114,17 @@ async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
 #[ignore = "needs nats-server"]
 async fn the_log_end_includes_records_that_were_not_republished() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
+    let (writer, reader) = (
+        connect_log(settings(&nats)).await,
+        connect_log(settings(&nats)).await,
+    );
     reconfigure(&nats, json!({ "republish": null }));
     for n in 0..5 {
         writer.append(records(n..n + 1)).await.unwrap();
-        assert_eq!(reader.fetch_end().await.unwrap(), writer.bounds().await.unwrap().end);
+        assert_eq!(
+            reader.fetch_end().await.unwrap(),
+            writer.bounds().await.unwrap().end
+        );
     }
 }
 
@@ -105,9 +141,21 @@ async fn a_wiped_server_is_rebuilt_and_then_covers_the_failure_of_another() {
     nats.wait_until_healthy().unwrap();
     log.append(records(200..300)).await.unwrap();
     let is_rebuilt = |info: &StreamInfo| {
-        info.cluster.replicas.iter().all(|replica| replica.current && replica.lag.unwrap_or(0) == 0)
+        info.cluster
+            .replicas
+            .iter()
+            .all(|replica| replica.current && replica.lag.unwrap_or(0) == 0)
     };
-    eventually(async || log.fetcher.source.stream.info().await.ok()?.filter(is_rebuilt)).await;
+    eventually(async || {
+        log.fetcher
+            .source
+            .stream
+            .info()
+            .await
+            .ok()?
+            .filter(is_rebuilt)
+    })
+    .await;
     nats.kill((wiped + 1) % 3);
     log.append(records(300..400)).await.unwrap();
     assert_eq!(deduplicated_numbers(&log).await, Vec::from_iter(0..400));
@@ -121,18 +169,27 @@ async fn hub_lookups_are_limited_and_do_not_block_appends() {
     let unknown = HubName::new("unknown").unwrap();
     let mut lookups = Vec::from_iter((0..=LOOKUPS_MAX).map(|_| store.exists(&unknown)));
     for (index, lookup) in lookups.iter_mut().enumerate() {
-        assert_eq!(store.lookup_permits.available_permits(), LOOKUPS_MAX - index);
+        assert_eq!(
+            store.lookup_permits.available_permits(),
+            LOOKUPS_MAX - index
+        );
         assert!(lookup.now_or_never().is_none());
     }
     open(&store).await.append(records(0..1)).await.unwrap();
-    assert_eq!(try_join_all(lookups).await.unwrap(), [false; LOOKUPS_MAX + 1]);
+    assert_eq!(
+        try_join_all(lookups).await.unwrap(),
+        [false; LOOKUPS_MAX + 1]
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_tail_skips_nothing_despite_gaps_in_live_messages_or_a_replica() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
+    let (writer, reader) = (
+        connect_log(settings(&nats)).await,
+        connect_log(settings(&nats)).await,
+    );
     let mut tail = reader.tail(Offset(0));
     // The test replaces the server's republishing and direct reads, and serves only message 3.
     reconfigure(&nats, json!({ "republish": null, "allow_direct": false }));
@@ -140,19 +197,34 @@ async fn a_tail_skips_nothing_despite_gaps_in_live_messages_or_a_replica() {
         writer.append(records(n..n + 1)).await.unwrap();
     }
     let source = &reader.fetcher.source;
-    let third = eventually(async || source.stream.last_message(&source.subject).await.ok()?).await.bytes;
+    let third = eventually(async || source.stream.last_message(&source.subject).await.ok()?)
+        .await
+        .bytes;
     let (client, mut headers) = (source.stream.connection.client.clone(), HeaderMap::new());
     headers.insert(header::NATS_SEQUENCE, "3");
-    let mut reads = client.subscribe("$JS.API.DIRECT.GET.OW_H_chat").await.unwrap();
+    let mut reads = client
+        .subscribe("$JS.API.DIRECT.GET.OW_H_chat")
+        .await
+        .unwrap();
     client
-        .publish_with_headers(live_subject(&settings(&nats), source.epoch), headers.clone(), third.clone())
+        .publish_with_headers(
+            live_subject(&settings(&nats), source.epoch),
+            headers.clone(),
+            third.clone(),
+        )
         .await
         .unwrap();
     tokio::spawn(async move {
         while let Some(inbox) = reads.next().await.and_then(|read| read.reply) {
-            client.publish_with_headers(inbox.clone(), headers.clone(), third.clone()).await.unwrap();
+            client
+                .publish_with_headers(inbox.clone(), headers.clone(), third.clone())
+                .await
+                .unwrap();
             // The server answers this with a status, which ends the batch.
-            client.publish_with_reply("nobody", inbox, Bytes::new()).await.unwrap();
+            client
+                .publish_with_reply("nobody", inbox, Bytes::new())
+                .await
+                .unwrap();
         }
     });
     expect_records(&mut tail, 0..3).await;
@@ -165,21 +237,35 @@ async fn a_fetcher_that_cannot_fill_a_gap_fails_instead_of_hanging() {
     let nats = Nats::start(1).unwrap();
     let log = connect_log_with(
         settings(&nats),
-        Timeouts { operation: Duration::from_secs(1), ..QUICK_RESEND_TIMEOUTS },
+        Timeouts {
+            operation: Duration::from_secs(1),
+            ..QUICK_RESEND_TIMEOUTS
+        },
     )
     .await;
-    reconfigure(&nats, json!({ "republish": null, "subjects": [log.fetcher.source.subject, "other"] }));
+    reconfigure(
+        &nats,
+        json!({ "republish": null, "subjects": [log.fetcher.source.subject, "other"] }),
+    );
     nats.request("other", "no read returns this").unwrap();
-    let read = timeout(LONG_TIMEOUTS.operation, log.tail(Offset(0)).next()).await.unwrap().unwrap();
-    assert!(read.as_ref().is_err_and(StoreError::is_fatal) && fails_with(read, "next message can't be read"));
+    let read = timeout(LONG_TIMEOUTS.operation, log.tail(Offset(0)).next())
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        read.as_ref().is_err_and(StoreError::is_fatal)
+            && fails_with(read, "next message can't be read")
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_frozen() {
     let mut nats = Nats::start(3).unwrap();
-    let (writer, reader) =
-        (connect_log_with(settings(&nats), QUICK_RESEND_TIMEOUTS).await, connect_log(settings(&nats)).await);
+    let (writer, reader) = (
+        connect_log_with(settings(&nats), QUICK_RESEND_TIMEOUTS).await,
+        connect_log(settings(&nats)).await,
+    );
     let mut appends = Vec::new();
     for n in 0..200 {
         appends.push(writer.append(records(n..n + 1)));
@@ -190,15 +276,27 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
                 try_join_all(appends.drain(..)).await.unwrap();
                 let dead = (0..3).find(|index| nats.pid(*index).is_none()).unwrap();
                 let cluster = connect(settings(&nats)).await.cluster().unwrap();
-                let is_named = |problem: &String| problem.contains("does not answer: bring it back");
-                eventually(async || cluster.report().await.ok()?.problems.into_iter().find(is_named)).await;
+                let is_named =
+                    |problem: &String| problem.contains("does not answer: bring it back");
+                eventually(async || {
+                    cluster
+                        .report()
+                        .await
+                        .ok()?
+                        .problems
+                        .into_iter()
+                        .find(is_named)
+                })
+                .await;
                 nats.restart(dead).unwrap();
                 nats.wait_until_healthy().unwrap();
             }
             150 => {
                 // The writer must also notice that its own server is frozen.
-                let (leader, client) =
-                    (nats.leader_of(STREAM).unwrap(), &writer.fetcher.source.stream.connection.client);
+                let (leader, client) = (
+                    nats.leader_of(STREAM).unwrap(),
+                    &writer.fetcher.source.stream.connection.client,
+                );
                 while client.server_info().server_name != format!("n{leader}") {
                     client.force_reconnect().await.unwrap();
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -220,7 +318,10 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
     log.append(records(0..1)).await.unwrap();
     let source = &log.fetcher.source;
     // Under this stream name, only the last attempt of a read is forwarded to the real stream.
-    let frozen = Stream { name: "FROZEN".to_owned(), ..source.stream.clone() };
+    let frozen = Stream {
+        name: "FROZEN".to_owned(),
+        ..source.stream.clone()
+    };
     let client = frozen.connection.client.clone();
     let mut requests = client.subscribe("$JS.API.DIRECT.GET.FROZEN").await.unwrap();
     tokio::spawn(async move {
@@ -229,7 +330,10 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
             seen.push(request.payload.clone());
             if seen.iter().filter(|body| **body == request.payload).count() == 3 {
                 let subject = format!("$JS.API.DIRECT.GET.{STREAM}");
-                client.publish_with_reply(subject, request.reply.unwrap(), request.payload).await.unwrap();
+                client
+                    .publish_with_reply(subject, request.reply.unwrap(), request.payload)
+                    .await
+                    .unwrap();
             }
         }
     });
@@ -237,7 +341,11 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
     let mut bytes_max = 10_000;
     let read = eventually(async || {
         bytes_max += 1;
-        frozen.read_direct(&source.subject, 1, bytes_max).await.ok()?.pop()
+        frozen
+            .read_direct(&source.subject, 1, bytes_max)
+            .await
+            .ok()?
+            .pop()
     });
     assert_eq!(read.await.sequence, 1);
 }
@@ -245,12 +353,17 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
 #[test]
 fn only_a_leader_in_contact_with_a_majority_is_trusted() {
     let is_trusted = |leader: Option<&str>, silent_seconds: [u64; 2]| {
-        let replicas = silent_seconds
-            .map(|seconds| json!({ "name": "n", "current": false, "active": seconds * 1_000_000_000 }));
-        let config = async_nats::jetstream::stream::Config { num_replicas: 3, ..Default::default() };
-        let info =
-            json!({ "config": config, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
-        serde_json::from_value::<StreamInfo>(info).unwrap().is_from_leader()
+        let replicas = silent_seconds.map(
+            |seconds| json!({ "name": "n", "current": false, "active": seconds * 1_000_000_000 }),
+        );
+        let config = async_nats::jetstream::stream::Config {
+            num_replicas: 3,
+            ..Default::default()
+        };
+        let info = json!({ "config": config, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
+        serde_json::from_value::<StreamInfo>(info)
+            .unwrap()
+            .is_from_leader()
     };
     assert!(is_trusted(Some("n0"), [2, 60]));
     assert!(!is_trusted(Some("n0"), [3, 60]));

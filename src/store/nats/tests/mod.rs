@@ -24,8 +24,10 @@ use crate::store::conformance::{self, read};
 
 const STREAM: &str = "OW_H_chat";
 /// Timeouts long enough that a slow machine neither resends a batch nor fails an operation.
-const LONG_TIMEOUTS: Timeouts =
-    Timeouts { resend: Duration::from_secs(30), operation: Duration::from_secs(180) };
+const LONG_TIMEOUTS: Timeouts = Timeouts {
+    resend: Duration::from_secs(30),
+    operation: Duration::from_secs(180),
+};
 
 fn settings(nats: &Nats) -> NatsSettings {
     NatsSettings {
@@ -46,7 +48,9 @@ fn settings(nats: &Nats) -> NatsSettings {
 }
 
 async fn connect(settings: NatsSettings) -> NatsStore {
-    NatsStore::connect_with(settings, BootId(rand::random()), LONG_TIMEOUTS).await.unwrap()
+    NatsStore::connect_with(settings, BootId(rand::random()), LONG_TIMEOUTS)
+        .await
+        .unwrap()
 }
 
 fn hub() -> HubName {
@@ -63,8 +67,12 @@ async fn connect_log(settings: NatsSettings) -> Arc<NatsLog> {
 }
 
 async fn connect_log_with(settings: NatsSettings, timeouts: Timeouts) -> Arc<NatsLog> {
-    let store =
-        eventually(async || NatsStore::connect_with(settings.clone(), BootId(1), timeouts).await.ok()).await;
+    let store = eventually(async || {
+        NatsStore::connect_with(settings.clone(), BootId(1), timeouts)
+            .await
+            .ok()
+    })
+    .await;
     eventually(async || store.open_log(hub()).await.ok()).await
 }
 
@@ -88,7 +96,10 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
         groups: Vec::new(),
         no_echo: false,
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Binary, bytes: vec![7; bytes].into() },
+        payload: Payload {
+            kind: PayloadKind::Binary,
+            bytes: vec![7; bytes].into(),
+        },
         metadata: Metadata::default(),
     });
     Arc::new(Record {
@@ -105,8 +116,13 @@ fn records(numbers: Range<u64>) -> Vec<Arc<Record>> {
 }
 
 async fn expect_records(tail: &mut Tail, numbers: Range<u64>) {
-    let read = timeout(LONG_TIMEOUTS.operation, read(tail, numbers.clone().count())).await.unwrap();
-    assert_eq!(Vec::from_iter(read.iter().map(|(_, number)| *number)), Vec::from_iter(numbers));
+    let read = timeout(LONG_TIMEOUTS.operation, read(tail, numbers.clone().count()))
+        .await
+        .unwrap();
+    assert_eq!(
+        Vec::from_iter(read.iter().map(|(_, number)| *number)),
+        Vec::from_iter(numbers)
+    );
 }
 
 /// Returns true if `outcome` is an error whose text contains `message`.
@@ -115,13 +131,17 @@ fn fails_with<T>(outcome: Result<T>, message: &str) -> bool {
 }
 
 fn stream_request(nats: &Nats, operation: &str, body: &str) -> Value {
-    nats.request(&format!("$JS.API.STREAM.{operation}.{STREAM}"), body).unwrap()
+    nats.request(&format!("$JS.API.STREAM.{operation}.{STREAM}"), body)
+        .unwrap()
 }
 
 /// Changes settings of the hub's stream, as an operator might.
 fn reconfigure(nats: &Nats, changes: Value) {
     let mut config = stream_request(nats, "INFO", "")["config"].take();
-    config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    config
+        .as_object_mut()
+        .unwrap()
+        .extend(changes.as_object().unwrap().clone());
     let response = stream_request(nats, "UPDATE", &config.to_string());
     assert!(response["error"].is_null(), "{response}");
 }
@@ -130,7 +150,13 @@ async fn run_conformance_suite(servers: usize) {
     let nats = Nats::start(servers).unwrap();
     conformance::run(|| async {
         let prefix = format!("t{}", rand::random::<u64>());
-        Arc::new(connect(NatsSettings { prefix, ..settings(&nats) }).await) as Arc<dyn Store>
+        Arc::new(
+            connect(NatsSettings {
+                prefix,
+                ..settings(&nats)
+            })
+            .await,
+        ) as Arc<dyn Store>
     })
     .await;
 }

@@ -7,8 +7,12 @@ use time::OffsetDateTime;
 use super::*;
 
 async fn expect_misconfigured(settings: NatsSettings, advice: &str) {
-    let opened =
-        async { NatsStore::connect_with(settings, BootId(1), LONG_TIMEOUTS).await?.open(&hub()).await };
+    let opened = async {
+        NatsStore::connect_with(settings, BootId(1), LONG_TIMEOUTS)
+            .await?
+            .open(&hub())
+            .await
+    };
     let cause = opened.await.err().expect(advice).cause;
     assert!(
         matches!(&cause, StoreErrorCause::Misconfigured(text) if text.contains(advice) && !text.contains("hush")),
@@ -20,34 +24,81 @@ async fn expect_misconfigured(settings: NatsSettings, advice: &str) {
 #[ignore = "needs nats-server"]
 async fn misconfigured_servers_and_streams_are_refused_with_advice() {
     let nats = Nats::start(1).unwrap();
-    let good = || NatsSettings { monitor_urls: nats.monitor_urls(), ..settings(&nats) };
-    expect_misconfigured(NatsSettings { allow_single_replica: false, ..good() }, "set allow_single_replica")
-        .await;
-    expect_misconfigured(NatsSettings { replicas: 3, ..good() }, "run three NATS servers").await;
+    let good = || NatsSettings {
+        monitor_urls: nats.monitor_urls(),
+        ..settings(&nats)
+    };
+    expect_misconfigured(
+        NatsSettings {
+            allow_single_replica: false,
+            ..good()
+        },
+        "set allow_single_replica",
+    )
+    .await;
+    expect_misconfigured(
+        NatsSettings {
+            replicas: 3,
+            ..good()
+        },
+        "run three NATS servers",
+    )
+    .await;
     let largest = (8 << 20) - (64 << 10);
-    expect_misconfigured(NatsSettings { message_bytes_max: largest + 1, ..good() }, "raise it to 8388609")
-        .await;
+    expect_misconfigured(
+        NatsSettings {
+            message_bytes_max: largest + 1,
+            ..good()
+        },
+        "raise it to 8388609",
+    )
+    .await;
     let one_down = [nats.monitor_urls(), vec!["http://127.0.0.1:1".to_owned()]].concat();
-    connect_log(NatsSettings { message_bytes_max: largest, monitor_urls: one_down, ..good() }).await;
-    expect_misconfigured(NatsSettings { replicas: 3, ..good() }, "--replicas 3").await;
+    connect_log(NatsSettings {
+        message_bytes_max: largest,
+        monitor_urls: one_down,
+        ..good()
+    })
+    .await;
+    expect_misconfigured(
+        NatsSettings {
+            replicas: 3,
+            ..good()
+        },
+        "--replicas 3",
+    )
+    .await;
     reconfigure(&nats, json!({ "max_msgs": 10 }));
     expect_misconfigured(good(), "OW_H_chat has max_msgs = 10: set it to -1").await;
     reconfigure(&nats, json!({ "metadata": {} }));
     expect_misconfigured(good(), "not created by Oncewire").await;
     reconfigure(&nats, json!({ "metadata": { "format": "2" } }));
-    assert!(fails_with(connect(good()).await.open(&hub()).await, "format version 2 is unknown"));
+    assert!(fails_with(
+        connect(good()).await.open(&hub()).await,
+        "format version 2 is unknown"
+    ));
 
     let unsynced_nats = Nats::start_with(1, "jetstream {}").unwrap();
     expect_misconfigured(
-        NatsSettings { monitor_urls: unsynced_nats.monitor_urls(), ..settings(&unsynced_nats) },
+        NatsSettings {
+            monitor_urls: unsynced_nats.monitor_urls(),
+            ..settings(&unsynced_nats)
+        },
         "set `sync_interval: always`",
     )
     .await;
-    for (version, is_old) in
-        [("2.9.10", true), ("2.14.9", true), ("", true), ("2.15.0-RC.1", false), ("3.0.0", false)]
-    {
+    for (version, is_old) in [
+        ("2.9.10", true),
+        ("2.14.9", true),
+        ("", true),
+        ("2.15.0-RC.1", false),
+        ("3.0.0", false),
+    ] {
         assert_eq!(
-            fails_with(validation::check_server(&good(), "n0", version, 8 << 20), "upgrade it to 2.15"),
+            fails_with(
+                validation::check_server(&good(), "n0", version, 8 << 20),
+                "upgrade it to 2.15"
+            ),
             is_old,
             "{version}"
         );
@@ -60,13 +111,21 @@ async fn streams_have_the_settings_of_layout_version_1() {
     let nats = Nats::start(1).unwrap();
     connect_log(settings(&nats)).await;
     let call = |operation: &str, stream: &str, body: &str| {
-        let response = nats.request(&format!("$JS.API.STREAM.{operation}.{stream}"), body).unwrap();
+        let response = nats
+            .request(&format!("$JS.API.STREAM.{operation}.{stream}"), body)
+            .unwrap();
         assert!(response["error"].is_null(), "{response}");
         response
     };
     for (name, subject, is_log, max_age, max_msgs_per_subject) in [
         (STREAM, "ow.log.chat.EPOCH", true, 0_u64, -1),
-        ("OW_CLUSTER", "ow.cluster.EPOCH", true, 3_600_000_000_000, -1),
+        (
+            "OW_CLUSTER",
+            "ow.cluster.EPOCH",
+            true,
+            3_600_000_000_000,
+            -1,
+        ),
         ("OW_CHECKPOINTS", "ow.cp.>", false, 0, -1),
         ("OW_KEYS", "ow.keys.>", false, 0, 1),
     ] {
@@ -97,8 +156,10 @@ async fn every_change_to_a_fixed_stream_setting_is_detected() {
     let check = |key: &str, value: Value| {
         let mut info = original.clone();
         info["config"][key] = value;
-        StreamKind::Hub(hub())
-            .check(&log.fetcher.connection().settings, &serde_json::from_value(info).unwrap())
+        StreamKind::Hub(hub()).check(
+            &log.fetcher.connection().settings,
+            &serde_json::from_value(info).unwrap(),
+        )
     };
     let mut headers_only = original["config"]["republish"].clone();
     headers_only["headers_only"] = json!(true);
@@ -118,20 +179,33 @@ async fn every_change_to_a_fixed_stream_setting_is_detected() {
         ("republish", Value::Null),
         ("republish", headers_only),
     ] {
-        assert!(fails_with(check(key, value.clone()), &format!("has {key} = ")), "{key} = {value}");
+        assert!(
+            fails_with(check(key, value.clone()), &format!("has {key} = ")),
+            "{key} = {value}"
+        );
     }
-    assert_eq!((check("num_replicas", json!(3)), check("description", json!("x"))), (Ok(()), Ok(())));
+    assert_eq!(
+        (
+            check("num_replicas", json!(3)),
+            check("description", json!("x"))
+        ),
+        (Ok(()), Ok(()))
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn the_storage_limit_of_the_account_is_measured() {
-    let accounts =
-        "accounts { A { jetstream { max_file: 9000000 }, users: [{ user: ann }] } }\nno_auth_user: ann";
+    let accounts = "accounts { A { jetstream { max_file: 9000000 }, users: [{ user: ann }] } }\nno_auth_user: ann";
     let nats = Nats::start_with(1, accounts).unwrap();
     let space = Arc::clone(&connect(settings(&nats)).await.connection.space);
-    eventually(async || space.measure_all().map(|()| (space.capacity() == 9_000_000).then_some(())).await)
-        .await;
+    eventually(async || {
+        space
+            .measure_all()
+            .map(|()| (space.capacity() == 9_000_000).then_some(()))
+            .await
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -155,11 +229,18 @@ async fn the_password_and_tls_ca_are_used_and_wrong_ones_are_refused() {
         tls_ca: Some(path(authority)),
         ..settings(&nats)
     };
-    connect_log(with("right", "own")).await.append(records(0..1)).await.unwrap();
+    connect_log(with("right", "own"))
+        .await
+        .append(records(0..1))
+        .await
+        .unwrap();
     expect_misconfigured(with("hush", "own"), "nats_password").await;
     expect_misconfigured(with("right", "other"), "nats_tls_ca").await;
     expect_misconfigured(
-        NatsSettings { credentials: Some(path("key")), ..settings(&nats) },
+        NatsSettings {
+            credentials: Some(path("key")),
+            ..settings(&nats)
+        },
         "nats_credentials",
     )
     .await;
@@ -169,12 +250,22 @@ async fn the_password_and_tls_ca_are_used_and_wrong_ones_are_refused() {
 #[ignore = "needs nats-server"]
 async fn the_hub_limit_applies_across_gateways() {
     let nats = Nats::start(1).unwrap();
-    let few = NatsSettings { hubs_max: 3, ..settings(&nats) };
+    let few = NatsSettings {
+        hubs_max: 3,
+        ..settings(&nats)
+    };
     connect_log(few.clone()).await;
     let store = connect(few).await;
-    let opened = join_all((0..6).map(|n| store.open(&HubName::new(&format!("h{n}")).unwrap()))).await;
-    let refusals = opened.into_iter().filter_map(Result::err).map(|error| error.cause);
-    assert_eq!(Vec::from_iter(refusals), vec![StoreErrorCause::TooManyHubs(3); 4]);
+    let opened =
+        join_all((0..6).map(|n| store.open(&HubName::new(&format!("h{n}")).unwrap()))).await;
+    let refusals = opened
+        .into_iter()
+        .filter_map(Result::err)
+        .map(|error| error.cause);
+    assert_eq!(
+        Vec::from_iter(refusals),
+        vec![StoreErrorCause::TooManyHubs(3); 4]
+    );
     assert_eq!(store.hubs().await.unwrap().len(), 3);
     open(&store).await;
 }
@@ -192,16 +283,29 @@ async fn expect_loss(evidence: &str, damage: impl FnOnce(&Nats, Value)) {
     store.close_hub(&hub(), Time(0)).await.unwrap();
     damage(&nats, stream_request(&nats, "INFO", "")["config"].take());
 
-    let (read, opened) = tokio::join!(timeout(LONG_TIMEOUTS.operation, tail.next()), store.open(&hub()));
-    let (running_error, starting_error) = (read.unwrap().unwrap().unwrap_err(), opened.err().unwrap());
+    let (read, opened) = tokio::join!(
+        timeout(LONG_TIMEOUTS.operation, tail.next()),
+        store.open(&hub())
+    );
+    let (running_error, starting_error) =
+        (read.unwrap().unwrap().unwrap_err(), opened.err().unwrap());
     assert!(running_error.is_history_lost() && starting_error.is_history_lost());
     for text in [running_error.to_string(), starting_error.to_string()] {
-        assert!(text.contains(evidence) && text.contains("oncewire log new-epoch"), "{text}");
+        assert!(
+            text.contains(evidence) && text.contains("oncewire log new-epoch"),
+            "{text}"
+        );
     }
     assert!(store.exists(&hub()).await.unwrap() && store.hubs().await.unwrap() == [hub()]);
     store.remove(&hub()).await.unwrap();
     assert_ne!(open(&store).await.epoch().await, running.epoch().await);
-    assert!(running.append(records(2..3)).await.unwrap_err().is_history_lost());
+    assert!(
+        running
+            .append(records(2..3))
+            .await
+            .unwrap_err()
+            .is_history_lost()
+    );
 }
 
 fn recreate_stream(nats: &Nats, config: Value) {
@@ -213,8 +317,12 @@ fn recreate_stream(nats: &Nats, config: Value) {
 #[ignore = "needs nats-server"]
 async fn a_wiped_restored_or_replaced_stream_fails_open_logs_and_cannot_be_opened() {
     tokio::join!(
-        expect_loss("the stream is gone", |nats, _| drop(stream_request(nats, "DELETE", ""))),
-        expect_loss("the stream was purged", |nats, _| drop(stream_request(nats, "PURGE", ""))),
+        expect_loss("the stream is gone", |nats, _| drop(stream_request(
+            nats, "DELETE", ""
+        ))),
+        expect_loss("the stream was purged", |nats, _| drop(stream_request(
+            nats, "PURGE", ""
+        ))),
         expect_loss("ends at message 0, but it had message 2", recreate_stream),
         expect_loss("another epoch", |nats, _| reconfigure(
             nats,
@@ -229,16 +337,25 @@ async fn an_append_to_a_restored_stream_is_never_confirmed() {
     // Without live messages, the server's reply arrives before the fetcher can notice the loss.
     for changes in [json!({}), json!({ "republish": null })] {
         let nats = Nats::start(1).unwrap();
-        let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
+        let (writer, reader) = (
+            connect_log(settings(&nats)).await,
+            connect_log(settings(&nats)).await,
+        );
         let mut tail = reader.tail(Offset(0));
         writer.append(records(0..1)).await.unwrap();
         expect_records(&mut tail, 0..1).await;
         reconfigure(&nats, changes);
         recreate_stream(&nats, stream_request(&nats, "INFO", "")["config"].take());
-        assert!(fails_with(writer.append(records(1..2)).await, "history is lost"));
+        assert!(fails_with(
+            writer.append(records(1..2)).await,
+            "history is lost"
+        ));
         // The stream has its old length again, so only its content reveals the loss.
         assert!(fails_with(
-            timeout(LONG_TIMEOUTS.operation, tail.next()).await.unwrap().unwrap(),
+            timeout(LONG_TIMEOUTS.operation, tail.next())
+                .await
+                .unwrap()
+                .unwrap(),
             "history is lost"
         ));
     }
@@ -248,7 +365,9 @@ async fn an_append_to_a_restored_stream_is_never_confirmed() {
 #[ignore = "needs nats-server"]
 async fn gateways_share_heartbeats_and_answer_probes_until_they_close() {
     let mut nats = Nats::start(1).unwrap();
-    let store = NatsStore::connect_with(settings(&nats), BootId(1), LONG_TIMEOUTS).await.unwrap();
+    let store = NatsStore::connect_with(settings(&nats), BootId(1), LONG_TIMEOUTS)
+        .await
+        .unwrap();
     let tool = eventually(async || NatsStore::connect_as_tool(settings(&nats)).await.ok()).await;
     let (own, cluster) = (store.cluster().unwrap(), tool.cluster().unwrap());
     own.log().append(records(0..1)).await.unwrap();
@@ -283,5 +402,8 @@ fn a_slow_response_is_not_mistaken_for_clock_skew() {
     let skew = |requested_at, responded_at| {
         client::stream::clock_skew_ms(at(requested_at), "1970-01-01T00:01:40.5Z", at(responded_at))
     };
-    assert_eq!([skew(70, 130), skew(112, 130), skew(70, 90)], [Some(0), Some(11_500), Some(-10_500)]);
+    assert_eq!(
+        [skew(70, 130), skew(112, 130), skew(70, 90)],
+        [Some(0), Some(11_500), Some(-10_500)]
+    );
 }

@@ -1,6 +1,10 @@
 //! Small histories with a known verdict: one for each kind of violation, and similar ones that are valid.
 
-#![allow(clippy::expect_used, clippy::panic, reason = "test helpers panic to fail the test")]
+#![allow(
+    clippy::expect_used,
+    clippy::panic,
+    reason = "test helpers panic to fail the test"
+)]
 
 mod acks;
 mod deliveries;
@@ -35,14 +39,25 @@ macro_rules! cases {
 pub(crate) use cases;
 
 fn check_case(cases: &[Case], name: &str) {
-    let case = cases.iter().find(|case| case.name == name).expect("the case is in its table");
+    let case = cases
+        .iter()
+        .find(|case| case.name == name)
+        .expect("the case is in its table");
     let verdict = check(&script::history(case.script));
     assert_eq!(verdict.malformed_count, 0, "{verdict}");
     let found: Vec<_> = verdict.violation_counts.into_iter().collect();
     let expected: BTreeSet<_> = case.expected.iter().map(|kind| (*kind, 1)).collect();
-    assert_eq!(found, expected.into_iter().collect::<Vec<_>>(), "{name}: {:#?}", verdict.violations);
+    assert_eq!(
+        found,
+        expected.into_iter().collect::<Vec<_>>(),
+        "{name}: {:#?}",
+        verdict.violations
+    );
     for violation in &verdict.violations {
-        assert!(!violation.evidence.is_empty() && !violation.message.is_empty(), "{violation}");
+        assert!(
+            !violation.evidence.is_empty() && !violation.message.is_empty(),
+            "{violation}"
+        );
     }
 }
 

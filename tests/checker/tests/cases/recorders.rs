@@ -94,9 +94,36 @@ fn checks_are_counted_when_they_apply_and_only_then() {
     assert!(verdict.is_ok(), "{verdict}");
     assert_eq!((s.opened, s.publish, s.requests, s.resends), (3, 4, 6, 1));
     assert_eq!((s.acked, s.acked_success, s.acked_duplicate), (7, 6, 1));
-    assert_eq!((s.must_arrive, s.must_not_arrive, s.must_arrive_unless_expired), (3, 3, 2));
-    assert_eq!((s.echoes_suppressed, s.own_before_ack_judged, s.answers_demanded), (1, 1, 4));
-    assert_eq!((s.copies_judged, s.order_judged, s.ack_order_judged), (4, 2, 4));
-    assert_eq!((s.sequence_ids_judged, s.sequence_id_jumps, s.sessions_live_at_quiesce), (4, 1, 2));
-    assert_eq!((s.received, s.redelivered_frames_judged, s.mismatches_judged), (0, 0, 0));
+    assert_eq!(
+        (
+            s.must_arrive,
+            s.must_not_arrive,
+            s.must_arrive_unless_expired
+        ),
+        (3, 3, 2)
+    );
+    assert_eq!(
+        (
+            s.echoes_suppressed,
+            s.own_before_ack_judged,
+            s.answers_demanded
+        ),
+        (1, 1, 4)
+    );
+    assert_eq!(
+        (s.copies_judged, s.order_judged, s.ack_order_judged),
+        (4, 2, 4)
+    );
+    assert_eq!(
+        (
+            s.sequence_ids_judged,
+            s.sequence_id_jumps,
+            s.sessions_live_at_quiesce
+        ),
+        (4, 1, 2)
+    );
+    assert_eq!(
+        (s.received, s.redelivered_frames_judged, s.mismatches_judged),
+        (0, 0, 0)
+    );
 }

@@ -12,8 +12,8 @@
 use std::collections::HashMap;
 
 use oncewire_checker::{
-    Acked, Called, Closed, ClosedBy, Event, Handled, History, Membership, Message, Notified, Opened, Publish,
-    Quiesced, RecorderId, SequenceAck, Signal, Socket, UserEvent,
+    Acked, Called, Closed, ClosedBy, Event, Handled, History, Membership, Message, Notified,
+    Opened, Publish, Quiesced, RecorderId, SequenceAck, Signal, Socket, UserEvent,
 };
 
 pub fn history(script: &str) -> History {
@@ -21,9 +21,15 @@ pub fn history(script: &str) -> History {
     let mut recorders: HashMap<String, RecorderId> = HashMap::new();
     let mut ids = SequenceIds::default();
     let mut recorder = history.recorder("script");
-    for line in script.split(['\n', ';']).map(str::trim).filter(|line| !line.is_empty()) {
+    for line in script
+        .split(['\n', ';'])
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+    {
         if let Some(name) = line.strip_prefix('@') {
-            recorder = *recorders.entry(name.to_string()).or_insert_with(|| history.recorder(name));
+            recorder = *recorders
+                .entry(name.to_string())
+                .or_insert_with(|| history.recorder(name));
         } else {
             history.push(recorder, event(line, &mut ids));
         }
@@ -44,22 +50,41 @@ struct Words<'a> {
     options: Vec<&'a str>,
 }
 
-const OPTIONS: [&str; 9] =
-    ["plain", "frames", "unordered", "noecho", "definite", "indefinite", "server", "client", "#none"];
+const OPTIONS: [&str; 9] = [
+    "plain",
+    "frames",
+    "unordered",
+    "noecho",
+    "definite",
+    "indefinite",
+    "server",
+    "client",
+    "#none",
+];
 
 impl<'a> Words<'a> {
     fn new(line: &'a str) -> Self {
         let is_option = |w: &&str| OPTIONS.contains(w) || w.contains('=') || w.starts_with('#');
         let (options, names) = line.split_whitespace().partition(is_option);
-        Self { line, names, options }
+        Self {
+            line,
+            names,
+            options,
+        }
     }
 
     fn name(&self, index: usize) -> String {
-        self.names.get(index).unwrap_or_else(|| panic!("`{}` lacks a word", self.line)).to_string()
+        self.names
+            .get(index)
+            .unwrap_or_else(|| panic!("`{}` lacks a word", self.line))
+            .to_string()
     }
 
     fn number(&self, index: usize) -> Option<u64> {
-        self.names.get(index).map(|word| word.parse().unwrap_or_else(|_| panic!("`{}`: `{word}`", self.line)))
+        self.names.get(index).map(|word| {
+            word.parse()
+                .unwrap_or_else(|_| panic!("`{}`: `{word}`", self.line))
+        })
     }
 
     fn has(&self, option: &str) -> bool {
@@ -67,11 +92,14 @@ impl<'a> Words<'a> {
     }
 
     fn value(&self, key: &str) -> Option<&'a str> {
-        self.options.iter().find_map(|option| option.strip_prefix(key)?.strip_prefix('='))
+        self.options
+            .iter()
+            .find_map(|option| option.strip_prefix(key)?.strip_prefix('='))
     }
 
     fn value_number(&self, key: &str) -> Option<u64> {
-        self.value(key).map(|value| value.parse().unwrap_or_else(|_| panic!("`{}`", self.line)))
+        self.value(key)
+            .map(|value| value.parse().unwrap_or_else(|_| panic!("`{}`", self.line)))
     }
 }
 
@@ -79,16 +107,27 @@ fn event(line: &str, ids: &mut SequenceIds) -> Event {
     let words = Words::new(line);
     let command = words.name(0);
     let connection = || words.name(1);
-    let membership =
-        || Membership { connection: connection(), group: words.name(2), ack_id: words.number(3) };
+    let membership = || Membership {
+        connection: connection(),
+        group: words.name(2),
+        ack_id: words.number(3),
+    };
     let acked = |success: bool, error: Option<String>| {
         let definite = match (words.has("definite"), words.has("indefinite")) {
             (true, _) => Some(true),
             (_, true) => Some(false),
             _ => None,
         };
-        let ack_id = words.number(2).unwrap_or_else(|| panic!("`{line}` lacks an ack id"));
-        Event::Acked(Acked { connection: connection(), ack_id, success, error, definite })
+        let ack_id = words
+            .number(2)
+            .unwrap_or_else(|| panic!("`{line}` lacks an ack id"));
+        Event::Acked(Acked {
+            connection: connection(),
+            ack_id,
+            success,
+            error,
+            definite,
+        })
     };
     match command.as_str() {
         "open" => {
@@ -104,8 +143,12 @@ fn event(line: &str, ids: &mut SequenceIds) -> Event {
                 unordered_callbacks: words.has("unordered"),
             })
         }
-        "drop" => Event::Dropped(Socket { connection: connection() }),
-        "resume" => Event::Resumed(Socket { connection: connection() }),
+        "drop" => Event::Dropped(Socket {
+            connection: connection(),
+        }),
+        "resume" => Event::Resumed(Socket {
+            connection: connection(),
+        }),
         "close" => Event::Closed(Closed {
             connection: connection(),
             code: None,
@@ -124,7 +167,9 @@ fn event(line: &str, ids: &mut SequenceIds) -> Event {
             message: words.name(3),
             ack_id: words.number(4),
             no_echo: words.has("noecho"),
-            ttl_seconds: words.value_number("ttl").map(|ttl| u32::try_from(ttl).expect("a small number")),
+            ttl_seconds: words
+                .value_number("ttl")
+                .map(|ttl| u32::try_from(ttl).expect("a small number")),
             lane: words.value("lane").map(str::to_string),
             at_ms: words.value_number("at"),
         }),
@@ -162,19 +207,38 @@ fn event(line: &str, ids: &mut SequenceIds) -> Event {
                 message: words.name(3),
                 sequence_id: ids.next(&words),
             };
-            if command == "got" { Event::Delivered(message) } else { Event::Received(message) }
+            if command == "got" {
+                Event::Delivered(message)
+            } else {
+                Event::Received(message)
+            }
         }
         "sack" => {
-            let sequence_id = words.number(2).unwrap_or_else(|| panic!("`{line}` lacks a sequence id"));
-            Event::SequenceAck(SequenceAck { connection: connection(), sequence_id })
+            let sequence_id = words
+                .number(2)
+                .unwrap_or_else(|| panic!("`{line}` lacks a sequence id"));
+            Event::SequenceAck(SequenceAck {
+                connection: connection(),
+                sequence_id,
+            })
         }
         "quiesced" => {
-            let connections: Vec<String> = words.names[1..].iter().map(|name| name.to_string()).collect();
+            let connections: Vec<String> = words.names[1..]
+                .iter()
+                .map(|name| name.to_string())
+                .collect();
             let connections = (!connections.is_empty()).then_some(connections);
-            Event::Quiesced(Quiesced { connections, at_ms: words.value_number("at") })
+            Event::Quiesced(Quiesced {
+                connections,
+                at_ms: words.value_number("at"),
+            })
         }
-        "signal" => Event::Signal(Signal { name: words.name(1) }),
-        "await" => Event::Awaited(Signal { name: words.name(1) }),
+        "signal" => Event::Signal(Signal {
+            name: words.name(1),
+        }),
+        "await" => Event::Awaited(Signal {
+            name: words.name(1),
+        }),
         _ => panic!("unknown command in `{line}`"),
     }
 }
@@ -184,8 +248,14 @@ impl SequenceIds {
         if words.has("#none") {
             return None;
         }
-        if let Some(number) = words.options.iter().find_map(|option| option.strip_prefix('#')) {
-            let id = number.parse().unwrap_or_else(|_| panic!("`{}`", words.line));
+        if let Some(number) = words
+            .options
+            .iter()
+            .find_map(|option| option.strip_prefix('#'))
+        {
+            let id = number
+                .parse()
+                .unwrap_or_else(|_| panic!("`{}`", words.line));
             self.last.insert(words.name(1), id);
             return Some(id);
         }

@@ -8,43 +8,95 @@ use oncewire_checker::{Event, Message, Publish, ViolationKind as Kind};
 use crate::world::Random;
 
 pub type Events = Vec<(usize, Event)>;
-type Mutation = (&'static str, Kind, fn(&mut Random, &Events) -> Option<Events>);
+type Mutation = (
+    &'static str,
+    Kind,
+    fn(&mut Random, &Events) -> Option<Events>,
+);
 
 pub const ALL: &[Mutation] = &[
     ("lose a delivery", Kind::Lost, lose),
     ("deliver twice", Kind::Duplicated, duplicate),
     ("swap two of one publisher", Kind::OutOfOrder, swap),
-    ("invent a message", Kind::Phantom, |r, e| change_delivery(r, e, |m| m.message.push('?'))),
-    ("deliver to another group", Kind::Phantom, |r, e| change_delivery(r, e, |m| m.group.push('?'))),
-    ("deliver a refused message", Kind::RefusedDelivered, deliver_refused),
-    ("deliver to the publisher in spite of no_echo", Kind::Echo, echo),
-    ("move the publisher to another hub", Kind::HubCrossed, cross_hubs),
+    ("invent a message", Kind::Phantom, |r, e| {
+        change_delivery(r, e, |m| m.message.push('?'))
+    }),
+    ("deliver to another group", Kind::Phantom, |r, e| {
+        change_delivery(r, e, |m| m.group.push('?'))
+    }),
+    (
+        "deliver a refused message",
+        Kind::RefusedDelivered,
+        deliver_refused,
+    ),
+    (
+        "deliver to the publisher in spite of no_echo",
+        Kind::Echo,
+        echo,
+    ),
+    (
+        "move the publisher to another hub",
+        Kind::HubCrossed,
+        cross_hubs,
+    ),
     ("deliver without membership", Kind::NotMember, remove_groups),
     ("leave before publishing", Kind::AfterLeave, leave_early),
-    ("forget a sequence id", Kind::SequenceIdMissing, |r, e| change_id(r, e, |_| None)),
-    ("send id zero", Kind::SequenceIdZero, |r, e| change_id(r, e, |_| Some(0))),
-    ("send an id too large", Kind::SequenceIdTooLarge, |r, e| change_id(r, e, |id| Some(id + (1 << 53)))),
-    ("number a session that isn't reliable", Kind::SequenceIdUnexpected, add_id_to_unreliable),
+    ("forget a sequence id", Kind::SequenceIdMissing, |r, e| {
+        change_id(r, e, |_| None)
+    }),
+    ("send id zero", Kind::SequenceIdZero, |r, e| {
+        change_id(r, e, |_| Some(0))
+    }),
+    ("send an id too large", Kind::SequenceIdTooLarge, |r, e| {
+        change_id(r, e, |id| Some(id + (1 << 53)))
+    }),
+    (
+        "number a session that isn't reliable",
+        Kind::SequenceIdUnexpected,
+        add_id_to_unreliable,
+    ),
     ("repeat an id", Kind::SequenceIdNotIncreasing, duplicate_id),
-    ("rename an id on redelivery", Kind::SequenceIdRenamed, rename),
-    ("skip one on redelivery", Kind::RedeliverySkipped, skip_redelivery),
+    (
+        "rename an id on redelivery",
+        Kind::SequenceIdRenamed,
+        rename,
+    ),
+    (
+        "skip one on redelivery",
+        Kind::RedeliverySkipped,
+        skip_redelivery,
+    ),
     ("fill a gap late", Kind::SequenceIdInGap, remove_first_frame),
     ("answer nobody", Kind::AckUnrequested, add_unrequested_ack),
     ("answer twice", Kind::AckUnrequested, ack_twice),
-    ("say success again", Kind::SuccessRepeated, |r, e| change_ack(r, e, "Duplicate", None)),
-    ("say duplicate at once", Kind::DuplicateOfNothing, ack_first_try_as_duplicate),
+    ("say success again", Kind::SuccessRepeated, |r, e| {
+        change_ack(r, e, "Duplicate", None)
+    }),
+    (
+        "say duplicate at once",
+        Kind::DuplicateOfNothing,
+        ack_first_try_as_duplicate,
+    ),
     ("accept another payload", Kind::MismatchAccepted, |r, e| {
         change_ack(r, e, "PayloadMismatch", Some("Duplicate"))
     }),
-    ("accept another payload as new", Kind::MismatchAccepted, |r, e| {
-        change_ack(r, e, "PayloadMismatch", None)
-    }),
-    ("refuse the same payload", Kind::MismatchUnfounded, |r, e| {
-        change_ack(r, e, "Duplicate", Some("PayloadMismatch"))
-    }),
+    (
+        "accept another payload as new",
+        Kind::MismatchAccepted,
+        |r, e| change_ack(r, e, "PayloadMismatch", None),
+    ),
+    (
+        "refuse the same payload",
+        Kind::MismatchUnfounded,
+        |r, e| change_ack(r, e, "Duplicate", Some("PayloadMismatch")),
+    ),
     ("swap two acks", Kind::AckOutOfOrder, swap_acks),
     ("drop the last ack", Kind::Unanswered, drop_ack),
-    ("ack before the own message", Kind::AckBeforeOwnMessage, ack_before_echo),
+    (
+        "ack before the own message",
+        Kind::AckBeforeOwnMessage,
+        ack_before_echo,
+    ),
 ];
 
 /// An index of a history, for the mutations.
@@ -88,13 +140,24 @@ fn facts(events: &Events) -> HistoryIndex {
             }
             Event::Closed(e) => drop(facts.closed.insert(e.connection.clone())),
             Event::Publish(e) => {
-                facts.publishes.entry(e.message.clone()).or_default().push(e.clone());
+                facts
+                    .publishes
+                    .entry(e.message.clone())
+                    .or_default()
+                    .push(e.clone());
                 if let Some(id) = e.ack_id {
-                    facts.tries.entry((e.connection.clone(), id)).or_default().push(index);
+                    facts
+                        .tries
+                        .entry((e.connection.clone(), id))
+                        .or_default()
+                        .push(index);
                 }
             }
             Event::Acked(e) if e.success || e.error.as_deref() == Some("Duplicate") => {
-                facts.executed.entry((e.connection.clone(), e.ack_id)).or_insert(index);
+                facts
+                    .executed
+                    .entry((e.connection.clone(), e.ack_id))
+                    .or_insert(index);
             }
             _ => {}
         }
@@ -105,13 +168,19 @@ fn facts(events: &Events) -> HistoryIndex {
 impl HistoryIndex {
     /// Returns the publish of a message, if it was attempted once and its ack id was not reused.
     fn only_publish(&self, message: &str) -> Option<&Publish> {
-        let [only] = self.publishes.get(message)?.as_slice() else { return None };
-        let alone = only.ack_id.is_none_or(|id| self.tries[&(only.connection.clone(), id)].len() == 1);
+        let [only] = self.publishes.get(message)?.as_slice() else {
+            return None;
+        };
+        let alone = only
+            .ack_id
+            .is_none_or(|id| self.tries[&(only.connection.clone(), id)].len() == 1);
         alone.then_some(only)
     }
 
     fn acked(&self, publish: &Publish) -> Option<usize> {
-        self.executed.get(&(publish.connection.clone(), publish.ack_id?)).copied()
+        self.executed
+            .get(&(publish.connection.clone(), publish.ack_id?))
+            .copied()
     }
 }
 
@@ -121,8 +190,14 @@ fn pick<T: Clone>(random: &mut Random, all: &[T]) -> Option<T> {
 
 fn deliveries(events: &Events) -> Vec<(usize, Message)> {
     let all = events.iter().enumerate();
-    all.filter_map(|(i, (_, e))| if let Event::Delivered(m) = e { Some((i, m.clone())) } else { None })
-        .collect()
+    all.filter_map(|(i, (_, e))| {
+        if let Event::Delivered(m) = e {
+            Some((i, m.clone()))
+        } else {
+            None
+        }
+    })
+    .collect()
 }
 
 fn lose(random: &mut Random, events: &Events) -> Option<Events> {
@@ -130,8 +205,9 @@ fn lose(random: &mut Random, events: &Events) -> Option<Events> {
     let mut candidates = deliveries(events);
     candidates.retain(|(_, m)| {
         let certain = facts.publishes.get(&m.message).is_some_and(|all| {
-            all.iter()
-                .all(|p| p.ttl_seconds.is_none() && facts.acked(p).is_some() && p.ack_id == all[0].ack_id)
+            all.iter().all(|p| {
+                p.ttl_seconds.is_none() && facts.acked(p).is_some() && p.ack_id == all[0].ack_id
+            })
         });
         certain && !facts.closed.contains(&m.connection)
     });
@@ -139,8 +215,8 @@ fn lose(random: &mut Random, events: &Events) -> Option<Events> {
     // Loss can't be proved if the ack id was also used for another request.
     let publish = &facts.publishes[&lost.message][0];
     let tries = &facts.tries[&(publish.connection.clone(), publish.ack_id?)];
-    let certain =
-        tries.len() == facts.publishes[&lost.message].len() && facts.opened[&lost.connection] < tries[0];
+    let certain = tries.len() == facts.publishes[&lost.message].len()
+        && facts.opened[&lost.connection] < tries[0];
     certain.then(|| {
         let mut changed = events.clone();
         changed.remove(index);
@@ -161,7 +237,9 @@ fn swap(random: &mut Random, events: &Events) -> Option<Events> {
     let all = deliveries(events);
     let mut pairs = Vec::new();
     for (n, (i, a)) in all.iter().enumerate() {
-        let Some(p) = facts.only_publish(&a.message) else { continue };
+        let Some(p) = facts.only_publish(&a.message) else {
+            continue;
+        };
         let next = all[n + 1..].iter().find(|(_, b)| {
             let same = facts
                 .only_publish(&b.message)
@@ -185,7 +263,11 @@ fn swap(random: &mut Random, events: &Events) -> Option<Events> {
     Some(changed)
 }
 
-fn change_delivery(random: &mut Random, events: &Events, change: fn(&mut Message)) -> Option<Events> {
+fn change_delivery(
+    random: &mut Random,
+    events: &Events,
+    change: fn(&mut Message),
+) -> Option<Events> {
     let (index, _) = pick(random, &deliveries(events))?;
     let mut changed = events.clone();
     if let Event::Delivered(m) = &mut changed[index].1 {
@@ -196,8 +278,13 @@ fn change_delivery(random: &mut Random, events: &Events, change: fn(&mut Message
 
 /// Appends an unjustified delivery, with the session's next sequence id.
 fn deliver(events: &Events, connection: &str, publish: &Publish) -> Events {
-    let largest = deliveries(events).into_iter().filter(|(_, m)| m.connection == connection);
-    let sequence_id = largest.filter_map(|(_, m)| m.sequence_id).max().map(|id| id + 1);
+    let largest = deliveries(events)
+        .into_iter()
+        .filter(|(_, m)| m.connection == connection);
+    let sequence_id = largest
+        .filter_map(|(_, m)| m.sequence_id)
+        .max()
+        .map(|id| id + 1);
     let message = Message {
         connection: connection.to_string(),
         group: publish.group.clone(),
@@ -222,7 +309,9 @@ fn deliver_refused(random: &mut Random, events: &Events) -> Option<Events> {
         .filter(|key| facts.tries.get(key).is_some_and(|tries| tries.len() == 1))
         .collect();
     let key = pick(random, &refused)?;
-    let Event::Publish(publish) = &events[facts.tries[&key][0]].1 else { return None };
+    let Event::Publish(publish) = &events[facts.tries[&key][0]].1 else {
+        return None;
+    };
     Some(deliver(events, &key.0, publish))
 }
 
@@ -242,7 +331,11 @@ fn echo(random: &mut Random, events: &Events) -> Option<Events> {
 fn cross_hubs(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut foreign = deliveries(events);
-    foreign.retain(|(_, m)| facts.publishes[&m.message].iter().all(|p| p.connection != m.connection));
+    foreign.retain(|(_, m)| {
+        facts.publishes[&m.message]
+            .iter()
+            .all(|p| p.connection != m.connection)
+    });
     let (_, m) = pick(random, &foreign)?;
     let publisher = &facts.publishes[&m.message][0].connection;
     let mut changed = events.clone();
@@ -260,7 +353,9 @@ fn remove_groups(random: &mut Random, events: &Events) -> Option<Events> {
     let mut changed = events.clone();
     for (_, event) in &mut changed {
         match event {
-            Event::Opened(e) if e.connection == m.connection => e.groups.retain(|group| *group != m.group),
+            Event::Opened(e) if e.connection == m.connection => {
+                e.groups.retain(|group| *group != m.group)
+            }
             _ => {}
         }
     }
@@ -272,21 +367,33 @@ fn leave_early(random: &mut Random, events: &Events) -> Option<Events> {
     let opened = |e: &Event| matches!(e, Event::Opened(e) if e.connection == m.connection);
     let published = |e: &Event| matches!(e, Event::Publish(e) if e.message == m.message);
     let start = events.iter().position(|(_, e)| opened(e))?;
-    let first = events.iter().position(|(_, e)| published(e)).filter(|first| *first > start)?;
+    let first = events
+        .iter()
+        .position(|(_, e)| published(e))
+        .filter(|first| *first > start)?;
     let connection = m.connection;
     let leave = oncewire_checker::Membership {
         connection: connection.clone(),
         group: m.group,
         ack_id: Some(u64::MAX),
     };
-    let acked = oncewire_checker::Acked { connection, ack_id: u64::MAX, success: true, ..Default::default() };
+    let acked = oncewire_checker::Acked {
+        connection,
+        ack_id: u64::MAX,
+        success: true,
+        ..Default::default()
+    };
     let mut changed = events.clone();
     changed.insert(first, (0, Event::Acked(acked)));
     changed.insert(first, (0, Event::Leave(leave)));
     Some(changed)
 }
 
-fn change_id(random: &mut Random, events: &Events, change: fn(u64) -> Option<u64>) -> Option<Events> {
+fn change_id(
+    random: &mut Random,
+    events: &Events,
+    change: fn(u64) -> Option<u64>,
+) -> Option<Events> {
     let mut candidates = deliveries(events);
     candidates.retain(|(_, m)| m.sequence_id.is_some());
     let (index, _) = pick(random, &candidates)?;
@@ -314,7 +421,9 @@ fn duplicate_id(random: &mut Random, events: &Events) -> Option<Events> {
     let mut pairs = Vec::new();
     for (n, (_, a)) in all.iter().enumerate() {
         if a.sequence_id.is_some() && !facts.unordered.contains(&a.connection) {
-            let next = all[n + 1..].iter().find(|(_, b)| b.connection == a.connection);
+            let next = all[n + 1..]
+                .iter()
+                .find(|(_, b)| b.connection == a.connection);
             pairs.extend(next.map(|(j, _)| (*j, a.sequence_id)));
         }
     }
@@ -356,7 +465,11 @@ fn redelivered(events: &Events) -> Vec<Redelivery> {
                         let owed = id > acked
                             && matches!(larger, Some(Event::Received(_)))
                             && facts.publishes[&m.message][0].ttl_seconds.is_none();
-                        again.push(Redelivery { earlier, later: index, owed });
+                        again.push(Redelivery {
+                            earlier,
+                            later: index,
+                            owed,
+                        });
                     }
                 }
                 _ => {}
@@ -367,7 +480,10 @@ fn redelivered(events: &Events) -> Vec<Redelivery> {
 }
 
 fn rename(random: &mut Random, events: &Events) -> Option<Events> {
-    let all: Vec<usize> = redelivered(events).iter().map(|again| again.later).collect();
+    let all: Vec<usize> = redelivered(events)
+        .iter()
+        .map(|again| again.later)
+        .collect();
     let index = pick(random, &all)?;
     let mut changed = events.clone();
     if let Event::Received(m) = &mut changed[index].1 {
@@ -377,8 +493,11 @@ fn rename(random: &mut Random, events: &Events) -> Option<Events> {
 }
 
 fn skip_redelivery(random: &mut Random, events: &Events) -> Option<Events> {
-    let all: Vec<usize> =
-        redelivered(events).iter().filter(|again| again.owed).map(|again| again.later).collect();
+    let all: Vec<usize> = redelivered(events)
+        .iter()
+        .filter(|again| again.owed)
+        .map(|again| again.later)
+        .collect();
     let index = pick(random, &all)?;
     let mut changed = events.clone();
     changed.remove(index);
@@ -390,17 +509,25 @@ fn remove_first_frame(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut indexes = Vec::new();
     for Redelivery { earlier, later, .. } in redelivered(events) {
-        let Event::Received(first) = &events[earlier].1 else { continue };
-        if facts.publishes[&first.message].iter().any(|publish| publish.ttl_seconds.is_some()) {
+        let Event::Received(first) = &events[earlier].1 else {
+            continue;
+        };
+        if facts.publishes[&first.message]
+            .iter()
+            .any(|publish| publish.ttl_seconds.is_some())
+        {
             continue;
         }
         let between = || {
-            events[earlier + 1..later].iter().filter_map(|(_, e)| match e {
-                Event::Received(m) if m.connection == first.connection => Some(m.sequence_id),
-                _ => None,
-            })
+            events[earlier + 1..later]
+                .iter()
+                .filter_map(|(_, e)| match e {
+                    Event::Received(m) if m.connection == first.connection => Some(m.sequence_id),
+                    _ => None,
+                })
         };
-        if between().all(|id| id != first.sequence_id) && between().any(|id| id > first.sequence_id) {
+        if between().all(|id| id != first.sequence_id) && between().any(|id| id > first.sequence_id)
+        {
             indexes.push(earlier);
         }
     }
@@ -412,7 +539,14 @@ fn remove_first_frame(random: &mut Random, events: &Events) -> Option<Events> {
 
 fn acks(events: &Events) -> Vec<(usize, oncewire_checker::Acked)> {
     let all = events.iter().enumerate();
-    all.filter_map(|(i, (_, e))| if let Event::Acked(a) = e { Some((i, a.clone())) } else { None }).collect()
+    all.filter_map(|(i, (_, e))| {
+        if let Event::Acked(a) = e {
+            Some((i, a.clone()))
+        } else {
+            None
+        }
+    })
+    .collect()
 }
 
 fn add_unrequested_ack(random: &mut Random, events: &Events) -> Option<Events> {
@@ -435,7 +569,12 @@ fn ack_twice(random: &mut Random, events: &Events) -> Option<Events> {
 }
 
 /// Changes the error of an ack whose request had been acked as a success before.
-fn change_ack(random: &mut Random, events: &Events, from: &str, to: Option<&str>) -> Option<Events> {
+fn change_ack(
+    random: &mut Random,
+    events: &Events,
+    from: &str,
+    to: Option<&str>,
+) -> Option<Events> {
     let facts = facts(events);
     let mut all = acks(events);
     all.retain(|(i, a)| {
@@ -448,12 +587,17 @@ fn change_ack(random: &mut Random, events: &Events, from: &str, to: Option<&str>
             _ => false,
         };
         let tries = &facts.tries[&key];
-        let clear = first.is_some_and(|first| first < *i && tries.iter().filter(|t| **t < first).all(same));
+        let clear =
+            first.is_some_and(|first| first < *i && tries.iter().filter(|t| **t < first).all(same));
         let expects_other = from == "PayloadMismatch";
         let originals = tries.iter().filter(|t| **t < *i && same(t)).count();
         clear
             && a.error.as_deref() == Some(from)
-            && if expects_other { originals == 1 } else { originals == tries.len() }
+            && if expects_other {
+                originals == 1
+            } else {
+                originals == tries.len()
+            }
     });
     let (index, _) = pick(random, &all)?;
     let mut changed = events.clone();
@@ -483,9 +627,16 @@ fn swap_acks(random: &mut Random, events: &Events) -> Option<Events> {
     let all = acks(events);
     let mut pairs = Vec::new();
     for (n, (i, a)) in all.iter().enumerate() {
-        let Some((j, b)) = all[n + 1..].iter().find(|(_, b)| b.connection == a.connection) else { continue };
+        let Some((j, b)) = all[n + 1..]
+            .iter()
+            .find(|(_, b)| b.connection == a.connection)
+        else {
+            continue;
+        };
         let tries = [a, b].map(|a| facts.tries[&(a.connection.clone(), a.ack_id)].as_slice());
-        let ([first], [second]) = (tries[0], tries[1]) else { continue };
+        let ([first], [second]) = (tries[0], tries[1]) else {
+            continue;
+        };
         let changes_socket = |e: &Event| match e {
             Event::Dropped(e) | Event::Resumed(e) => e.connection == a.connection,
             _ => false,
@@ -503,9 +654,15 @@ fn swap_acks(random: &mut Random, events: &Events) -> Option<Events> {
 
 fn drop_ack(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
-    let open: Vec<&String> = facts.frames.iter().filter(|c| !facts.closed.contains(*c)).collect();
+    let open: Vec<&String> = facts
+        .frames
+        .iter()
+        .filter(|c| !facts.closed.contains(*c))
+        .collect();
     let connection = pick(random, &open)?;
-    let (index, ack) = acks(events).into_iter().rfind(|(_, a)| a.connection == **connection)?;
+    let (index, ack) = acks(events)
+        .into_iter()
+        .rfind(|(_, a)| a.connection == **connection)?;
     let tries = &facts.tries[&(ack.connection.clone(), ack.ack_id)];
     let calm = !events[tries[0]..].iter().any(|(_, e)| match e {
         Event::Dropped(e) | Event::Resumed(e) => e.connection == ack.connection,
@@ -522,16 +679,23 @@ fn ack_before_echo(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut own = deliveries(events);
     own.retain(|(i, m)| {
-        let Some(publish) = facts.only_publish(&m.message).filter(|p| p.connection == m.connection) else {
+        let Some(publish) = facts
+            .only_publish(&m.message)
+            .filter(|p| p.connection == m.connection)
+        else {
             return false;
         };
-        let Some(acked) = facts.acked(publish) else { return false };
+        let Some(acked) = facts.acked(publish) else {
+            return false;
+        };
         let start = facts.tries[&(publish.connection.clone(), publish.ack_id.unwrap_or(0))][0];
         let changes_socket = |e: &Event| match e {
             Event::Dropped(e) | Event::Resumed(e) => e.connection == m.connection,
             _ => false,
         };
-        let calm = !events[start..acked.max(start)].iter().any(|(_, e)| changes_socket(e));
+        let calm = !events[start..acked.max(start)]
+            .iter()
+            .any(|(_, e)| changes_socket(e));
         let success = matches!(&events[acked].1, Event::Acked(a) if a.success);
         let stays = publish.ttl_seconds.is_none();
         success && calm && stays && *i < acked && facts.frames.contains(&m.connection)

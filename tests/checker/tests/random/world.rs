@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use oncewire_checker::{
-    Acked, Closed, ClosedBy, Event, Membership, Message, Note, Opened, Publish, Quiesced, SequenceAck,
-    Signal, Socket,
+    Acked, Closed, ClosedBy, Event, Membership, Message, Note, Opened, Publish, Quiesced,
+    SequenceAck, Signal, Socket,
 };
 
 /// A SplitMix64 random number generator.
@@ -80,7 +80,12 @@ struct Client {
 enum Request {
     Join(&'static str),
     Leave(&'static str),
-    Publish { group: &'static str, message: String, no_echo: bool, ttl: bool },
+    Publish {
+        group: &'static str,
+        message: String,
+        no_echo: bool,
+        ttl: bool,
+    },
 }
 
 enum Frame {
@@ -114,7 +119,11 @@ impl World {
         let random = &mut self.random;
         let reliable = random.percent(75);
         let mut client = Client {
-            recorder: if self.profile.recorders { number % 3 } else { 0 },
+            recorder: if self.profile.recorders {
+                number % 3
+            } else {
+                0
+            },
             connection: format!("c{number}"),
             hub: usize::from(random.percent(15)),
             reliable,
@@ -167,7 +176,8 @@ impl World {
             97..99 if self.profile.churn => self.close(c),
             _ => {
                 let text = "nothing happened".to_string();
-                self.events.push((self.clients[c].recorder, Event::Note(Note { text })));
+                self.events
+                    .push((self.clients[c].recorder, Event::Note(Note { text })));
             }
         }
     }
@@ -180,7 +190,11 @@ impl World {
         if self.clients[c].is_closed || !self.clients[c].attached {
             return;
         }
-        let group = if self.random.percent(6) { FORBIDDEN } else { GROUPS[self.random.below(2)] };
+        let group = if self.random.percent(6) {
+            FORBIDDEN
+        } else {
+            GROUPS[self.random.below(2)]
+        };
         let request = match self.random.below(10) {
             0 if self.profile.churn => Request::Leave(group),
             1..3 if self.profile.churn => Request::Join(group),
@@ -197,7 +211,11 @@ impl World {
         };
         let anonymous = self.random.percent(12);
         let client = &mut self.clients[c];
-        let reused = client.completed.first().map(|(id, _)| *id).filter(|_| self.random.percent(3));
+        let reused = client
+            .completed
+            .first()
+            .map(|(id, _)| *id)
+            .filter(|_| self.random.percent(3));
         let id = (!anonymous).then(|| {
             client.next_ack_id += 1 + self.random.below(2) as u64;
             reused.unwrap_or(client.next_ack_id)
@@ -220,7 +238,11 @@ impl World {
             client.completed.last().cloned()
         } else {
             let skip = self.random.below(client.pending.len().max(1));
-            client.pending.iter().nth(skip).map(|(id, request)| (*id, request.clone()))
+            client
+                .pending
+                .iter()
+                .nth(skip)
+                .map(|(id, request)| (*id, request.clone()))
         };
         if let Some((id, request)) = again {
             self.send(c, Some(id), request);
@@ -230,11 +252,22 @@ impl World {
     fn send(&mut self, c: usize, ack_id: Option<u64>, request: Request) {
         let connection = self.clients[c].connection.clone();
         let event = match &request {
-            Request::Join(group) => Event::Join(Membership { connection, group: group.to_string(), ack_id }),
-            Request::Leave(group) => {
-                Event::Leave(Membership { connection, group: group.to_string(), ack_id })
-            }
-            Request::Publish { group, message, no_echo, ttl } => Event::Publish(Publish {
+            Request::Join(group) => Event::Join(Membership {
+                connection,
+                group: group.to_string(),
+                ack_id,
+            }),
+            Request::Leave(group) => Event::Leave(Membership {
+                connection,
+                group: group.to_string(),
+                ack_id,
+            }),
+            Request::Publish {
+                group,
+                message,
+                no_echo,
+                ttl,
+            } => Event::Publish(Publish {
                 connection,
                 group: group.to_string(),
                 message: message.clone(),
@@ -251,7 +284,9 @@ impl World {
     /// Serves a connection's next request. A dropped connection can still have requests that arrived before
     /// the drop.
     fn serve(&mut self, c: usize) {
-        let Some((id, request)) = self.clients[c].upstream.pop_front() else { return };
+        let Some((id, request)) = self.clients[c].upstream.pop_front() else {
+            return;
+        };
         let group = match &request {
             Request::Join(group) | Request::Leave(group) | Request::Publish { group, .. } => *group,
         };
@@ -270,8 +305,11 @@ impl World {
             self.execute(c, &request);
         }
         // An indefinite failure: the request is executed, but the ack reports an error.
-        let error =
-            if error.is_none() && self.random.percent(3) { Some("InternalServerError") } else { error };
+        let error = if error.is_none() && self.random.percent(3) {
+            Some("InternalServerError")
+        } else {
+            error
+        };
         let Some(id) = id else { return };
         let client = &mut self.clients[c];
         if client.attached {
@@ -285,7 +323,12 @@ impl World {
         match request {
             Request::Join(group) => drop(self.clients[c].groups.insert(group)),
             Request::Leave(group) => drop(self.clients[c].groups.remove(group)),
-            Request::Publish { group, message, no_echo, ttl } => {
+            Request::Publish {
+                group,
+                message,
+                no_echo,
+                ttl,
+            } => {
                 let hub = self.clients[c].hub;
                 let jump = if self.random.percent(5) { 301 } else { 1 };
                 for (index, client) in self.clients.iter_mut().enumerate() {
@@ -299,10 +342,14 @@ impl World {
                     client.last_id += jump;
                     let id = client.reliable.then_some(client.last_id);
                     if client.reliable {
-                        client.outbox.push((client.last_id, group, message.clone(), *ttl));
+                        client
+                            .outbox
+                            .push((client.last_id, group, message.clone(), *ttl));
                     }
                     if client.attached {
-                        client.downstream.push_back(Frame::Message(id, group, message.clone()));
+                        client
+                            .downstream
+                            .push_back(Frame::Message(id, group, message.clone()));
                     }
                 }
             }
@@ -337,7 +384,12 @@ impl World {
                 );
             }
             Some(Frame::Message(sequence_id, group, message)) => {
-                let event = Message { connection, group: group.to_string(), message, sequence_id };
+                let event = Message {
+                    connection,
+                    group: group.to_string(),
+                    message,
+                    sequence_id,
+                };
                 if self.clients[c].frames {
                     self.log(c, Event::Received(event.clone()));
                 }
@@ -357,7 +409,9 @@ impl World {
 
     fn drop_socket(&mut self, c: usize) {
         let client = &self.clients[c];
-        let socket = Socket { connection: client.connection.clone() };
+        let socket = Socket {
+            connection: client.connection.clone(),
+        };
         if client.is_closed || !client.attached {
             return;
         }
@@ -383,15 +437,21 @@ impl World {
         client.upstream.clear();
         let acked = client.acked;
         let random = &mut self.random;
-        client.outbox.retain(|(id, _, _, ttl)| *id > acked && !(*ttl && random.percent(50)));
+        client
+            .outbox
+            .retain(|(id, _, _, ttl)| *id > acked && !(*ttl && random.percent(50)));
         let again = client
             .outbox
             .iter()
             .map(|(id, group, message, _)| Frame::Message(Some(*id), group, message.clone()));
         client.downstream.extend(again);
-        client.downstream.extend(std::mem::take(&mut client.late_acks));
+        client
+            .downstream
+            .extend(std::mem::take(&mut client.late_acks));
         if client.frames {
-            let socket = Socket { connection: client.connection.clone() };
+            let socket = Socket {
+                connection: client.connection.clone(),
+            };
             self.log(c, Event::Resumed(socket));
         }
     }
@@ -402,7 +462,13 @@ impl World {
         if client.is_closed || !client.attached || !client.frames || sequence_id == 0 {
             return;
         }
-        self.log(c, Event::SequenceAck(SequenceAck { connection, sequence_id }));
+        self.log(
+            c,
+            Event::SequenceAck(SequenceAck {
+                connection,
+                sequence_id,
+            }),
+        );
         if self.random.percent(70) {
             self.clients[c].acked = sequence_id;
         }
@@ -463,7 +529,9 @@ impl World {
             }
         }
         let recorders = if self.profile.recorders { 3 } else { 1 };
-        self.events.extend((0..recorders).map(|recorder| (recorder, Event::Quiesced(Quiesced::default()))));
+        self.events.extend(
+            (0..recorders).map(|recorder| (recorder, Event::Quiesced(Quiesced::default()))),
+        );
     }
 }
 

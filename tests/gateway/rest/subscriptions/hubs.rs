@@ -8,7 +8,8 @@ use futures_util::{FutureExt, StreamExt, stream};
 use oncewire::config::{Config, Durability};
 use oncewire::engine::{Action, Engine, EngineOptions, HubHandle, HubRetention};
 use oncewire::store::{
-    EmbeddedStore, Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, Tail, intercept,
+    EmbeddedStore, Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, Tail,
+    intercept,
 };
 use oncewire_protocol::log::{
     BootId, FailureCertainty, Offset, Record, SubscriptionSettings, SubscriptionStart,
@@ -31,8 +32,14 @@ impl Interceptor for ScanFailures {
     }
 
     fn scan(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
-        let Some(cause) = self.0.lock().unwrap().pop_front() else { return log.scan(from) };
-        stream::iter([Err(StoreError { certainty: FailureCertainty::Definite, cause })]).boxed()
+        let Some(cause) = self.0.lock().unwrap().pop_front() else {
+            return log.scan(from);
+        };
+        stream::iter([Err(StoreError {
+            certainty: FailureCertainty::Definite,
+            cause,
+        })])
+        .boxed()
     }
 }
 
@@ -44,7 +51,10 @@ struct FailingStore {
 
 impl Store for FailingStore {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
-        self.inner.open(hub).map(|log| Ok(intercept(log?, self.failures.clone()))).boxed()
+        self.inner
+            .open(hub)
+            .map(|log| Ok(intercept(log?, self.failures.clone())))
+            .boxed()
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
@@ -73,7 +83,8 @@ async fn a_failed_read_of_the_log_is_retried_and_skips_nothing() {
         StoreErrorCause::Unreachable("an election".to_owned()),
     ];
     store.failures.0.lock().unwrap().extend(failures);
-    api.create("jobs", json!({"groups": ["in"], "from": "first"})).await;
+    api.create("jobs", json!({"groups": ["in"], "from": "first"}))
+        .await;
     assert_eq!(data_of(&api.take("jobs", 2).await), ["a", "b"]);
     assert!(store.failures.0.lock().unwrap().is_empty());
 }
@@ -111,23 +122,45 @@ fn jobs() -> SubscriptionName {
 }
 
 async fn subscribe(hub: HubHandle) {
-    let settings = Box::new(SubscriptionSettings { groups: vec!["in".to_owned()], ..Default::default() });
-    hub.execute(Action::PutSubscription { name: jobs(), settings, start: SubscriptionStart::New }, None)
-        .await
-        .unwrap();
+    let settings = Box::new(SubscriptionSettings {
+        groups: vec!["in".to_owned()],
+        ..Default::default()
+    });
+    hub.execute(
+        Action::PutSubscription {
+            name: jobs(),
+            settings,
+            start: SubscriptionStart::New,
+        },
+        None,
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
 async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let start = async |boot| {
-        let config = Config { idempotency_window_seconds: 0, ..Config::default() };
-        let hub_retention = HubRetention { close_after: Duration::ZERO, remove_after: Duration::ZERO };
-        let options = EngineOptions { hub_retention, ..EngineOptions::default() };
+        let config = Config {
+            idempotency_window_seconds: 0,
+            ..Config::default()
+        };
+        let hub_retention = HubRetention {
+            close_after: Duration::ZERO,
+            remove_after: Duration::ZERO,
+        };
+        let options = EngineOptions {
+            hub_retention,
+            ..EngineOptions::default()
+        };
         // The previous engine's tasks release the directory's lock when they end.
         let store = loop {
             match EmbeddedStore::open(directory.path(), |_| Durability::Os) {
-                Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => wait_quiet_period().await,
+                Err(StoreError {
+                    cause: StoreErrorCause::Locked(_),
+                    ..
+                }) => wait_quiet_period().await,
                 store => break Arc::new(store.unwrap()),
             }
         };
@@ -148,10 +181,15 @@ async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
         }
         engine.get_or_create_hub(&hub_name("empty")).await.unwrap();
         with_timeout(sweep_until_removed(&engine, "empty")).await;
-        let hub = engine.try_get_hub(&hub_name("queue")).unwrap().expect("the hub is open");
+        let hub = engine
+            .try_get_hub(&hub_name("queue"))
+            .unwrap()
+            .expect("the hub is open");
         assert_eq!(engine.subscriptions().await.len(), 1);
         if boot == 2 {
-            hub.execute(Action::DeleteSubscription(jobs()), None).await.unwrap();
+            hub.execute(Action::DeleteSubscription(jobs()), None)
+                .await
+                .unwrap();
             drop(hub);
             with_timeout(sweep_until_removed(&engine, "queue")).await;
         }
@@ -163,17 +201,30 @@ async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
 #[tokio::test]
 async fn a_hub_with_a_subscription_is_not_evicted() {
     let directory = tempfile::tempdir().unwrap();
-    let arguments = ["--data-dir", directory.path().to_str().unwrap(), "--durability", "os"];
+    let arguments = [
+        "--data-dir",
+        directory.path().to_str().unwrap(),
+        "--durability",
+        "os",
+    ];
     // These descriptors are enough for seven open hubs.
     let gateway = GatewayProcess::start_on(Some(128), "disk", &arguments).await;
-    Api::new([gateway.address]).create("jobs", json!({"groups": ["in"]})).await;
+    Api::new([gateway.address])
+        .create("jobs", json!({"groups": ["in"]}))
+        .await;
     for number in 0..12 {
-        let fence =
-            signed_at(gateway.address, "POST", &format!("/api/hubs/other{number}/producers/p/:fence"));
+        let fence = signed_at(
+            gateway.address,
+            "POST",
+            &format!("/api/hubs/other{number}/producers/p/:fence"),
+        );
         assert_eq!(send_until_available(&fence).await.status, 200);
     }
     let (stdout, stderr) = gateway.stop().await;
     let log = stdout + &stderr;
     let closed = Vec::from_iter(log.lines().filter(|line| line.contains("hub closed")));
-    assert!(!closed.is_empty() && closed.iter().all(|line| line.contains("other")), "{log}");
+    assert!(
+        !closed.is_empty() && closed.iter().all(|line| line.contains("other")),
+        "{log}"
+    );
 }

@@ -22,7 +22,10 @@ pub struct Api {
 
 impl Api {
     pub fn new(addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
-        Self { addresses: Vec::from_iter(addresses), requests: 0.into() }
+        Self {
+            addresses: Vec::from_iter(addresses),
+            requests: 0.into(),
+        }
     }
 
     /// Builds a request. A `body` other than `null` is sent as JSON.
@@ -32,7 +35,9 @@ impl Api {
         if body.is_null() {
             return request;
         }
-        request.header("content-type", "application/json").body(body.to_string())
+        request
+            .header("content-type", "application/json")
+            .body(body.to_string())
     }
 
     /// Sends a request, and retries while the hub is starting.
@@ -42,8 +47,13 @@ impl Api {
 
     /// Sends a `PUT` with leases that don't run out, unless `settings` says otherwise.
     async fn put(&self, name: &str, mut settings: Value) -> HttpResponse {
-        settings.as_object_mut().unwrap().entry("ackWaitSeconds").or_insert(LONG_ACK_WAIT_SECONDS.into());
-        self.call("PUT", &format!("subscriptions/{name}"), &settings).await
+        settings
+            .as_object_mut()
+            .unwrap()
+            .entry("ackWaitSeconds")
+            .or_insert(LONG_ACK_WAIT_SECONDS.into());
+        self.call("PUT", &format!("subscriptions/{name}"), &settings)
+            .await
     }
 
     /// Creates a subscription, and returns it.
@@ -52,13 +62,21 @@ impl Api {
     }
 
     pub async fn get(&self, name: &str) -> Value {
-        json_of(&self.call("GET", &format!("subscriptions/{name}"), &Value::Null).await, 200)
+        json_of(
+            &self
+                .call("GET", &format!("subscriptions/{name}"), &Value::Null)
+                .await,
+            200,
+        )
     }
 
     /// Asserts some of a subscription's properties.
     pub async fn expect(&self, name: &str, expected: Value) {
         let subscription = self.get(name).await;
-        assert!(contains(&subscription, &expected), "{subscription} lacks {expected}");
+        assert!(
+            contains(&subscription, &expected),
+            "{subscription} lacks {expected}"
+        );
     }
 
     /// Waits until a subscription has these properties.
@@ -74,7 +92,9 @@ impl Api {
     /// Publishes texts to a group, in one transaction.
     pub async fn publish(&self, group: &str, texts: &[&str]) {
         let messages = Vec::from_iter(texts.iter().map(|text| text_message(group, text)));
-        let response = self.call("POST", ":transaction", &json!({"messages": messages})).await;
+        let response = self
+            .call("POST", ":transaction", &json!({"messages": messages}))
+            .await;
         assert_eq!(summary(&response), "202");
     }
 
@@ -101,8 +121,15 @@ impl Api {
     }
 
     fn settle_request(&self, message: &Value, outcome: &str) -> HttpRequest {
-        let path = format!("subscriptions/{}/:settle", message["delivery"]["subscription"].as_str().unwrap());
-        self.request("POST", &path, &json!({"delivery": message["delivery"]["id"], "outcome": outcome}))
+        let path = format!(
+            "subscriptions/{}/:settle",
+            message["delivery"]["subscription"].as_str().unwrap()
+        );
+        self.request(
+            "POST",
+            &path,
+            &json!({"delivery": message["delivery"]["id"], "outcome": outcome}),
+        )
     }
 
     /// Settles a message, and returns the response's [`summary`].
@@ -118,7 +145,11 @@ impl Api {
         };
         let settlements = Vec::from_iter(messages.iter().map(settle));
         let outputs = Vec::from_iter(outputs.iter().map(|text| text_message("out", text)));
-        self.request("POST", ":transaction", &json!({"messages": outputs, "settle": settlements}))
+        self.request(
+            "POST",
+            ":transaction",
+            &json!({"messages": outputs, "settle": settlements}),
+        )
     }
 
     async fn commit(&self, messages: &[Value], outputs: &[&str]) -> String {
@@ -140,7 +171,12 @@ async fn send_until_available(request: &HttpRequest) -> HttpResponse {
 
 #[track_caller]
 fn json_of(response: &HttpResponse, status: u16) -> Value {
-    assert_eq!(response.status, status, "{}", String::from_utf8_lossy(&response.body));
+    assert_eq!(
+        response.status,
+        status,
+        "{}",
+        String::from_utf8_lossy(&response.body)
+    );
     response.json()
 }
 
@@ -150,7 +186,11 @@ fn messages_of(response: &HttpResponse) -> Vec<Value> {
 }
 
 fn contains(object: &Value, expected: &Value) -> bool {
-    expected.as_object().unwrap().iter().all(|(name, value)| object[name] == *value)
+    expected
+        .as_object()
+        .unwrap()
+        .iter()
+        .all(|(name, value)| object[name] == *value)
 }
 
 fn text_message(group: &str, text: &str) -> Value {
@@ -158,7 +198,10 @@ fn text_message(group: &str, text: &str) -> Value {
 }
 
 fn data_of(messages: &[Value]) -> Vec<&str> {
-    messages.iter().map(|message| message["data"].as_str().unwrap()).collect()
+    messages
+        .iter()
+        .map(|message| message["data"].as_str().unwrap())
+        .collect()
 }
 
 /// Starts a gateway in this process, with the subscription `jobs` for the group `in`.

@@ -18,15 +18,21 @@ async fn a_pull_that_waits_gets_the_next_message_with_all_its_properties() {
         api.wait_for("jobs", json!({"workers": 1})).await;
         publisher.request_ack(request).await
     });
-    let (id, revision, time) =
-        (message["delivery"]["id"].as_str().unwrap(), &message["revision"], &message["time"]);
-    let delivery =
-        json!({"id": id, "subscription": "jobs", "attempt": 1, "waitSeconds": LONG_ACK_WAIT_SECONDS});
+    let (id, revision, time) = (
+        message["delivery"]["id"].as_str().unwrap(),
+        &message["revision"],
+        &message["time"],
+    );
+    let delivery = json!({"id": id, "subscription": "jobs", "attempt": 1, "waitSeconds": LONG_ACK_WAIT_SECONDS});
     let expected = json!({"delivery": delivery, "group": "in", "revision": revision, "time": time, "fromUserId": "ann",
                           "dataType": "json", "data": {"n": 1}, "metadata": {"k": "v"}});
     assert_eq!(message, expected);
     let subscription = api.get("jobs").await;
-    let (epoch, _) = subscription["position"].as_str().unwrap().split_once('.').unwrap();
+    let (epoch, _) = subscription["position"]
+        .as_str()
+        .unwrap()
+        .split_once('.')
+        .unwrap();
     assert!(
         id.starts_with(&format!("{epoch}.{revision}.0.")) && time.as_str().unwrap().ends_with('Z'),
         "{message}"
@@ -39,7 +45,8 @@ async fn a_pull_takes_one_message_unless_it_asks_for_more() {
     api.publish("in", &["a", "b", "c", "d"]).await;
     assert_eq!(data_of(&messages_of(&long_pull(&api).send().await)), ["a"]);
     assert_eq!(data_of(&api.take("jobs", 2).await), ["b", "c"]);
-    api.expect("jobs", json!({"waiting": 1, "leased": 3, "workers": 0})).await;
+    api.expect("jobs", json!({"waiting": 1, "leased": 3, "workers": 0}))
+        .await;
 }
 
 #[tokio::test]
@@ -78,7 +85,11 @@ async fn an_empty_response_waits_until_the_log_has_ended_the_pull() {
     api.create("jobs", json!({"groups": ["in"]})).await;
     api.publish("in", &["a"]).await;
     store.pause();
-    let request = api.request("POST", "subscriptions/jobs/:pull?waitSeconds=1", &Value::Null);
+    let request = api.request(
+        "POST",
+        "subscriptions/jobs/:pull?waitSeconds=1",
+        &Value::Null,
+    );
     let mut pull = request.send_partial(0).await;
     store.wait_for_paused_appends(1).await;
     tokio::time::sleep(Duration::from_millis(1_300)).await;
@@ -86,7 +97,11 @@ async fn an_empty_response_waits_until_the_log_has_ended_the_pull() {
     store.resume();
     // The log decides if the pull has ended first. In either case the response says what it has leased.
     let leased = messages_of(&pull.end().await).len();
-    api.expect("jobs", json!({"leased": leased, "waiting": 1 - leased, "workers": 0})).await;
+    api.expect(
+        "jobs",
+        json!({"leased": leased, "waiting": 1 - leased, "workers": 0}),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -98,7 +113,10 @@ async fn pulls_may_take_half_of_the_connections_and_leave_the_rest_for_settlemen
     let mut waiting = join_all((0..3).map(|_| request.send_partial(0))).await;
     api.wait_for("jobs", json!({"workers": 3})).await;
     let refused = request.send().await;
-    assert_eq!((&*summary(&refused), refused.header("retry-after")), ("429 Error.TooManyRequests", "1"));
+    assert_eq!(
+        (&*summary(&refused), refused.header("retry-after")),
+        ("429 Error.TooManyRequests", "1")
+    );
     assert_eq!(api.settle(&message, "complete").await, "204");
     waiting.pop();
     api.wait_for("jobs", json!({"workers": 2})).await;
@@ -122,10 +140,19 @@ async fn deleting_a_subscription_ends_its_pulls_and_its_leases() {
     let message = api.take_one("jobs").await;
     let pull = long_pull(&api).send_partial(0).await;
     api.wait_for("jobs", json!({"workers": 1})).await;
-    assert_eq!(summary(&api.call("DELETE", "subscriptions/jobs", &Value::Null).await), "204");
-    assert_eq!(summary(&pull.end().await), "404 Error.Subscription.NotExisted");
+    assert_eq!(
+        summary(&api.call("DELETE", "subscriptions/jobs", &Value::Null).await),
+        "204"
+    );
+    assert_eq!(
+        summary(&pull.end().await),
+        "404 Error.Subscription.NotExisted"
+    );
     api.create("jobs", json!({"groups": ["in"]})).await;
-    assert_eq!(api.settle(&message, "complete").await, "409 Error.Delivery.Stale");
+    assert_eq!(
+        api.settle(&message, "complete").await,
+        "409 Error.Delivery.Stale"
+    );
 }
 
 #[tokio::test]
@@ -136,11 +163,20 @@ async fn a_pull_is_never_taken_for_a_retry() {
     let now = httpdate::fmt_http_date(std::time::SystemTime::now());
     for first_sent in [&*now, "Sat, 01 Jan 2000 00:00:00 GMT"] {
         let request = long_pull(&api).header("repeatability-request-id", "1");
-        let response = request.header("repeatability-first-sent", first_sent).send().await;
-        assert_eq!((response.status, response.header("repeatability-result")), (400, "rejected"));
+        let response = request
+            .header("repeatability-first-sent", first_sent)
+            .send()
+            .await;
+        assert_eq!(
+            (response.status, response.header("repeatability-result")),
+            (400, "rejected")
+        );
     }
     for text in ["a", "b"] {
-        let response = long_pull(&api).header("x-ms-client-request-id", "1").send().await;
+        let response = long_pull(&api)
+            .header("x-ms-client-request-id", "1")
+            .send()
+            .await;
         assert_eq!(data_of(&messages_of(&response)), [text]);
     }
 }

@@ -43,44 +43,73 @@ on_every_store!(messages_leases_and_settlements_survive_kills, survive_kills);
 async fn survive_kills(deployment: &mut Deployment, api: &Api) {
     api.create("results", json!({"groups": ["out"]})).await;
     api.publish("in.1", &["too early"]).await;
-    api.create("jobs", json!({"groups": ["in.*"], "outstandingMax": 1, "backoffSeconds": []})).await;
+    api.create(
+        "jobs",
+        json!({"groups": ["in.*"], "outstandingMax": 1, "backoffSeconds": []}),
+    )
+    .await;
     api.publish("in.1", &["a", "b"]).await;
     api.publish("other", &["not matched"]).await;
     api.publish("in.2", &["c"]).await;
     let first = api.take_one("jobs").await;
     assert_eq!(api.settle(&first, "abandon").await, "204");
     let second = api.take_one("jobs").await;
-    assert_eq!((&second["data"], &second["delivery"]["attempt"]), (&json!("a"), &json!(2)));
+    assert_eq!(
+        (&second["data"], &second["delivery"]["attempt"]),
+        (&json!("a"), &json!(2))
+    );
 
     deployment.crash().await;
-    api.expect("jobs", json!({"waiting": 2, "outstanding": 1, "leased": 1, "redelivered": 1})).await;
-    assert_eq!(api.commit(&[first], &["overtaken"]).await, "409 Error.Delivery.Stale");
+    api.expect(
+        "jobs",
+        json!({"waiting": 2, "outstanding": 1, "leased": 1, "redelivered": 1}),
+    )
+    .await;
+    assert_eq!(
+        api.commit(&[first], &["overtaken"]).await,
+        "409 Error.Delivery.Stale"
+    );
     assert_eq!(api.settle(&second, "renew").await, "204");
     let commit = || api.commit_request(std::slice::from_ref(&second), &["A"]);
-    let commit_with_id =
-        async || summary(&send_until_available(&commit().header("x-ms-client-request-id", "1")).await);
+    let commit_with_id = async || {
+        summary(&send_until_available(&commit().header("x-ms-client-request-id", "1")).await)
+    };
     assert_eq!(commit_with_id().await, "202");
     let b = api.take_one("jobs").await;
     let settle_with_id = async || {
         summary(
-            &send_until_available(&api.settle_request(&b, "complete").header("x-ms-client-request-id", "2"))
-                .await,
+            &send_until_available(
+                &api.settle_request(&b, "complete")
+                    .header("x-ms-client-request-id", "2"),
+            )
+            .await,
         )
     };
     assert_eq!(settle_with_id().await, "204");
 
     deployment.crash().await;
-    assert_eq!([commit_with_id().await, settle_with_id().await], ["202 duplicate", "204 duplicate"]);
+    assert_eq!(
+        [commit_with_id().await, settle_with_id().await],
+        ["202 duplicate", "204 duplicate"]
+    );
     assert_eq!(api.settle(&b, "complete").await, "409 Error.Delivery.Stale");
     let c = api.take_one("jobs").await;
     assert_eq!([&b["data"], &c["data"], &c["group"]], ["b", "c", "in.2"]);
     assert_eq!(api.commit(&[c], &["C"]).await, "202");
-    api.expect("jobs", json!({"waiting": 0, "outstanding": 0, "completed": 3, "skipped": 0})).await;
+    api.expect(
+        "jobs",
+        json!({"waiting": 0, "outstanding": 0, "completed": 3, "skipped": 0}),
+    )
+    .await;
     assert_eq!(data_of(&api.take("results", 2).await), ["A", "C"]);
-    api.expect("results", json!({"waiting": 0, "outstanding": 2})).await;
+    api.expect("results", json!({"waiting": 0, "outstanding": 2}))
+        .await;
 }
 
-on_every_store!(a_message_that_is_rejected_or_out_of_attempts_becomes_a_dead_letter, dead_letters);
+on_every_store!(
+    a_message_that_is_rejected_or_out_of_attempts_becomes_a_dead_letter,
+    dead_letters
+);
 
 async fn dead_letters(deployment: &mut Deployment, api: &Api) {
     let mut settings = json!({"groups": ["in"], "deliveriesMax": 2, "backoffSeconds": [0], "deadLetterGroup": "dead", "outstandingMax": 1});
@@ -91,34 +120,56 @@ async fn dead_letters(deployment: &mut Deployment, api: &Api) {
     );
     api.create("graveyard", json!({"groups": ["dead"]})).await;
     api.create("jobs", settings.clone()).await;
-    api.publish("in", &["rejected", "abandoned", "forgotten"]).await;
-    assert_eq!(api.settle(&api.take_one("jobs").await, "deadLetter").await, "204");
+    api.publish("in", &["rejected", "abandoned", "forgotten"])
+        .await;
+    assert_eq!(
+        api.settle(&api.take_one("jobs").await, "deadLetter").await,
+        "204"
+    );
     for _ in 0..2 {
-        assert_eq!(api.settle(&api.take_one("jobs").await, "abandon").await, "204");
+        assert_eq!(
+            api.settle(&api.take_one("jobs").await, "abandon").await,
+            "204"
+        );
     }
     settings["ackWaitSeconds"] = 1.into();
     assert_eq!(api.put("jobs", settings).await.status, 200);
     let first = api.take_one("jobs").await;
     let last = api.take_one("jobs").await;
-    assert_eq!((&last["data"], &last["delivery"]["attempt"]), (&json!("forgotten"), &json!(2)));
-    assert_eq!(api.settle(&first, "complete").await, "409 Error.Delivery.Stale");
+    assert_eq!(
+        (&last["data"], &last["delivery"]["attempt"]),
+        (&json!("forgotten"), &json!(2))
+    );
+    assert_eq!(
+        api.settle(&first, "complete").await,
+        "409 Error.Delivery.Stale"
+    );
 
     // The last lease runs out although nobody pulls from its subscription after the restart.
     deployment.crash().await;
     let dead = api.take("graveyard", 3).await;
     assert_eq!(data_of(&dead), ["rejected", "abandoned", "forgotten"]);
-    for (message, (reason, attempts)) in
-        dead.iter().zip([("deadLetter", "1"), ("deliveriesMax", "2"), ("deliveriesMax", "2")])
-    {
-        let expected =
-            json!({"subscription": "jobs", "source-group": "in", "reason": reason, "attempts": attempts});
+    for (message, (reason, attempts)) in dead.iter().zip([
+        ("deadLetter", "1"),
+        ("deliveriesMax", "2"),
+        ("deliveriesMax", "2"),
+    ]) {
+        let expected = json!({"subscription": "jobs", "source-group": "in", "reason": reason, "attempts": attempts});
         assert!(contains(&message["metadata"], &expected), "{message}");
     }
-    api.expect("jobs", json!({"waiting": 0, "outstanding": 0, "completed": 0, "deadLettered": 3})).await;
-    api.expect("graveyard", json!({"waiting": 0, "outstanding": 3})).await;
+    api.expect(
+        "jobs",
+        json!({"waiting": 0, "outstanding": 0, "completed": 0, "deadLettered": 3}),
+    )
+    .await;
+    api.expect("graveyard", json!({"waiting": 0, "outstanding": 3}))
+        .await;
 }
 
-on_every_store!(a_subscription_starts_at_what_the_log_still_has, start_in_the_past);
+on_every_store!(
+    a_subscription_starts_at_what_the_log_still_has,
+    start_in_the_past
+);
 
 async fn start_in_the_past(deployment: &mut Deployment, api: &Api) {
     let before_all = api.create("old", json!({"groups": ["in"]})).await["position"].clone();
@@ -128,12 +179,17 @@ async fn start_in_the_past(deployment: &mut Deployment, api: &Api) {
         api.publish("in", &[text]).await;
     }
     api.publish("in", &["last"]).await;
-    api.create("first", json!({"groups": ["in"], "from": "first"})).await;
+    api.create("first", json!({"groups": ["in"], "from": "first"}))
+        .await;
     let x = api.take_one("old").await;
     assert_eq!(api.settle(&x, "complete").await, "204");
     let after_x = api.get("old").await["position"].clone();
-    api.create("later", json!({"groups": ["in"], "from": after_x})).await;
-    assert_eq!(summary(&api.call("DELETE", "subscriptions/old", &Value::Null).await), "204");
+    api.create("later", json!({"groups": ["in"], "from": after_x}))
+        .await;
+    assert_eq!(
+        summary(&api.call("DELETE", "subscriptions/old", &Value::Null).await),
+        "204"
+    );
 
     deployment.crash().await;
     let all = [&*large[0], &large[1], &large[2], "last"];
@@ -141,20 +197,34 @@ async fn start_in_the_past(deployment: &mut Deployment, api: &Api) {
         let messages = api.take(name, expected.len()).await;
         assert!(data_of(&messages) == expected, "{name} has other messages");
         assert_eq!(api.commit(&messages, &[]).await, "202");
-        api.expect(name, json!({"waiting": 0, "outstanding": 0, "completed": expected.len()})).await;
+        api.expect(
+            name,
+            json!({"waiting": 0, "outstanding": 0, "completed": expected.len()}),
+        )
+        .await;
     }
 
     // Once no subscription needs the old messages, they may be trimmed, and nothing can start at them.
     let too_late = json!({"groups": ["in"], "from": before_all});
     with_timeout(async {
         while api.put("late", too_late.clone()).await.status == 201 {
-            assert_eq!(summary(&api.call("DELETE", "subscriptions/late", &Value::Null).await), "204");
+            assert_eq!(
+                summary(&api.call("DELETE", "subscriptions/late", &Value::Null).await),
+                "204"
+            );
             wait_quiet_period().await;
         }
     })
     .await;
-    assert_eq!(summary(&api.put("late", too_late.clone()).await), "410 Error.History.Compacted");
-    assert_eq!(api.put("first", too_late).await.status, 200, "from counts only at creation");
+    assert_eq!(
+        summary(&api.put("late", too_late.clone()).await),
+        "410 Error.History.Compacted"
+    );
+    assert_eq!(
+        api.put("first", too_late).await.status,
+        200,
+        "from counts only at creation"
+    );
 }
 
 on_every_store!(competing_workers_have_one_output_per_task, compete);
@@ -162,12 +232,16 @@ on_every_store!(competing_workers_have_one_output_per_task, compete);
 async fn compete(deployment: &mut Deployment, api: &Api) {
     const WORKERS: usize = 4;
     const ROUND_TASKS: usize = 40;
-    api.create("jobs", json!({"groups": ["in"], "backoffSeconds": []})).await;
+    api.create("jobs", json!({"groups": ["in"], "backoffSeconds": []}))
+        .await;
     api.create("results", json!({"groups": ["out"]})).await;
     for round in 0..scaled_count(3, 250) as usize {
         let tasks = Vec::from_iter((0..ROUND_TASKS).map(|number| format!("{round}.{number:02}")));
-        api.publish("in", &Vec::from_iter(tasks.iter().map(String::as_str))).await;
-        let held = join_all((0..WORKERS).map(|_| api.take("jobs", 2))).await.concat();
+        api.publish("in", &Vec::from_iter(tasks.iter().map(String::as_str)))
+            .await;
+        let held = join_all((0..WORKERS).map(|_| api.take("jobs", 2)))
+            .await
+            .concat();
         // In a cluster, each gateway has its turn, and so the leader has too.
         if deployment.store != Store::Memory && round % 10 < 3 {
             let count = deployment.gateways.len();
@@ -187,7 +261,10 @@ async fn compete(deployment: &mut Deployment, api: &Api) {
             }
         };
         join_all((0..WORKERS).map(work)).await;
-        assert_eq!(api.commit(given_up, &data_of(given_up)).await, "409 Error.Delivery.Stale");
+        assert_eq!(
+            api.commit(given_up, &data_of(given_up)).await,
+            "409 Error.Delivery.Stale"
+        );
 
         let results = api.take("results", ROUND_TASKS).await;
         let mut outputs = data_of(&results);
@@ -195,8 +272,11 @@ async fn compete(deployment: &mut Deployment, api: &Api) {
         assert_eq!(outputs, tasks);
         assert_eq!(api.commit(&results, &[]).await, "202");
         for name in ["jobs", "results"] {
-            api.expect(name, json!({"waiting": 0, "outstanding": 0, "completed": (round + 1) * ROUND_TASKS}))
-                .await;
+            api.expect(
+                name,
+                json!({"waiting": 0, "outstanding": 0, "completed": (round + 1) * ROUND_TASKS}),
+            )
+            .await;
         }
     }
 }
@@ -210,7 +290,10 @@ async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has
     // The gateway that creates a hub leads it.
     leader.create("jobs", json!({"groups": ["in"]})).await;
     leader.create("idle", json!({"groups": ["other"]})).await;
-    let _connection = leader.request("POST", "subscriptions/idle/:pull", &Value::Null).send_partial(0).await;
+    let _connection = leader
+        .request("POST", "subscriptions/idle/:pull", &Value::Null)
+        .send_partial(0)
+        .await;
     producer.wait_for("idle", json!({"workers": 1})).await;
     worker.get("jobs").await;
     let fail_over = async {
@@ -218,7 +301,10 @@ async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has
         producer.publish("in", &["a"]).await;
     };
     let (message, ()) = tokio::join!(worker.take_one("jobs"), fail_over);
-    assert_eq!((&message["data"], &message["delivery"]["attempt"]), (&json!("a"), &json!(1)));
+    assert_eq!(
+        (&message["data"], &message["delivery"]["attempt"]),
+        (&json!("a"), &json!(1))
+    );
     assert_eq!(producer.settle(&message, "complete").await, "204");
     // Only the dead gateway had a timer for this pull.
     worker.wait_for("idle", json!({"workers": 0})).await;

@@ -8,14 +8,20 @@ async fn expect_bad_request(request: HttpRequest, hint: &str) {
     let response = request.send().await;
     assert_eq!(summary(&response), "400 Error.BadRequest", "{hint}");
     let error = response.json();
-    assert!(error["message"].as_str().unwrap().contains(hint), "{error} lacks {hint}");
+    assert!(
+        error["message"].as_str().unwrap().contains(hint),
+        "{error} lacks {hint}"
+    );
 }
 
 #[tokio::test]
 async fn a_subscription_is_created_changed_listed_and_deleted() {
     let gateway = Gateway::with(|config| config.log_retention_bytes_max = Some(5 << 20)).await;
     let api = Api::new([gateway.address()]);
-    let put = async |name: &str, body| api.call("PUT", &format!("subscriptions/{name}"), &body).await;
+    let put = async |name: &str, body| {
+        api.call("PUT", &format!("subscriptions/{name}"), &body)
+            .await
+    };
     let created = json_of(&put("b", json!({"groups": ["in"]})).await, 201);
     let defaults = json!({"name": "b", "groups": ["in"], "ackWaitSeconds": 30, "deliveriesMax": 10,
         "backoffSeconds": [1, 5, 30], "outstandingMax": 100, "retentionSeconds": 604_800, "onBacklogFull": "refuse",
@@ -29,11 +35,21 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
     let largest = json!({"groups": ["in"], "ackWaitSeconds": 43_200, "deliveriesMax": 100, "backoffSeconds": [43_200],
         "outstandingMax": 1000, "deadLetterGroup": "dead", "retentionSeconds": 2_592_000, "backlogMax": 5,
         "onBacklogFull": "skip"});
-    assert!(contains(&json_of(&put("b", largest.clone()).await, 200), &largest));
-    assert_eq!(summary(&put("b", json!({"groups": ["other"]})).await), "409 Error.Subscription.Conflict");
+    assert!(contains(
+        &json_of(&put("b", largest.clone()).await, 200),
+        &largest
+    ));
+    assert_eq!(
+        summary(&put("b", json!({"groups": ["other"]})).await),
+        "409 Error.Subscription.Conflict"
+    );
     api.expect("b", largest).await;
     assert_eq!(put("b", json!({"groups": ["in"]})).await.status, 200);
-    api.expect("b", json!({"ackWaitSeconds": 30, "deadLetterGroup": null, "waiting": 1})).await;
+    api.expect(
+        "b",
+        json!({"ackWaitSeconds": 30, "deadLetterGroup": null, "waiting": 1}),
+    )
+    .await;
 
     let names = async || {
         let list = messages_of(&api.call("GET", "subscriptions", &Value::Null).await);
@@ -52,15 +68,27 @@ async fn a_missing_subscription_gets_the_same_responses_with_and_without_its_hub
     let api = Api::new([gateway.address()]);
     let message = json!({"delivery": {"id": UNKNOWN_DELIVERY, "subscription": "jobs"}});
     for hub_count in 0..2 {
-        for (method, path) in [("GET", "subscriptions/jobs"), ("POST", "subscriptions/jobs/:pull")] {
+        for (method, path) in [
+            ("GET", "subscriptions/jobs"),
+            ("POST", "subscriptions/jobs/:pull"),
+        ] {
             assert_eq!(
                 outcome(&api.request(method, path, &Value::Null)).await,
                 "404 Error.Subscription.NotExisted"
             );
         }
-        assert_eq!(api.settle(&message, "complete").await, "409 Error.Delivery.Stale");
-        assert_eq!(api.commit(std::slice::from_ref(&message), &["never"]).await, "409 Error.Delivery.Stale");
-        assert_eq!(messages_of(&api.call("GET", "subscriptions", &Value::Null).await).len(), hub_count);
+        assert_eq!(
+            api.settle(&message, "complete").await,
+            "409 Error.Delivery.Stale"
+        );
+        assert_eq!(
+            api.commit(std::slice::from_ref(&message), &["never"]).await,
+            "409 Error.Delivery.Stale"
+        );
+        assert_eq!(
+            messages_of(&api.call("GET", "subscriptions", &Value::Null).await).len(),
+            hub_count
+        );
         expect(&gateway, "DELETE", "subscriptions/jobs", 204).await;
         assert_eq!(gateway.engine().hub_counts().len(), hub_count);
         api.put("Jobs", json!({"groups": ["out"]})).await;
@@ -74,9 +102,22 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
     let api = Api::new([gateway.address()]);
     let put = |body: &Value| api.request("PUT", "subscriptions/jobs", body);
     for (name, values) in [
-        ("groups", json!([[], "in", [1], [""], Vec::from_iter(('a'..='k').map(String::from)), null])),
+        (
+            "groups",
+            json!([
+                [],
+                "in",
+                [1],
+                [""],
+                Vec::from_iter(('a'..='k').map(String::from)),
+                null
+            ]),
+        ),
         ("from", json!(["last", "17", "", 17, null])),
-        ("ackWaitSeconds", json!([0, 43_201, -1, 1.5, "30", null, 1_u64 << 32])),
+        (
+            "ackWaitSeconds",
+            json!([0, 43_201, -1, 1.5, "30", null, 1_u64 << 32]),
+        ),
         ("deliveriesMax", json!([0, 101])),
         ("backoffSeconds", json!([30, [43_201], [-1], vec![1; 101]])),
         ("outstandingMax", json!([0, 1001])),
@@ -97,15 +138,32 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
     expect_bad_request(put(&json!({})), "groups").await;
     expect_bad_request(put(&json!([["in"]])), "object").await;
     expect_bad_request(put(&valid).body("{"), "JSON").await;
-    expect_bad_request(put(&valid).body(r#"{"groups":["a"],"groups":["b"]}"#), "duplicate").await;
-    assert_eq!(put(&valid).header("content-type", "text/plain").send().await.status, 415);
+    expect_bad_request(
+        put(&valid).body(r#"{"groups":["a"],"groups":["b"]}"#),
+        "duplicate",
+    )
+    .await;
+    assert_eq!(
+        put(&valid)
+            .header("content-type", "text/plain")
+            .send()
+            .await
+            .status,
+        415
+    );
     for name in ["1st", "a%20b", "a%2Fb", &"a".repeat(129)] {
-        expect_bad_request(api.request("PUT", &format!("subscriptions/{name}"), &valid), "subscription name")
-            .await;
+        expect_bad_request(
+            api.request("PUT", &format!("subscriptions/{name}"), &valid),
+            "subscription name",
+        )
+        .await;
     }
     assert!(gateway.engine().hub_counts().is_empty());
     let other_log = json!({"groups": ["in"], "from": "0123456789abcdef.1"});
-    assert_eq!(outcome(&put(&other_log)).await, "410 Error.History.Compacted");
+    assert_eq!(
+        outcome(&put(&other_log)).await,
+        "410 Error.History.Compacted"
+    );
 }
 
 #[tokio::test]
@@ -114,11 +172,19 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
     api.create("results", json!({"groups": ["out"]})).await;
     api.publish("in", &["a", "b"]).await;
     let message = api.take_one("jobs").await;
-    for (name, value) in
-        [("max", "0"), ("max", "101"), ("max", "x"), ("waitSeconds", "0"), ("waitSeconds", "21")]
-    {
+    for (name, value) in [
+        ("max", "0"),
+        ("max", "101"),
+        ("max", "x"),
+        ("waitSeconds", "0"),
+        ("waitSeconds", "21"),
+    ] {
         expect_bad_request(
-            api.request("POST", &format!("subscriptions/jobs/:pull?{name}={value}"), &Value::Null),
+            api.request(
+                "POST",
+                &format!("subscriptions/jobs/:pull?{name}={value}"),
+                &Value::Null,
+            ),
             name,
         )
         .await;
@@ -133,7 +199,10 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
     };
     for (name, values) in [
         ("subscription", json!(["1st", 1])),
-        ("delivery", json!(["", "1.2.3.4", format!("{UNKNOWN_DELIVERY}.5"), 1, null])),
+        (
+            "delivery",
+            json!(["", "1.2.3.4", format!("{UNKNOWN_DELIVERY}.5"), 1, null]),
+        ),
         ("outcome", json!(["ack", 1, null])),
         ("delaySeconds", json!([43_201, -1, "1"])),
         ("reason", json!(["unknown"])),
@@ -141,11 +210,19 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
         for value in values.as_array().unwrap() {
             let mut settlement = valid.clone();
             settlement[name] = value.clone();
-            expect_bad_request(api.request("POST", "subscriptions/jobs/:settle", &settlement), name).await;
+            expect_bad_request(
+                api.request("POST", "subscriptions/jobs/:settle", &settlement),
+                name,
+            )
+            .await;
             expect_bad_request(transaction(json!([settlement])), name).await;
         }
     }
-    expect_bad_request(api.request("POST", "subscriptions/results/:settle", &valid), "path").await;
+    expect_bad_request(
+        api.request("POST", "subscriptions/results/:settle", &valid),
+        "path",
+    )
+    .await;
     expect_bad_request(
         transaction(json!([{"delivery": UNKNOWN_DELIVERY, "outcome": "renew"}])),
         "subscription",
@@ -153,9 +230,14 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
     .await;
     expect_bad_request(transaction(json!([valid, valid])), "only once").await;
     expect_bad_request(transaction(json!(vec![&valid; 101])), "100").await;
-    let unknown = json!({"subscription": "jobs", "delivery": UNKNOWN_DELIVERY, "outcome": "complete"});
-    assert_eq!(outcome(&transaction(json!([valid, unknown]))).await, "409 Error.Delivery.Stale");
-    api.expect("jobs", json!({"waiting": 1, "leased": 1, "redelivered": 0})).await;
+    let unknown =
+        json!({"subscription": "jobs", "delivery": UNKNOWN_DELIVERY, "outcome": "complete"});
+    assert_eq!(
+        outcome(&transaction(json!([valid, unknown]))).await,
+        "409 Error.Delivery.Stale"
+    );
+    api.expect("jobs", json!({"waiting": 1, "leased": 1, "redelivered": 0}))
+        .await;
     api.expect("results", json!({"waiting": 0})).await;
     assert_eq!(api.settle(&message, "complete").await, "204");
 }
@@ -164,14 +246,23 @@ async fn an_invalid_pull_or_settlement_changes_nothing() {
 async fn a_delay_replaces_the_backoff_and_a_transaction_settles_a_hundred_messages() {
     let gateway = Gateway::start().await;
     let api = Api::new([gateway.address()]);
-    api.create("jobs", json!({"groups": ["in"], "backoffSeconds": [3600]})).await;
+    api.create("jobs", json!({"groups": ["in"], "backoffSeconds": [3600]}))
+        .await;
     api.publish("in", &["a"; 100]).await;
     let mut messages = api.take("jobs", 100).await;
-    let abandon = json!({"delivery": messages[7]["delivery"]["id"], "outcome": "abandon", "delaySeconds": 0});
-    assert_eq!(outcome(&api.request("POST", "subscriptions/jobs/:settle", &abandon)).await, "204");
+    let abandon =
+        json!({"delivery": messages[7]["delivery"]["id"], "outcome": "abandon", "delaySeconds": 0});
+    assert_eq!(
+        outcome(&api.request("POST", "subscriptions/jobs/:settle", &abandon)).await,
+        "204"
+    );
     messages[7] = api.take_one("jobs").await;
     assert_eq!(api.commit(&messages, &["b"; 100]).await, "202");
-    api.expect("jobs", json!({"outstanding": 0, "completed": 100, "redelivered": 1})).await;
+    api.expect(
+        "jobs",
+        json!({"outstanding": 0, "completed": 100, "redelivered": 1}),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -180,14 +271,29 @@ async fn a_repeatable_request_gets_its_first_status_again() {
     let api = Api::new([gateway.address()]);
     let now = httpdate::fmt_http_date(std::time::SystemTime::now());
     let twice = async |request: HttpRequest, id: &str| {
-        let request = request.header("repeatability-request-id", id).header("repeatability-first-sent", &now);
+        let request = request
+            .header("repeatability-request-id", id)
+            .header("repeatability-first-sent", &now);
         [outcome(&request).await, outcome(&request).await]
     };
     let settings = json!({"groups": ["in"], "ackWaitSeconds": LONG_ACK_WAIT_SECONDS});
-    assert_eq!(twice(api.request("PUT", "subscriptions/jobs", &settings), "1").await, ["201"; 2]);
-    assert_eq!(twice(api.request("PUT", "subscriptions/jobs", &settings), "2").await, ["200"; 2]);
+    assert_eq!(
+        twice(api.request("PUT", "subscriptions/jobs", &settings), "1").await,
+        ["201"; 2]
+    );
+    assert_eq!(
+        twice(api.request("PUT", "subscriptions/jobs", &settings), "2").await,
+        ["200"; 2]
+    );
     api.publish("in", &["a"]).await;
-    assert_eq!(twice(api.settle_request(&api.take_one("jobs").await, "complete"), "3").await, ["204"; 2]);
+    assert_eq!(
+        twice(
+            api.settle_request(&api.take_one("jobs").await, "complete"),
+            "3"
+        )
+        .await,
+        ["204"; 2]
+    );
 }
 
 #[tokio::test]
@@ -198,28 +304,47 @@ async fn a_hub_has_at_most_a_thousand_subscriptions() {
     for number in 0..1000 {
         api.create(&format!("s{number}"), settings.clone()).await;
     }
-    assert_eq!(summary(&api.put("more", settings.clone()).await), "409 Error.Subscription.Conflict");
+    assert_eq!(
+        summary(&api.put("more", settings.clone()).await),
+        "409 Error.Subscription.Conflict"
+    );
     assert_eq!(api.put("s0", settings).await.status, 200);
-    assert_eq!(messages_of(&api.call("GET", "subscriptions", &Value::Null).await).len(), 1000);
+    assert_eq!(
+        messages_of(&api.call("GET", "subscriptions", &Value::Null).await).len(),
+        1000
+    );
 }
 
 #[tokio::test]
 async fn subscriptions_wait_for_their_feature_level() {
     let gateway = Gateway::with(|config| config.feature_level_max = Some(4)).await;
-    let request =
-        Api::new([gateway.address()]).request("PUT", "subscriptions/jobs", &json!({"groups": ["in"]}));
+    let request = Api::new([gateway.address()]).request(
+        "PUT",
+        "subscriptions/jobs",
+        &json!({"groups": ["in"]}),
+    );
     let error = json_of(&request.send().await, 503);
-    assert!(error["message"].as_str().unwrap().contains("feature level"), "{error}");
+    assert!(
+        error["message"].as_str().unwrap().contains("feature level"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn operations_are_counted_and_changes_are_logged() {
     let gateway = LoggedGateway::start("").await;
     let api = Api::new([gateway.address()]);
-    api.create("jobs", json!({"groups": ["in", "more.*"], "from": "first"})).await;
-    api.put("late", json!({"groups": ["in"], "from": "0123456789abcdef.1"})).await;
+    api.create("jobs", json!({"groups": ["in", "more.*"], "from": "first"}))
+        .await;
+    api.put(
+        "late",
+        json!({"groups": ["in"], "from": "0123456789abcdef.1"}),
+    )
+    .await;
     api.publish("in", &["a"]).await;
-    let pull = api.call("POST", "subscriptions/jobs/:pull", &Value::Null).await;
+    let pull = api
+        .call("POST", "subscriptions/jobs/:pull", &Value::Null)
+        .await;
     api.settle(&messages_of(&pull)[0], "complete").await;
     api.get("jobs").await;
     api.call("DELETE", "subscriptions/jobs", &Value::Null).await;
@@ -233,9 +358,23 @@ async fn operations_are_counted_and_changes_are_logged() {
     let log = gateway.stop().await;
     let field = |level, name: &str| {
         let lines = log.find_all(level, "audit").into_iter();
-        Vec::from_iter(lines.filter(|line| line["caller"] == "key:primary").map(|line| line[name].clone()))
+        Vec::from_iter(
+            lines
+                .filter(|line| line["caller"] == "key:primary")
+                .map(|line| line[name].clone()),
+        )
     };
-    assert_eq!(field("INFO", "action"), ["put_subscription", "put_subscription", "delete_subscription"]);
-    assert_eq!(field("INFO", "details")[0], "group=in&group=more.*&from=first");
+    assert_eq!(
+        field("INFO", "action"),
+        [
+            "put_subscription",
+            "put_subscription",
+            "delete_subscription"
+        ]
+    );
+    assert_eq!(
+        field("INFO", "details")[0],
+        "group=in&group=more.*&from=first"
+    );
     assert_eq!(field("DEBUG", "action"), ["transaction", "pull", "settle"]);
 }

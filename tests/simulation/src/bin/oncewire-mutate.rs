@@ -16,7 +16,10 @@
 //!
 //! The patches are applied to a copy of the sources in the target directory, and built there.
 
-#![allow(clippy::print_stdout, reason = "the report is the output of this program")]
+#![allow(
+    clippy::print_stdout,
+    reason = "the report is the output of this program"
+)]
 
 use std::collections::BTreeSet;
 use std::env;
@@ -39,8 +42,12 @@ const PACKAGES: [&str; 4] = ["-p", "oncewire-simulation", "-p", "oncewire-fuzz"]
 /// From this many worlds on, optimising the simulation saves more time than it takes.
 const OPTIMISED_WORLDS_MIN: u64 = 200;
 /// The packages that are built again for each mutation.
-const REBUILT_PACKAGES: [&str; 4] =
-    ["oncewire-checker", "oncewire-fuzz", "oncewire-protocol", "oncewire-simulation"];
+const REBUILT_PACKAGES: [&str; 4] = [
+    "oncewire-checker",
+    "oncewire-fuzz",
+    "oncewire-protocol",
+    "oncewire-simulation",
+];
 
 /// Checks that every mutation applies, and that the chosen ones are caught
 #[derive(Parser)]
@@ -64,7 +71,12 @@ impl Arguments {
             return Ok(mutations.iter().collect());
         }
         if let Some(seed) = self.seed {
-            return Ok(mutations.iter().cycle().skip(seed % mutations.len()).take(SAMPLE_SIZE).collect());
+            return Ok(mutations
+                .iter()
+                .cycle()
+                .skip(seed % mutations.len())
+                .take(SAMPLE_SIZE)
+                .collect());
         }
         let find = |name: &String| {
             let mutation = mutations.iter().find(|mutation| mutation.name == *name);
@@ -92,16 +104,30 @@ fn main() -> Result<()> {
             format!("NOT CAUGHT: {error:#}")
         });
         println!("{:32} {report}", mutation.name);
-        let changes_core = mutation.files.iter().any(|file| file.starts_with("protocol/"));
-        if arguments.corpora && changes_core && !mutation.is_cluster && copy.is_caught_by_corpora()? {
+        let changes_core = mutation
+            .files
+            .iter()
+            .any(|file| file.starts_with("protocol/"));
+        if arguments.corpora
+            && changes_core
+            && !mutation.is_cluster
+            && copy.is_caught_by_corpora()?
+        {
             caught_by_corpora += 1;
         }
     }
     ensure!(failed.is_empty(), "these mutations failed: {failed:?}");
-    println!("{} mutations apply; {} were run and caught", mutations.len(), chosen.len());
+    println!(
+        "{} mutations apply; {} were run and caught",
+        mutations.len(),
+        chosen.len()
+    );
     if arguments.corpora {
         println!("the corpora catch {caught_by_corpora}");
-        ensure!(caught_by_corpora >= CAUGHT_BY_CORPORA_MIN, "expected at least {CAUGHT_BY_CORPORA_MIN}");
+        ensure!(
+            caught_by_corpora >= CAUGHT_BY_CORPORA_MIN,
+            "expected at least {CAUGHT_BY_CORPORA_MIN}"
+        );
     }
     Ok(())
 }
@@ -128,7 +154,11 @@ impl Mutation {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutations");
         let mut patches = paths_in(&dir)?;
         patches.sort();
-        ensure!(!patches.is_empty(), "there is no patch in {}", dir.display());
+        ensure!(
+            !patches.is_empty(),
+            "there is no patch in {}",
+            dir.display()
+        );
         patches
             .into_iter()
             .map(|path| Self::read(&path).with_context(|| path.display().to_string()))
@@ -139,7 +169,9 @@ impl Mutation {
         let text = fs::read_to_string(patch)?;
         let (head, diff) = text.split_once("\n--- ").context("there is no diff")?;
         let value = |before: &str, after: &str| {
-            head.lines().find_map(|line| line.strip_prefix(before)?.strip_suffix(after)).map(str::to_owned)
+            head.lines()
+                .find_map(|line| line.strip_prefix(before)?.strip_suffix(after))
+                .map(str::to_owned)
         };
         let clusters = value("Caught within ", " clusters.");
         let audited = value("Caught by the audit within ", " worlds.");
@@ -147,9 +179,16 @@ impl Mutation {
             is_cluster: clusters.is_some(),
             level: value("Needs level ", ".").unwrap_or_else(|| "3".to_owned()),
             is_audit_only: audited.is_some(),
-            name: patch.file_stem().context("the patch has no name")?.to_string_lossy().into_owned(),
+            name: patch
+                .file_stem()
+                .context("the patch has no name")?
+                .to_string_lossy()
+                .into_owned(),
             patch: patch.to_owned(),
-            files: diff.lines().filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned())).collect(),
+            files: diff
+                .lines()
+                .filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned()))
+                .collect(),
             worlds: value("Caught within ", " worlds.")
                 .or(clusters)
                 .or(audited)
@@ -176,7 +215,11 @@ impl SourceCopy {
         let dir = dir.canonicalize()?;
         let lock = File::create(dir.join("lock"))?;
         lock.lock()?;
-        let copy = Self { tree: dir.join("tree"), target: dir.join("target"), _lock: lock };
+        let copy = Self {
+            tree: dir.join("tree"),
+            target: dir.join("target"),
+            _lock: lock,
+        };
         copy.refresh()?;
         Ok(copy)
     }
@@ -185,7 +228,15 @@ impl SourceCopy {
     fn refresh(&self) -> Result<()> {
         let root = root();
         fs::create_dir_all(self.tree.join("tests"))?;
-        for name in ["Cargo.toml", "Cargo.lock", "bench", "clients/rust", "fuzz", "protocol", "src"] {
+        for name in [
+            "Cargo.toml",
+            "Cargo.lock",
+            "bench",
+            "clients/rust",
+            "fuzz",
+            "protocol",
+            "src",
+        ] {
             mirror(&root.join(name), &self.tree.join(name))?;
         }
         for member in paths_in(&root.join("tests"))? {
@@ -199,16 +250,27 @@ impl SourceCopy {
     /// Applies the patch to the copy.
     fn apply(&self, mutation: &Mutation) -> Result<()> {
         let mut git = Command::new("git");
-        git.args(["apply", "--whitespace=nowarn"]).arg(&mutation.patch);
+        git.args(["apply", "--whitespace=nowarn"])
+            .arg(&mutation.patch);
         // The copy may lie in a repository, relative to which git would read the paths.
-        git.env("GIT_CEILING_DIRECTORIES", self.tree.parent().unwrap_or(&self.tree));
+        git.env(
+            "GIT_CEILING_DIRECTORIES",
+            self.tree.parent().unwrap_or(&self.tree),
+        );
         for name in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"] {
             git.env_remove(name);
         }
         let output = match git.current_dir(&self.tree).output() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let mut patch = Command::new("patch");
-                patch.args(["-p1", "--batch", "--forward", "--fuzz=0", "--no-backup-if-mismatch", "-i"]);
+                patch.args([
+                    "-p1",
+                    "--batch",
+                    "--forward",
+                    "--fuzz=0",
+                    "--no-backup-if-mismatch",
+                    "-i",
+                ]);
                 patch
                     .arg(&mutation.patch)
                     .current_dir(&self.tree)
@@ -237,10 +299,14 @@ impl SourceCopy {
         if let Some(name) = &mutation.test {
             let mut test = self.cargo("test", 0);
             test.args(["-p", "oncewire-protocol", "--lib", name]);
-            test.env("PROPTEST_RNG_SEED", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
-            let test = test.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "true").output()?;
+            test.env("PROPTEST_RNG_SEED", "1")
+                .env("PROPTEST_MAX_SHRINK_ITERS", "0");
+            let test = test
+                .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "true")
+                .output()?;
             ensure!(
-                String::from_utf8_lossy(&test.stdout).contains("test result: FAILED. 0 passed; 1 failed;"),
+                String::from_utf8_lossy(&test.stdout)
+                    .contains("test result: FAILED. 0 passed; 1 failed;"),
                 "{name} did not fail: {}",
                 text(&test)
             );
@@ -255,7 +321,11 @@ impl SourceCopy {
             .args(PACKAGES)
             .args(["--bin", "oncewire-simulate"])
             .output()?;
-        ensure!(build.status.success(), "the mutated code does not build: {}", text(&build));
+        ensure!(
+            build.status.success(),
+            "the mutated code does not build: {}",
+            text(&build)
+        );
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
         simulate.args(["--level", &mutation.level]);
         simulate.args(mutation.is_cluster.then_some("--cluster"));
@@ -274,18 +344,30 @@ impl SourceCopy {
     fn is_caught_by_corpora(&self) -> Result<bool> {
         let name = "every_file_of_every_corpus_passes";
         let mut test = self.cargo("test", 0);
-        let test = test.args(PACKAGES).args(["--test", "corpora", name]).output()?;
+        let test = test
+            .args(PACKAGES)
+            .args(["--test", "corpora", name])
+            .output()?;
         let out = String::from_utf8_lossy(&test.stdout);
-        ensure!(out.contains("running 1 test"), "{name} did not run: {}", text(&test));
+        ensure!(
+            out.contains("running 1 test"),
+            "{name} did not run: {}",
+            text(&test)
+        );
         Ok(!test.status.success())
     }
 
     fn cargo(&self, command: &str, opt_level: u8) -> Command {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
-        cargo.args([command, "--locked", "--quiet", "--target-dir"]).arg(&self.target);
+        cargo
+            .args([command, "--locked", "--quiet", "--target-dir"])
+            .arg(&self.target);
         // Building takes nearly all the time, because most bugs are caught within a few worlds.
         for package in REBUILT_PACKAGES {
-            cargo.args(["--config", &format!("profile.dev.package.{package}.opt-level={opt_level}")]);
+            cargo.args([
+                "--config",
+                &format!("profile.dev.package.{package}.opt-level={opt_level}"),
+            ]);
         }
         cargo.env("CARGO_INCREMENTAL", "1");
         cargo.current_dir(&self.tree);
@@ -298,7 +380,9 @@ fn root() -> PathBuf {
 }
 
 fn paths_in(dir: &Path) -> Result<Vec<PathBuf>> {
-    Ok(fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<_, std::io::Error>>()?)
+    Ok(fs::read_dir(dir)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<_, std::io::Error>>()?)
 }
 
 /// Copies a file or a directory, without build output.
@@ -319,12 +403,20 @@ fn mirror(from: &Path, to: &Path) -> Result<()> {
         .collect();
     for path in paths_in(to)? {
         if !path.file_name().is_some_and(|name| names.contains(name)) {
-            if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+            if path.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            }?;
         }
     }
-    names.iter().try_for_each(|name| mirror(&from.join(name), &to.join(name)))
+    names
+        .iter()
+        .try_for_each(|name| mirror(&from.join(name), &to.join(name)))
 }
 
 fn text(output: &Output) -> String {
-    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).trim().to_owned()).join("\n")
+    [&output.stdout, &output.stderr]
+        .map(|bytes| String::from_utf8_lossy(bytes).trim().to_owned())
+        .join("\n")
 }

@@ -58,17 +58,26 @@ pub struct Rewound {
 
 /// Returns the rule by which a group keeps history.
 pub fn rule_for<'a>(rules: &'a Rules, group: &GroupName) -> Option<&'a HistoryRule> {
-    rules.history.iter().find(|rule| matches(&rule.groups, group))
+    rules
+        .history
+        .iter()
+        .find(|rule| matches(&rule.groups, group))
 }
 
 impl History {
     /// Iterates over a group's messages, oldest first.
-    pub fn of<'a>(&'a self, group: &'a GroupName) -> impl DoubleEndedIterator<Item = &'a Entry> + Clone {
-        self.entries.iter().filter(move |entry| entry.group == *group)
+    pub fn of<'a>(
+        &'a self,
+        group: &'a GroupName,
+    ) -> impl DoubleEndedIterator<Item = &'a Entry> + Clone {
+        self.entries
+            .iter()
+            .filter(move |entry| entry.group == *group)
     }
 
     pub fn push(&mut self, entry: Entry) {
-        self.kept.extend((entry.state == EntryState::Kept).then_some(self.entries.len()));
+        self.kept
+            .extend((entry.state == EntryState::Kept).then_some(self.entries.len()));
         self.entries.push(entry);
     }
 
@@ -80,11 +89,16 @@ impl History {
     pub fn prune(&mut self, rules: &Rules, time: Time) {
         let mut counts: Vec<(GroupName, u32)> = Vec::new();
         self.remove(EntryState::Pruned, |entry| {
-            let Some(rule) = rule_for(rules, &entry.group) else { return true };
-            let index = counts.iter().position(|(group, _)| *group == entry.group).unwrap_or_else(|| {
-                counts.push((entry.group.clone(), 0));
-                counts.len() - 1
-            });
+            let Some(rule) = rule_for(rules, &entry.group) else {
+                return true;
+            };
+            let index = counts
+                .iter()
+                .position(|(group, _)| *group == entry.group)
+                .unwrap_or_else(|| {
+                    counts.push((entry.group.clone(), 0));
+                    counts.len() - 1
+                });
             counts[index].1 += 1;
             counts[index].1 > rule.messages_max || is_too_old(entry, rule, time)
         });
@@ -102,7 +116,8 @@ impl History {
                 self.entries[*index].state = state;
             }
         }
-        self.kept.retain(|index| self.entries[*index].state == EntryState::Kept);
+        self.kept
+            .retain(|index| self.entries[*index].state == EntryState::Kept);
     }
 
     /// Returns the messages and the outcome of a rewind of `groups`, in all of which the session is new.
@@ -120,15 +135,22 @@ impl History {
                 is_certain = false;
                 continue;
             };
-            let Some(start) = plan.start.or_else(|| default_start(rule)) else { continue };
+            let Some(start) = plan.start.or_else(|| default_start(rule)) else {
+                continue;
+            };
             let is_in_range = |entry: &Entry| match start {
                 RewindStart::Last(_) => true,
                 RewindStart::Since(seconds) => entry.time.plus_seconds(seconds.into()) > time,
                 RewindStart::After(after) => entry.delivery.offset > after,
             };
-            let mut missing = if let RewindStart::Last(count) = start { count } else { u32::MAX };
+            let mut missing = if let RewindStart::Last(count) = start {
+                count
+            } else {
+                u32::MAX
+            };
             let newest_first = self.entries.iter().enumerate().rev();
-            let in_range = newest_first.filter(|(_, entry)| entry.group == **group && is_in_range(entry));
+            let in_range =
+                newest_first.filter(|(_, entry)| entry.group == **group && is_in_range(entry));
             for (newer_count, (index, entry)) in (0..).zip(in_range) {
                 let is_current = entry.delivery.expires_at.is_none_or(|expiry| expiry > time);
                 if missing == 0 {
@@ -156,21 +178,33 @@ impl History {
             is_certain &= match start {
                 RewindStart::After(after) => Some(after) >= configured_at,
                 RewindStart::Since(seconds) => configured_time.plus_seconds(seconds.into()) <= time,
-                RewindStart::Last(_) => self.entries.iter().all(|entry| entry.state != EntryState::Evicted),
+                RewindStart::Last(_) => self
+                    .entries
+                    .iter()
+                    .all(|entry| entry.state != EntryState::Evicted),
             };
         }
         wanted.sort_unstable();
         let mut bytes = 0;
-        let fitting = wanted.iter().rev().take(plan.messages_max as usize).take_while(|index| {
-            bytes += self.entries[**index].content_bytes;
-            bytes <= plan.bytes_max
-        });
+        let fitting = wanted
+            .iter()
+            .rev()
+            .take(plan.messages_max as usize)
+            .take_while(|index| {
+                bytes += self.entries[**index].content_bytes;
+                bytes <= plan.bytes_max
+            });
         let count = fitting.count();
         has_gap |= count < wanted.len();
         is_certain &= groups.len() == plan.group_count as usize;
-        let messages =
-            wanted[wanted.len() - count..].iter().map(|index| self.entries[*index].delivery.clone());
-        let is_complete = if has_gap { Some(false) } else { is_certain.then_some(true) };
+        let messages = wanted[wanted.len() - count..]
+            .iter()
+            .map(|index| self.entries[*index].delivery.clone());
+        let is_complete = if has_gap {
+            Some(false)
+        } else {
+            is_certain.then_some(true)
+        };
         (
             messages.collect(),
             Rewound {

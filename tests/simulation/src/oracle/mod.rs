@@ -13,11 +13,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
-    Audience, Body, BootId, Invoked, LEVEL_MIN, NodeName, NotificationsSent, Offset, PresenceMessage,
-    ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, Streamed, Time,
+    Audience, Body, BootId, Invoked, LEVEL_MIN, NodeName, NotificationsSent, Offset,
+    PresenceMessage, ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection,
+    Sent, Streamed, Time,
 };
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart, Subprotocol,
+    AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart,
+    Subprotocol,
 };
 
 use crate::cluster::SKEW_MS_MAX;
@@ -85,13 +87,20 @@ impl Delivery {
     fn new(offset: Offset, payload: &Bytes) -> Self {
         Self {
             offset,
-            content: Content { payload: payload.clone(), revision: None, detail: None },
+            content: Content {
+                payload: payload.clone(),
+                revision: None,
+                detail: None,
+            },
             expires_at: None,
         }
     }
 
     fn with_ttl(self, record: &Record, ttl_seconds: u16) -> Self {
-        Self { expires_at: (ttl_seconds > 0).then(|| record.time.plus_seconds(ttl_seconds.into())), ..self }
+        Self {
+            expires_at: (ttl_seconds > 0).then(|| record.time.plus_seconds(ttl_seconds.into())),
+            ..self
+        }
     }
 }
 
@@ -139,7 +148,10 @@ pub struct Session {
 impl Session {
     /// Returns true if `boot` held the session at any offset from `first` to `last`.
     pub fn was_held_by(&self, boot: BootId, first: Option<Offset>, last: Option<Offset>) -> bool {
-        let count_until = |limit| self.holders.partition_point(|(offset, _)| Some(*offset) <= limit);
+        let count_until = |limit| {
+            self.holders
+                .partition_point(|(offset, _)| Some(*offset) <= limit)
+        };
         let holders = &self.holders[count_until(first).saturating_sub(1)..count_until(last)];
         holders.iter().any(|(_, holder)| *holder == Some(boot))
     }
@@ -154,7 +166,10 @@ impl Session {
         !self.is_ended()
             && is_addressed()
             && !selection.excluded.contains(&self.id)
-            && selection.filter.as_ref().is_none_or(|filter| filter.selects(self))
+            && selection
+                .filter
+                .as_ref()
+                .is_none_or(|filter| filter.selects(self))
     }
 
     fn is_ended(&self) -> bool {
@@ -193,13 +208,17 @@ impl Oracle {
 
     /// Returns true if a message with this payload was published.
     pub fn has_published(&self, payload: &[u8]) -> bool {
-        self.published.iter().any(|published| published.content.payload == payload)
+        self.published
+            .iter()
+            .any(|published| published.content.payload == payload)
     }
 
     /// Iterates over a group's members, sorted by id.
     pub fn members_of(&self, group: &GroupName) -> impl Iterator<Item = &ConnectionId> {
-        let members =
-            self.sessions.values().filter(|session| !session.is_ended() && session.groups.contains(group));
+        let members = self
+            .sessions
+            .values()
+            .filter(|session| !session.is_ended() && session.groups.contains(group));
         members.map(|session| &session.id)
     }
 
@@ -221,8 +240,16 @@ impl Oracle {
                 session.groups.clear();
             }
             if session.groups != session.reported_groups {
-                for group in session.groups.symmetric_difference(&session.reported_groups) {
-                    let change = (session.id.clone(), offset, group.clone(), session.groups.contains(group));
+                for group in session
+                    .groups
+                    .symmetric_difference(&session.reported_groups)
+                {
+                    let change = (
+                        session.id.clone(),
+                        offset,
+                        group.clone(),
+                        session.groups.contains(group),
+                    );
                     self.presence.on_change(change, &self.rules);
                 }
                 session.reported_groups = session.groups.clone();
@@ -237,17 +264,38 @@ impl Oracle {
         if let Err(path) = self.admit(offset, record) {
             return Ok(path);
         }
-        let (id, is_guard_on) = (record.body.connection_id(), self.rules.retry_guard_seconds > 0);
-        if let Some((session, ack)) = id.and_then(|id| self.sessions.get_mut(id)).zip(record.key.ack) {
+        let (id, is_guard_on) = (
+            record.body.connection_id(),
+            self.rules.retry_guard_seconds > 0,
+        );
+        if let Some((session, ack)) = id
+            .and_then(|id| self.sessions.get_mut(id))
+            .zip(record.key.ack)
+        {
             let original = match record.body {
                 Body::RetrySuppressed { original, .. } => Some(original),
                 _ => None,
             };
-            session.requests.insert(ack.ack_id, Execution { offset, at_us: now_us, is_guard_on, original });
+            session.requests.insert(
+                ack.ack_id,
+                Execution {
+                    offset,
+                    at_us: now_us,
+                    is_guard_on,
+                    original,
+                },
+            );
         }
         let path = self.apply_body(offset, record)?;
-        for (worker, message) in self.subscriptions.apply(offset, record, self.time, &self.rules)? {
-            if let Some(session) = self.sessions.get_mut(&worker).filter(|session| !session.is_ended()) {
+        for (worker, message) in self
+            .subscriptions
+            .apply(offset, record, self.time, &self.rules)?
+        {
+            if let Some(session) = self
+                .sessions
+                .get_mut(&worker)
+                .filter(|session| !session.is_ended())
+            {
                 session.deliveries.push(Delivery {
                     offset,
                     content: Content::of(&message),
@@ -266,18 +314,33 @@ impl Oracle {
             if started.record_version < self.level() {
                 return Err(Some(Path::OldStartIgnored));
             }
-            let previous = self.gateways.get(&started.node).map(|gateway| (gateway.boot, gateway.changed_at));
-            if previous
-                .is_some_and(|(boot, changed_at)| boot == key.boot || changed_at >= started.observed_end)
-            {
+            let previous = self
+                .gateways
+                .get(&started.node)
+                .map(|gateway| (gateway.boot, gateway.changed_at));
+            if previous.is_some_and(|(boot, changed_at)| {
+                boot == key.boot || changed_at >= started.observed_end
+            }) {
                 return Err(None);
             }
-            previous.into_iter().for_each(|(boot, _)| self.end_boot(boot, offset));
+            previous
+                .into_iter()
+                .for_each(|(boot, _)| self.end_boot(boot, offset));
             let (boot, version) = (key.boot, started.record_version);
-            self.gateways
-                .insert(started.node.clone(), Gateway { boot, version, is_live: true, changed_at: offset });
+            self.gateways.insert(
+                started.node.clone(),
+                Gateway {
+                    boot,
+                    version,
+                    is_live: true,
+                    changed_at: offset,
+                },
+            );
         } else if is_shared
-            && !self.gateways.values().any(|gateway| gateway.is_live && gateway.boot == key.boot)
+            && !self
+                .gateways
+                .values()
+                .any(|gateway| gateway.is_live && gateway.boot == key.boot)
         {
             return Err(None);
         }
@@ -288,8 +351,16 @@ impl Oracle {
         }
         *resolved_below = key.resolved_below.max(*resolved_below);
         if let Some(request) = record.key.request {
-            let forgotten = self.repeatable_requests.iter().rev().skip(request.window_size as usize).max();
-            let is_too_old = is_shared && request.first_sent_at.is_some_and(|sent| Some(&sent) <= forgotten);
+            let forgotten = self
+                .repeatable_requests
+                .iter()
+                .rev()
+                .skip(request.window_size as usize)
+                .max();
+            let is_too_old = is_shared
+                && request
+                    .first_sent_at
+                    .is_some_and(|sent| Some(&sent) <= forgotten);
             if is_too_old || !self.request_ids.insert(request.digest.id) {
                 return Err(None);
             }
@@ -303,7 +374,8 @@ impl Oracle {
         if !self.subscriptions.admit(&record.body, offset, &self.rules) {
             return Err(None);
         }
-        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) = &record.body
+        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) =
+            &record.body
         else {
             return self.admit_message(record, &Metadata::default());
         };
@@ -312,7 +384,8 @@ impl Oracle {
 
     fn admit_message(&mut self, record: &Record, metadata: &Metadata) -> Result<(), Option<Path>> {
         let rules = self.rules.message_ids.as_ref();
-        let id = rules.and_then(|rules| Some((metadata.get_ignoring_case(&rules.metadata_key)?, rules)));
+        let id =
+            rules.and_then(|rules| Some((metadata.get_ignoring_case(&rules.metadata_key)?, rules)));
         let last_use = id.and_then(|(id, rules)| {
             let (_, time) = self.message_ids.iter().rfind(|(known, _)| known == id)?;
             Some(time.plus_seconds(rules.window_seconds.into()))
@@ -327,14 +400,22 @@ impl Oracle {
         }
         if let Some((id, rules)) = id {
             self.message_ids.push_back((id.to_owned(), self.time));
-            self.message_ids.drain(..self.message_ids.len().saturating_sub(rules.messages_max as usize));
+            self.message_ids.drain(
+                ..self
+                    .message_ids
+                    .len()
+                    .saturating_sub(rules.messages_max as usize),
+            );
         }
         Ok(())
     }
 
     fn apply_body(&mut self, offset: Offset, record: &Record) -> Finding {
         let boot = record.key.append.boot;
-        let session = record.body.connection_id().and_then(|id| self.sessions.get_mut(id));
+        let session = record
+            .body
+            .connection_id()
+            .and_then(|id| self.sessions.get_mut(id));
         match (&record.body, session) {
             (Body::Opened(opened), None) => {
                 let session = Session {
@@ -355,7 +436,14 @@ impl Oracle {
                 self.sessions.insert(session.id.clone(), session);
                 self.join(offset, &own, &opened.groups, opened.rewind.as_deref());
             }
-            (Body::Joined { connection_id, groups, rewind }, _) => {
+            (
+                Body::Joined {
+                    connection_id,
+                    groups,
+                    rewind,
+                },
+                _,
+            ) => {
                 let own = Selection::unfiltered(Audience::Connection(connection_id.clone()));
                 self.join(offset, &own, groups, rewind.as_deref());
             }
@@ -369,15 +457,25 @@ impl Oracle {
                 }
             }
             (Body::Ended { attach_offset, .. }, Some(session))
-                if attach_offset.is_none() || *attach_offset == session.holders.last().map(|(at, _)| *at) =>
+                if attach_offset.is_none()
+                    || *attach_offset == session.holders.last().map(|(at, _)| *at) =>
             {
                 session.set_holder(offset, None);
             }
-            (Body::Handled { reply: Some(reply), .. }, Some(session)) if !session.is_ended() => {
-                session.deliveries.push(Delivery::new(offset, &reply.payload.bytes));
+            (
+                Body::Handled {
+                    reply: Some(reply), ..
+                },
+                Some(session),
+            ) if !session.is_ended() => {
+                session
+                    .deliveries
+                    .push(Delivery::new(offset, &reply.payload.bytes));
             }
             (Body::Invoked(invoked), Some(session)) => {
-                let earlier = session.invocations.insert(invoked.invocation.ack_id, invoked.clone());
+                let earlier = session
+                    .invocations
+                    .insert(invoked.invocation.ack_id, invoked.clone());
                 if earlier.is_some() {
                     return Err("an invocation id has a second response");
                 }
@@ -406,25 +504,42 @@ impl Oracle {
             (Body::LogStart(_), _) => return Ok(Some(Path::LogStartRaised)),
             (Body::Transaction(transaction), session) => {
                 if let Some((session, first)) = session.zip(transaction.items.first()) {
-                    session.transactions.push(first.message.payload.bytes.clone());
+                    session
+                        .transactions
+                        .push(first.message.payload.bytes.clone());
                 }
                 for item in &transaction.items {
                     let excluded = transaction.publisher.as_ref().filter(|_| item.no_echo);
                     self.send(offset, record, &item.message, excluded);
                 }
-                return Ok(transaction.publisher.is_none().then_some(Path::ApplicationTransaction));
+                return Ok(transaction
+                    .publisher
+                    .is_none()
+                    .then_some(Path::ApplicationTransaction));
             }
-            (Body::Added { selection, groups, rewind }, _) => {
-                self.join(offset, selection, groups, rewind.as_deref())
-            }
+            (
+                Body::Added {
+                    selection,
+                    groups,
+                    rewind,
+                },
+                _,
+            ) => self.join(offset, selection, groups, rewind.as_deref()),
             (Body::Removed { selection, groups }, _) => {
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
-                self.selected(selection).for_each(|session| session.groups.retain(stays));
+                self.selected(selection)
+                    .for_each(|session| session.groups.retain(stays));
             }
             (Body::Closed { selection, .. }, _) => {
-                self.selected(selection).for_each(|session| session.set_holder(offset, None));
+                self.selected(selection)
+                    .for_each(|session| session.set_holder(offset, None));
             }
-            (Body::Booted { ends_all_sessions, .. }, _) => {
+            (
+                Body::Booted {
+                    ends_all_sessions, ..
+                },
+                _,
+            ) => {
                 for session in self.sessions.values_mut() {
                     let survives = !*ends_all_sessions && session.subprotocol.is_reliable();
                     session.set_holder(offset, survives.then_some(boot));
@@ -432,7 +547,11 @@ impl Oracle {
             }
             (Body::NodeGone(gone), _) => self.end_boot(gone.boot, offset),
             (Body::Level(level), _) if *level > LEVEL_MIN + self.raised_at.len() as u8 => {
-                if self.gateways.values().any(|gateway| gateway.is_live && gateway.version < *level) {
+                if self
+                    .gateways
+                    .values()
+                    .any(|gateway| gateway.is_live && gateway.version < *level)
+                {
                     return Ok(Some(Path::LevelOvertaken));
                 }
                 self.raised_at.push(offset);
@@ -458,7 +577,9 @@ impl Oracle {
             (Body::Producer(producer), _) if producer.is_removed => {
                 _ = self.producers.remove(&producer.name_hash)
             }
-            (Body::Producer(producer), _) => _ = self.producers.insert(producer.name_hash, offset.0),
+            (Body::Producer(producer), _) => {
+                _ = self.producers.insert(producer.name_hash, offset.0)
+            }
             _ => {}
         }
         Ok(None)
@@ -466,7 +587,11 @@ impl Oracle {
 
     fn end_boot(&mut self, boot: BootId, offset: Offset) {
         self.subscriptions.remove_workers(|of| of == boot);
-        for gateway in self.gateways.values_mut().filter(|gateway| gateway.is_live && gateway.boot == boot) {
+        for gateway in self
+            .gateways
+            .values_mut()
+            .filter(|gateway| gateway.is_live && gateway.boot == boot)
+        {
             (gateway.is_live, gateway.changed_at) = (false, offset);
         }
         for session in self.sessions.values_mut() {
@@ -476,10 +601,22 @@ impl Oracle {
         }
     }
 
-    fn join(&mut self, offset: Offset, who: &Selection, groups: &[GroupName], plan: Option<&RewindPlan>) {
-        for session in self.sessions.values_mut().filter(|session| session.is_selected_by(who)) {
-            let new_groups: Vec<_> =
-                groups.iter().filter(|group| session.groups.insert((*group).clone())).collect();
+    fn join(
+        &mut self,
+        offset: Offset,
+        who: &Selection,
+        groups: &[GroupName],
+        plan: Option<&RewindPlan>,
+    ) {
+        for session in self
+            .sessions
+            .values_mut()
+            .filter(|session| session.is_selected_by(who))
+        {
+            let new_groups: Vec<_> = groups
+                .iter()
+                .filter(|group| session.groups.insert((*group).clone()))
+                .collect();
             let Some(plan) = plan else { continue };
             let (messages, rewound) = self.history.rewind(
                 plan,
@@ -487,13 +624,24 @@ impl Oracle {
                 (&self.rules, self.configured_at, self.configured_time),
                 self.time,
             );
-            session.deliveries.extend(messages.into_iter().map(|message| Delivery { offset, ..message }));
+            session.deliveries.extend(
+                messages
+                    .into_iter()
+                    .map(|message| Delivery { offset, ..message }),
+            );
             session.rewinds.insert(offset, rewound);
         }
     }
 
-    fn send(&mut self, offset: Offset, record: &Record, sent: &Sent, excluded: Option<&ConnectionId>) {
-        let delivery = Delivery::new(offset, &sent.payload.bytes).with_ttl(record, sent.ttl_seconds);
+    fn send(
+        &mut self,
+        offset: Offset,
+        record: &Record,
+        sent: &Sent,
+        excluded: Option<&ConnectionId>,
+    ) {
+        let delivery =
+            Delivery::new(offset, &sent.payload.bytes).with_ttl(record, sent.ttl_seconds);
         self.publish(record, &sent.selection, excluded, delivery, &sent.metadata);
     }
 
@@ -504,16 +652,35 @@ impl Oracle {
         let (stream, error) = (&streamed.stream, streamed.error());
         let selection = Selection::unfiltered(Audience::Group(stream.options.group.clone()));
         let excluded = stream.options.no_echo.then_some(&stream.connection_id);
-        let parts = streamed.parts().iter().map(|part| Delivery::new(offset, &part.bytes));
+        let parts = streamed
+            .parts()
+            .iter()
+            .map(|part| Delivery::new(offset, &part.bytes));
         let parts = parts.map(|part| part.with_ttl(record, stream.options.ttl_seconds));
-        let terminal = streamed.is_end().then(|| Delivery::new(offset, &Bytes::new()));
+        let terminal = streamed
+            .is_end()
+            .then(|| Delivery::new(offset, &Bytes::new()));
         for (mut delivery, number) in parts.chain(terminal).zip(streamed.number..) {
             let (stream_id, is_end) = (stream.id.clone(), streamed.is_end());
-            let part = StreamPart { stream_id, number, is_end, error: error.cloned() };
+            let part = StreamPart {
+                stream_id,
+                number,
+                is_end,
+                error: error.cloned(),
+            };
             delivery.content.detail = Some(Box::new(MessageDetail::Stream(part)));
-            self.publish(record, &selection, excluded, delivery, &stream.options.metadata);
+            self.publish(
+                record,
+                &selection,
+                excluded,
+                delivery,
+                &stream.options.metadata,
+            );
         }
-        let active_at = self.streams.latest(&stream.connection_id, &stream.id).map(|stream| stream.active_at);
+        let active_at = self
+            .streams
+            .latest(&stream.connection_id, &stream.id)
+            .map(|stream| stream.active_at);
         let idle_at = active_at.map(|time| time.plus_ms(stream.options.idle_timeout_ms.into()));
         match error.map(|error| error.name) {
             Some(ErrorName::IdleTimeout) if Some(record.time.plus_ms(SKEW_MS_MAX)) < idle_at => {
@@ -521,7 +688,10 @@ impl Oracle {
             }
             Some(ErrorName::IdleTimeout) => Ok(Some(Path::StreamTimedOut)),
             Some(ErrorName::Cancelled)
-                if !self.sessions.get(&stream.connection_id).is_some_and(Session::is_ended) =>
+                if !self
+                    .sessions
+                    .get(&stream.connection_id)
+                    .is_some_and(Session::is_ended) =>
             {
                 Err("the stream of a live session was cancelled")
             }
@@ -532,11 +702,21 @@ impl Oracle {
 
     fn notify_watchers(&mut self, offset: Offset, sent: &NotificationsSent) -> Finding {
         let change = sent.messages.first().filter(|_| sent.changes_suspension);
-        if change.is_some_and(|change| !self.presence.set_suspended(&change.group, change.is_suspended)) {
+        if change.is_some_and(|change| {
+            !self
+                .presence
+                .set_suspended(&change.group, change.is_suspended)
+        }) {
             return Ok(None);
         }
         for message in &sent.messages {
-            let PresenceMessage { group, companion, recipients, is_suspended, json } = message;
+            let PresenceMessage {
+                group,
+                companion,
+                recipients,
+                is_suspended,
+                json,
+            } = message;
             if *is_suspended == self.presence.suspended.contains(group) {
                 self.presence.on_delivered(message)?;
                 let watchers = Selection::unfiltered(Audience::Group(companion.clone()));
@@ -545,8 +725,13 @@ impl Oracle {
                     .for_each(|session| session.deliveries.push(Delivery::new(offset, json)));
             }
         }
-        Ok(change
-            .map(|change| if change.is_suspended { Path::PresenceSuspended } else { Path::PresenceResumed }))
+        Ok(change.map(|change| {
+            if change.is_suspended {
+                Path::PresenceSuspended
+            } else {
+                Path::PresenceResumed
+            }
+        }))
     }
 
     fn publish(
@@ -567,18 +752,27 @@ impl Oracle {
                     published_at: record.time,
                     time: self.time,
                     content_bytes: (delivery.content.payload.len() + metadata.bytes()) as u64,
-                    state: if has_history { EntryState::Kept } else { EntryState::NeverKept },
+                    state: if has_history {
+                        EntryState::Kept
+                    } else {
+                        EntryState::NeverKept
+                    },
                 });
             }
         }
-        for session in self.selected(to).filter(|session| Some(&session.id) != excluded) {
+        for session in self
+            .selected(to)
+            .filter(|session| Some(&session.id) != excluded)
+        {
             session.deliveries.push(delivery.clone());
         }
         self.published.push(delivery);
     }
 
     fn selected(&mut self, selection: &Selection) -> impl Iterator<Item = &mut Session> {
-        self.sessions.values_mut().filter(|session| session.is_selected_by(selection))
+        self.sessions
+            .values_mut()
+            .filter(|session| session.is_selected_by(selection))
     }
 }
 

@@ -23,7 +23,10 @@ pub struct Presence {
 
 /// Returns the rule by which a group is watched.
 pub fn rule_for<'a>(rules: &'a Rules, group: &GroupName) -> Option<&'a PresenceRule> {
-    rules.presence.iter().find(|rule| matches(&rule.groups, group))
+    rules
+        .presence
+        .iter()
+        .find(|rule| matches(&rule.groups, group))
 }
 
 /// Iterates over the values of a property in a presence message, at any depth. The values must be numbers, or
@@ -31,13 +34,18 @@ pub fn rule_for<'a>(rules: &'a Rules, group: &GroupName) -> Option<&'a PresenceR
 pub fn json_values<'a>(json: &'a [u8], name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let json = std::str::from_utf8(json).unwrap_or_default();
     let rests: Vec<_> = json.split(&format!("\"{name}\":")).skip(1).collect();
-    rests.into_iter().filter_map(|rest| rest.trim_start_matches('"').split(['"', ',', '}']).next())
+    rests
+        .into_iter()
+        .filter_map(|rest| rest.trim_start_matches('"').split(['"', ',', '}']).next())
 }
 
 impl Presence {
     pub fn on_change(&mut self, change: MembershipChange, rules: &Rules) {
         let (_, _, group, is_join) = &change;
-        let mut event_rules = rules.presence_events.iter().filter(|rule| matches(&rule.groups, group));
+        let mut event_rules = rules
+            .presence_events
+            .iter()
+            .filter(|rule| matches(&rule.groups, group));
         if event_rules.any(|rule| if *is_join { rule.joined } else { rule.left }) {
             self.events.insert(change.clone());
         }
@@ -47,8 +55,11 @@ impl Presence {
     }
 
     pub fn on_configured(&mut self, rules: &Rules) {
-        self.suspended.retain(|group| rule_for(rules, group).is_some());
-        self.unsent.values_mut().for_each(|is_required| *is_required = false);
+        self.suspended
+            .retain(|group| rule_for(rules, group).is_some());
+        self.unsent
+            .values_mut()
+            .for_each(|is_required| *is_required = false);
     }
 
     /// Suspends or resumes a group. Returns false if it is in that state already.
@@ -71,14 +82,22 @@ impl Presence {
         if !matches!(value("event"), "joined" | "left") {
             return Ok(());
         }
-        let (id, at) =
-            (ConnectionId::new(value("connectionId")), Offset(value("at").parse().unwrap_or_default()));
+        let (id, at) = (
+            ConnectionId::new(value("connectionId")),
+            Offset(value("at").parse().unwrap_or_default()),
+        );
         let change = (id.clone(), at, group.clone(), value("event") == "joined");
-        self.unsent.remove(&change).ok_or("a presence message is repeated, late or made up")?;
+        self.unsent
+            .remove(&change)
+            .ok_or("a presence message is repeated, late or made up")?;
         let is_earlier = |(other, offset, other_group, _): &MembershipChange| {
             *other == id && other_group == group && *offset < at
         };
-        if self.unsent.iter().any(|(change, is_required)| *is_required && is_earlier(change)) {
+        if self
+            .unsent
+            .iter()
+            .any(|(change, is_required)| *is_required && is_earlier(change))
+        {
             return Err("a presence message has overtaken an earlier one of its session");
         }
         self.unsent.retain(|change, _| !is_earlier(change));
@@ -87,6 +106,8 @@ impl Presence {
 
     /// Returns a change whose message is still owed, if any.
     pub fn first_unsent(&self) -> Option<&MembershipChange> {
-        self.unsent.iter().find_map(|(change, is_required)| is_required.then_some(change))
+        self.unsent
+            .iter()
+            .find_map(|(change, is_required)| is_required.then_some(change))
     }
 }

@@ -30,11 +30,24 @@ impl Streams {
     }
 
     /// Applies a step with timestamp `record_time` at the hub's `time`. Returns false if it must be ignored.
-    pub fn apply(&mut self, offset: Offset, streamed: &Streamed, record_time: Time, time: Time) -> bool {
-        let all =
-            self.0.entry((streamed.stream.connection_id.clone(), streamed.stream.id.clone())).or_default();
+    pub fn apply(
+        &mut self,
+        offset: Offset,
+        streamed: &Streamed,
+        record_time: Time,
+        time: Time,
+    ) -> bool {
+        let all = self
+            .0
+            .entry((
+                streamed.stream.connection_id.clone(),
+                streamed.stream.id.clone(),
+            ))
+            .or_default();
         let open = all.last_mut().filter(|stream| stream.end.is_none());
-        let is_next = open.as_ref().is_some_and(|open| open.parts.len() as u64 + 1 == streamed.number);
+        let is_next = open
+            .as_ref()
+            .is_some_and(|open| open.parts.len() as u64 + 1 == streamed.number);
         match (&streamed.change, open) {
             (StreamChange::Start, None) => all.push(Stream {
                 start_offset: offset,
@@ -44,12 +57,21 @@ impl Streams {
                 end: None,
             }),
             (StreamChange::Parts(parts), Some(open)) if is_next => {
-                open.parts.extend(parts.iter().map(|part| part.bytes.clone()));
-                open.active_at = if parts.is_empty() { open.active_at } else { record_time };
+                open.parts
+                    .extend(parts.iter().map(|part| part.bytes.clone()));
+                open.active_at = if parts.is_empty() {
+                    open.active_at
+                } else {
+                    record_time
+                };
             }
-            (StreamChange::End { error, start_offset }, Some(open))
-                if is_next && start_offset.is_none_or(|start| start == open.start_offset) =>
-            {
+            (
+                StreamChange::End {
+                    error,
+                    start_offset,
+                },
+                Some(open),
+            ) if is_next && start_offset.is_none_or(|start| start == open.start_offset) => {
                 open.end = Some((time, error.as_ref().map(|error| error.name)));
             }
             _ => return false,

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_protocol::hub::{Shard, SubscriptionDetails};
 use oncewire_protocol::log::{
-    Advanced, Assigned, Audience, BacklogPolicy, Body, BootId, DeadReason, DeliveryId, LogEpoch, MessageRef,
-    Offset, OpenMessage, OpenState, QueuedMessage, Record, Rules, Selection, Sent, Settlement,
-    SubscriptionChange, SubscriptionCounts, SubscriptionSettings, SubscriptionStart, Time, Transaction,
-    Worker, WorkerChange,
+    Advanced, Assigned, Audience, BacklogPolicy, Body, BootId, DeadReason, DeliveryId, LogEpoch,
+    MessageRef, Offset, OpenMessage, OpenState, QueuedMessage, Record, Rules, Selection, Sent,
+    Settlement, SubscriptionChange, SubscriptionCounts, SubscriptionSettings, SubscriptionStart,
+    Time, Transaction, Worker, WorkerChange,
 };
 use oncewire_protocol::wire::{
     ConnectionId, Delivery, GroupName, Message, MessageDetail, Metadata, Outcome, Payload, Sender,
@@ -96,22 +96,41 @@ pub struct Queue {
 /// Returns true if a group's name matches a pattern. The only wildcard in these tests is a final `?`.
 pub fn matches(pattern: &str, group: &GroupName) -> bool {
     let name = group.as_str();
-    pattern
-        .strip_suffix('?')
-        .map_or(name == pattern, |start| name.len() == pattern.len() && name.starts_with(start))
+    pattern.strip_suffix('?').map_or(name == pattern, |start| {
+        name.len() == pattern.len() && name.starts_with(start)
+    })
 }
 
 /// Returns the messages of a record that are sent to whole groups, and are not parts of a stream.
 fn group_messages(offset: Offset, record: &Record) -> Vec<QueuedMessage> {
-    let message =
-        |part, group: &GroupName, user_id: &Option<UserId>, payload: &Payload, metadata: &Metadata| {
-            let (origin, published_at) = (MessageRef { offset, part }, record.time);
-            let (group, user_id, payload, metadata) =
-                (group.clone(), user_id.clone(), payload.clone(), metadata.clone());
-            QueuedMessage { origin, published_at, attempt: 1, group, user_id, payload, metadata }
-        };
+    let message = |part,
+                   group: &GroupName,
+                   user_id: &Option<UserId>,
+                   payload: &Payload,
+                   metadata: &Metadata| {
+        let (origin, published_at) = (MessageRef { offset, part }, record.time);
+        let (group, user_id, payload, metadata) = (
+            group.clone(),
+            user_id.clone(),
+            payload.clone(),
+            metadata.clone(),
+        );
+        QueuedMessage {
+            origin,
+            published_at,
+            attempt: 1,
+            group,
+            user_id,
+            payload,
+            metadata,
+        }
+    };
     let of_sent = |part, sent: &Sent, user_id| match &sent.selection {
-        Selection { audience: Audience::Group(group), filter: None, excluded } if excluded.is_empty() => {
+        Selection {
+            audience: Audience::Group(group),
+            filter: None,
+            excluded,
+        } if excluded.is_empty() => {
             Some(message(part, group, user_id, &sent.payload, &sent.metadata))
         }
         _ => None,
@@ -119,7 +138,9 @@ fn group_messages(offset: Offset, record: &Record) -> Vec<QueuedMessage> {
     match &record.body {
         Body::Published(it) => {
             let groups = (0..).zip(&it.groups);
-            groups.map(|(part, group)| message(part, group, &it.user_id, &it.payload, &it.metadata)).collect()
+            groups
+                .map(|(part, group)| message(part, group, &it.user_id, &it.payload, &it.metadata))
+                .collect()
         }
         Body::Sent(sent) => Vec::from_iter(of_sent(0, sent, &None)),
         Body::Transaction(it) => (0..)
@@ -144,18 +165,32 @@ impl Subscriptions {
     }
 
     /// Returns true if a settlement's lease is current.
-    pub fn is_current(&self, Settlement { subscription, delivery, .. }: &Settlement) -> bool {
-        let open = self.get(subscription).and_then(|queue| queue.open.get(&delivery.message));
+    pub fn is_current(
+        &self,
+        Settlement {
+            subscription,
+            delivery,
+            ..
+        }: &Settlement,
+    ) -> bool {
+        let open = self
+            .get(subscription)
+            .and_then(|queue| queue.open.get(&delivery.message));
         open.is_some_and(|(open, _)| open.delivery == *delivery && is_leased(open))
     }
 
     pub fn has_settled(&self, settlement: &Settlement) -> bool {
-        self.settled.get(&settlement.delivery).is_some_and(|all| all.contains(settlement))
+        self.settled
+            .get(&settlement.delivery)
+            .is_some_and(|all| all.contains(settlement))
     }
 
     fn is_stored(&self, group: &GroupName, rules: &Rules) -> bool {
         self.queues.values().any(|queue| queue.takes(group))
-            || rules.history.iter().any(|rule| matches(&rule.groups, group))
+            || rules
+                .history
+                .iter()
+                .any(|rule| matches(&rule.groups, group))
     }
 
     /// Returns the first offset of a subscription that is created at `offset`, unless the hub lacks it.
@@ -173,25 +208,41 @@ impl Subscriptions {
     pub fn admit(&mut self, body: &Body, offset: Offset, rules: &Rules) -> bool {
         let (name, previous) = match body {
             Body::Subscription(change) => return self.admit_settings(change, offset, rules),
-            Body::Worker(WorkerChange::Join { subscription, .. }) => return self.get(subscription).is_some(),
-            Body::Transaction(it) if !it.settlements.iter().all(|settlement| self.is_current(settlement)) => {
+            Body::Worker(WorkerChange::Join { subscription, .. }) => {
+                return self.get(subscription).is_some();
+            }
+            Body::Transaction(it)
+                if !it
+                    .settlements
+                    .iter()
+                    .all(|settlement| self.is_current(settlement)) =>
+            {
                 self.events.push(Event::Stale);
                 return false;
             }
             Body::Assigned(assigned) => (&assigned.subscription, assigned.previous),
-            Body::Advanced(advanced) | Body::Transaction(Transaction { advanced: Some(advanced), .. }) => {
-                (&advanced.subscription, advanced.previous)
-            }
+            Body::Advanced(advanced)
+            | Body::Transaction(Transaction {
+                advanced: Some(advanced),
+                ..
+            }) => (&advanced.subscription, advanced.previous),
             _ => return true,
         };
-        let is_next = self.get(name).is_some_and(|queue| queue.previous == previous);
+        let is_next = self
+            .get(name)
+            .is_some_and(|queue| queue.previous == previous);
         self.events.extend((!is_next).then_some(Event::Overtaken));
         is_next
     }
 
     fn admit_settings(&self, change: &SubscriptionChange, offset: Offset, rules: &Rules) -> bool {
-        let Some(settings) = &change.settings else { return true };
-        settings.dead_letter_group.as_ref().is_none_or(|group| self.is_stored(group, rules))
+        let Some(settings) = &change.settings else {
+            return true;
+        };
+        settings
+            .dead_letter_group
+            .as_ref()
+            .is_none_or(|group| self.is_stored(group, rules))
             && match self.get(&change.name) {
                 Some(queue) => queue.settings.groups == settings.groups,
                 None => self.start_of(change, offset).is_some(),
@@ -208,14 +259,21 @@ impl Subscriptions {
         rules: &Rules,
     ) -> Check<Vec<(ConnectionId, Message)>> {
         let mut leased = Vec::new();
-        self.started_at.entry(record.key.append.boot).or_insert(record.time);
+        self.started_at
+            .entry(record.key.append.boot)
+            .or_insert(record.time);
         match &record.body {
             Body::Subscription(change) => self.change(change, offset),
             Body::Worker(change) => self.change_worker(change, offset, record.key.append.boot),
-            Body::Assigned(assigned) => leased = self.assign(assigned, offset, record.time, time)?,
+            Body::Assigned(assigned) => {
+                leased = self.assign(assigned, offset, record.time, time)?
+            }
             Body::Advanced(advanced) => self.advance(advanced, None, offset, record, time)?,
             Body::Transaction(transaction) => {
-                transaction.settlements.iter().try_for_each(|settlement| self.settle(settlement, time))?;
+                transaction
+                    .settlements
+                    .iter()
+                    .try_for_each(|settlement| self.settle(settlement, time))?;
                 if let Some(advanced) = &transaction.advanced {
                     self.advance(advanced, Some(transaction), offset, record, time)?;
                 }
@@ -224,7 +282,11 @@ impl Subscriptions {
             Body::HistoryDeleted(group) => self.published.retain(|message| message.group != *group),
             Body::Booted { .. } => self.remove_workers(|_| true),
             Body::LogStart(start) => {
-                let start = self.queues.values().filter_map(Queue::first_needed).fold(*start, Offset::min);
+                let start = self
+                    .queues
+                    .values()
+                    .filter_map(Queue::first_needed)
+                    .fold(*start, Offset::min);
                 self.log_start = self.log_start.map(|current| current.max(start));
             }
             _ => {}
@@ -241,17 +303,26 @@ impl Subscriptions {
         }
         self.published.extend(messages);
         let is_dropping = |queue: &Queue| {
-            !queue.settings.dead_letter_group.as_ref().is_some_and(|group| self.is_stored(group, rules))
+            !queue
+                .settings
+                .dead_letter_group
+                .as_ref()
+                .is_some_and(|group| self.is_stored(group, rules))
         };
         let dropping: Vec<bool> = self.queues.values().map(is_dropping).collect();
-        self.queues.values_mut().zip(dropping).for_each(|(queue, is_dropping)| queue.may_drop |= is_dropping);
+        self.queues
+            .values_mut()
+            .zip(dropping)
+            .for_each(|(queue, is_dropping)| queue.may_drop |= is_dropping);
         Ok(leased)
     }
 
     fn change(&mut self, change: &SubscriptionChange, offset: Offset) {
         let start = self.start_of(change, offset).unwrap_or(offset);
         match (&change.settings, self.queues.get_mut(&change.name)) {
-            (None, _) => self.events.extend(self.queues.remove(&change.name).map(|_| Event::Deleted)),
+            (None, _) => self
+                .events
+                .extend(self.queues.remove(&change.name).map(|_| Event::Deleted)),
             (Some(settings), Some(queue)) => {
                 queue.settings = settings.clone();
                 queue.recent_settings.push(settings.clone());
@@ -261,8 +332,10 @@ impl Subscriptions {
             }
             (Some(settings), None) => {
                 let mut queue = Queue::new(settings, offset, start);
-                let older =
-                    self.published.iter().filter(|it| it.origin.offset >= start && queue.takes(&it.group));
+                let older = self
+                    .published
+                    .iter()
+                    .filter(|it| it.origin.offset >= start && queue.takes(&it.group));
                 queue.waiting = older.cloned().collect();
                 self.events.push(if queue.waiting.is_empty() {
                     Event::Created
@@ -275,11 +348,15 @@ impl Subscriptions {
     }
 
     fn change_worker(&mut self, change: &WorkerChange, offset: Offset, boot: BootId) {
-        let Some(Queue { workers, .. }) = self.queues.get_mut(change.subscription()) else { return };
+        let Some(Queue { workers, .. }) = self.queues.get_mut(change.subscription()) else {
+            return;
+        };
         let session = change.connection_id();
         workers.retain(|worker| session.is_none() || worker.connection_id.as_ref() != session);
         match *change {
-            WorkerChange::Join { credit, bytes_max, .. } => {
+            WorkerChange::Join {
+                credit, bytes_max, ..
+            } => {
                 workers.push(Worker {
                     joined: offset,
                     boot,
@@ -288,7 +365,9 @@ impl Subscriptions {
                     bytes_max,
                 });
             }
-            WorkerChange::Leave { worker: joined, .. } => workers.retain(|worker| worker.joined != joined),
+            WorkerChange::Leave { worker: joined, .. } => {
+                workers.retain(|worker| worker.joined != joined)
+            }
             WorkerChange::Unsubscribe { .. } => {}
         }
     }
@@ -309,23 +388,41 @@ impl Subscriptions {
         planned_at: Time,
         time: Time,
     ) -> Check<Vec<(ConnectionId, Message)>> {
-        let Assigned { subscription, epoch_prefix, wait_seconds, messages, .. } = assigned;
-        let queue = self.queues.get_mut(subscription).ok_or("there is no such subscription")?;
+        let Assigned {
+            subscription,
+            epoch_prefix,
+            wait_seconds,
+            messages,
+            ..
+        } = assigned;
+        let queue = self
+            .queues
+            .get_mut(subscription)
+            .ok_or("there is no such subscription")?;
         queue.check_offer(assigned, planned_at)?;
         let (mut leased, mut passed_over, mut served, mut cursor) =
             (Vec::new(), 0, Vec::new(), assigned.cursor);
         for queued in messages {
-            let (is_new, bytes) = (queued.attempt == 1, queued.payload.bytes.len() + queued.metadata.bytes());
+            let (is_new, bytes) = (
+                queued.attempt == 1,
+                queued.payload.bytes.len() + queued.metadata.bytes(),
+            );
             let has_room = !is_new || queue.open.len() < queue.settings.outstanding_max as usize;
             let has_credit = |worker: &Worker| {
-                let count = served.iter().filter(|joined| **joined == worker.joined).count();
+                let count = served
+                    .iter()
+                    .filter(|joined| **joined == worker.joined)
+                    .count();
                 if worker.connection_id.is_some() {
                     queue.has_credit(worker, bytes)
                 } else {
                     count < worker.credit as usize
                 }
             };
-            let Some(index) = queue.workers[passed_over..].iter().position(has_credit).filter(|_| has_room)
+            let Some(index) = queue.workers[passed_over..]
+                .iter()
+                .position(has_credit)
+                .filter(|_| has_room)
             else {
                 self.events.push(Event::PartlyTaken);
                 cursor = queue.cursor;
@@ -333,7 +430,11 @@ impl Subscriptions {
             };
             passed_over += index;
             let worker = queue.workers.remove(passed_over);
-            let delivery = DeliveryId { epoch_prefix: *epoch_prefix, message: queued.origin, lease: offset };
+            let delivery = DeliveryId {
+                epoch_prefix: *epoch_prefix,
+                message: queued.origin,
+                lease: offset,
+            };
             if is_new {
                 queue.take_waiting();
             }
@@ -343,39 +444,71 @@ impl Subscriptions {
                 published_at: queued.published_at,
                 bytes: bytes as u32,
                 connection_id: worker.connection_id.clone(),
-                state: OpenState::Leased { until: time.plus_seconds((*wait_seconds).into()) },
+                state: OpenState::Leased {
+                    until: time.plus_seconds((*wait_seconds).into()),
+                },
             };
             queue.open.insert(queued.origin, (open, queued.clone()));
             queue.counts.delivered += 1;
             queue.counts.redelivered += u64::from(!is_new);
-            self.events.push(if is_new { Event::Leased } else { Event::LeasedAgain });
+            self.events.push(if is_new {
+                Event::Leased
+            } else {
+                Event::LeasedAgain
+            });
             self.leases.push((subscription.clone(), delivery));
 
-            let MessageRef { offset: Offset(revision), part } = queued.origin;
+            let MessageRef {
+                offset: Offset(revision),
+                part,
+            } = queued.origin;
             let id = format!("{epoch_prefix:016x}.{revision}.{part}.{}", offset.0);
             let (subscription, attempt) = (subscription.to_string(), queued.attempt);
-            let detail = Delivery { id: id.clone(), subscription, attempt, wait_seconds: *wait_seconds };
-            let sender = Sender::Group { group: queued.group.clone(), user_id: queued.user_id.clone() };
+            let detail = Delivery {
+                id: id.clone(),
+                subscription,
+                attempt,
+                wait_seconds: *wait_seconds,
+            };
+            let sender = Sender::Group {
+                group: queued.group.clone(),
+                user_id: queued.user_id.clone(),
+            };
             let mut message = Message::new(sender, queued.payload.clone(), queued.metadata.clone());
             message.revision = Some(revision);
             let message = message.with_detail(MessageDetail::Delivery(detail));
             match &worker.connection_id {
                 Some(session) => leased.push((session.clone(), message)),
-                None => _ = self.pulled.insert(id, (worker.boot, message, queued.published_at)),
+                None => {
+                    _ = self
+                        .pulled
+                        .insert(id, (worker.boot, message, queued.published_at))
+                }
             }
             served.push(worker.joined);
             queue.workers.push(worker);
         }
-        queue.workers.retain(|worker| worker.connection_id.is_some() || !served.contains(&worker.joined));
+        queue
+            .workers
+            .retain(|worker| worker.connection_id.is_some() || !served.contains(&worker.joined));
         queue.finish_leader_record(offset, cursor)?;
         Ok(leased)
     }
 
     fn settle(&mut self, settlement: &Settlement, time: Time) -> Check {
-        ensure(self.is_current(settlement), "a transaction settles a lease twice")?;
-        let queue = self.queues.get_mut(&settlement.subscription).ok_or("there is no such subscription")?;
+        ensure(
+            self.is_current(settlement),
+            "a transaction settles a lease twice",
+        )?;
+        let queue = self
+            .queues
+            .get_mut(&settlement.subscription)
+            .ok_or("there is no such subscription")?;
         let origin = settlement.delivery.message;
-        let (open, _) = queue.open.get_mut(&origin).ok_or("the message is not open")?;
+        let (open, _) = queue
+            .open
+            .get_mut(&origin)
+            .ok_or("the message is not open")?;
         match settlement.outcome {
             Outcome::Complete => {
                 queue.close(origin);
@@ -388,12 +521,16 @@ impl Subscriptions {
             }
             Outcome::DeadLetter => open.state = OpenState::Dead(DeadReason::Rejected),
             Outcome::Renew => {
-                open.state =
-                    OpenState::Leased { until: time.plus_seconds(queue.settings.ack_wait_seconds.into()) };
+                open.state = OpenState::Leased {
+                    until: time.plus_seconds(queue.settings.ack_wait_seconds.into()),
+                };
                 self.events.push(Event::Renewed);
             }
         }
-        self.settled.entry(settlement.delivery).or_default().push(settlement.clone());
+        self.settled
+            .entry(settlement.delivery)
+            .or_default()
+            .push(settlement.clone());
         Ok(())
     }
 
@@ -406,27 +543,45 @@ impl Subscriptions {
         record: &Record,
         time: Time,
     ) -> Check {
-        let queue = self.queues.get_mut(&advanced.subscription).ok_or("there is no such subscription")?;
+        let queue = self
+            .queues
+            .get_mut(&advanced.subscription)
+            .ok_or("there is no such subscription")?;
         let (planned_at, started_at) = (record.time, self.started_at[&record.key.append.boot]);
-        ensure(advanced.expired_through <= planned_at, "leases are ended before their time")?;
-        let has_waited = queue.had(|it| started_at.plus_seconds(it.ack_wait_seconds.into()) <= planned_at);
+        ensure(
+            advanced.expired_through <= planned_at,
+            "leases are ended before their time",
+        )?;
+        let has_waited =
+            queue.had(|it| started_at.plus_seconds(it.ack_wait_seconds.into()) <= planned_at);
         ensure(
             has_waited || advanced.expired_through == Time(0),
             "workers had no time to renew after a start",
         )?;
         for (open, _) in queue.open.values_mut() {
-            if matches!(open.state, OpenState::Leased { until } if until <= advanced.expired_through) {
+            if matches!(open.state, OpenState::Leased { until } if until <= advanced.expired_through)
+            {
                 abandon(open, &queue.settings, None, time);
                 queue.counts.expired_leases += 1;
                 self.events.push(Event::LeaseExpired);
             }
         }
-        ensure(letters.is_none_or(|it| it.items.len() == advanced.ended.len()), "a dead letter is missing")?;
-        let may_skip = letters.is_none() && queue.had(|it| it.on_backlog_full == BacklogPolicy::Skip);
+        ensure(
+            letters.is_none_or(|it| it.items.len() == advanced.ended.len()),
+            "a dead letter is missing",
+        )?;
+        let may_skip =
+            letters.is_none() && queue.had(|it| it.on_backlog_full == BacklogPolicy::Skip);
         for (index, &origin) in advanced.ended.iter().enumerate() {
-            if queue.waiting.front().is_some_and(|next| next.origin == origin) {
+            if queue
+                .waiting
+                .front()
+                .is_some_and(|next| next.origin == origin)
+            {
                 let message = queue.take_waiting().ok_or("no message waits")?;
-                let reason = queue.is_past_retention(&message, planned_at).then_some(DeadReason::Expired);
+                let reason = queue
+                    .is_past_retention(&message, planned_at)
+                    .then_some(DeadReason::Expired);
                 queue.end(
                     advanced,
                     (message, 0, reason),
@@ -437,13 +592,19 @@ impl Subscriptions {
             } else if let Some((open, message)) = queue.open.get(&origin).cloned() {
                 let reason = match open.state {
                     OpenState::Dead(reason) => Some(reason),
-                    OpenState::Backoff { .. } => {
-                        queue.is_past_retention(&message, planned_at).then_some(DeadReason::Expired)
-                    }
+                    OpenState::Backoff { .. } => queue
+                        .is_past_retention(&message, planned_at)
+                        .then_some(DeadReason::Expired),
                     OpenState::Leased { .. } => None,
                 };
                 let dead = (message, open.attempts, reason);
-                queue.end(advanced, dead, letters.map(|it| (it, index)), may_skip, &mut self.events)?;
+                queue.end(
+                    advanced,
+                    dead,
+                    letters.map(|it| (it, index)),
+                    may_skip,
+                    &mut self.events,
+                )?;
             } else {
                 // A worker may complete a message while the record that skips it is in flight.
                 ensure(
@@ -457,9 +618,14 @@ impl Subscriptions {
 
     /// Checks a message that a pull has returned.
     pub fn take_pulled(&mut self, message: &Message, published_at: Time) -> Result<(), String> {
-        match message.delivery().and_then(|delivery| self.pulled.remove(&delivery.id)) {
+        match message
+            .delivery()
+            .and_then(|delivery| self.pulled.remove(&delivery.id))
+        {
             Some((_, expected, time)) if (&expected, time) == (message, published_at) => Ok(()),
-            expected => Err(format!("a pull returned {message:?} of {published_at:?}, not {expected:?}")),
+            expected => Err(format!(
+                "a pull returned {message:?} of {published_at:?}, not {expected:?}"
+            )),
         }
     }
 
@@ -469,15 +635,23 @@ impl Subscriptions {
         if let Some((id, _)) = self.pulled.iter().find(|(_, (of, ..))| *of == boot) {
             return Err(format!("no pull has returned the delivery {id}"));
         }
-        let pull = self.workers().find(|worker| worker.boot == boot && worker.connection_id.is_none());
-        pull.map_or(Ok(()), |worker| Err(format!("{worker:?} has outlived its pull")))
+        let pull = self
+            .workers()
+            .find(|worker| worker.boot == boot && worker.connection_id.is_none());
+        pull.map_or(Ok(()), |worker| {
+            Err(format!("{worker:?} has outlived its pull"))
+        })
     }
 
     /// Describes a subscription with a message that has not ended, if any.
     pub fn describe_backlog(&self) -> Option<String> {
         let (name, queue) = self.queues.iter().find(|(_, queue)| queue.has_backlog())?;
         let open: Vec<_> = queue.open.values().map(|(open, _)| open).take(3).collect();
-        Some(format!("{name} has {} waiting messages, {open:?} and {:?}", queue.waiting.len(), queue.workers))
+        Some(format!(
+            "{name} has {} waiting messages, {open:?} and {:?}",
+            queue.waiting.len(),
+            queue.workers
+        ))
     }
 
     /// Returns a subscription that could lease a waiting message or end a dead one, if any.
@@ -485,18 +659,34 @@ impl Subscriptions {
     pub fn find_stalled(&self) -> Option<&SubscriptionName> {
         let is_stalled = |queue: &Queue| {
             let has_room = queue.open.len() < queue.settings.outstanding_max as usize;
-            let bytes = queue.waiting.front().map(|next| next.payload.bytes.len() + next.metadata.bytes());
-            let has_worker = |bytes| queue.workers.iter().any(|worker| queue.has_credit(worker, bytes));
-            let has_dead = queue.open.values().any(|(open, _)| matches!(open.state, OpenState::Dead(_)));
+            let bytes = queue
+                .waiting
+                .front()
+                .map(|next| next.payload.bytes.len() + next.metadata.bytes());
+            let has_worker = |bytes| {
+                queue
+                    .workers
+                    .iter()
+                    .any(|worker| queue.has_credit(worker, bytes))
+            };
+            let has_dead = queue
+                .open
+                .values()
+                .any(|(open, _)| matches!(open.state, OpenState::Dead(_)));
             has_dead || (has_room && bytes.is_some_and(has_worker))
         };
-        self.queues.iter().find(|(_, queue)| is_stalled(queue)).map(|(name, _)| name)
+        self.queues
+            .iter()
+            .find(|(_, queue)| is_stalled(queue))
+            .map(|(name, _)| name)
     }
 
     /// Compares these subscriptions with those of a shard that has applied the same records.
     pub fn compare(&self, shard: &Shard, epoch: LogEpoch) -> Result<(), String> {
-        let (own, expected) =
-            ((shard.subscription_count(), shard.log_start()), (self.queues.len(), self.log_start));
+        let (own, expected) = (
+            (shard.subscription_count(), shard.log_start()),
+            (self.queues.len(), self.log_start),
+        );
         if own != expected {
             return Err(format!(
                 "the number of subscriptions and the log start are {own:?}, not {expected:?}"
@@ -504,10 +694,17 @@ impl Subscriptions {
         }
         for (name, queue) in &self.queues {
             let details = shard.subscription_details(name);
-            if !details.as_ref().is_some_and(|details| queue.is_described_by(details, epoch)) {
-                let Queue { counts, workers, .. } = queue;
-                let (open, waiting) =
-                    (Vec::from_iter(queue.open.values().map(|(open, _)| open)), queue.waiting.len());
+            if !details
+                .as_ref()
+                .is_some_and(|details| queue.is_described_by(details, epoch))
+            {
+                let Queue {
+                    counts, workers, ..
+                } = queue;
+                let (open, waiting) = (
+                    Vec::from_iter(queue.open.values().map(|(open, _)| open)),
+                    queue.waiting.len(),
+                );
                 return Err(format!(
                     "{name} is {details:?},\nnot {counts:?}, {waiting} waiting, {open:?}, {workers:?}"
                 ));
@@ -522,11 +719,22 @@ fn is_leased(open: &OpenMessage) -> bool {
 }
 
 /// Ends a failed attempt.
-fn abandon(open: &mut OpenMessage, settings: &SubscriptionSettings, delay_seconds: Option<u32>, time: Time) {
-    let backoff = settings.backoff_seconds.iter().take(open.attempts as usize).next_back();
+fn abandon(
+    open: &mut OpenMessage,
+    settings: &SubscriptionSettings,
+    delay_seconds: Option<u32>,
+    time: Time,
+) {
+    let backoff = settings
+        .backoff_seconds
+        .iter()
+        .take(open.attempts as usize)
+        .next_back();
     let delay_seconds = delay_seconds.or(backoff.copied()).unwrap_or(0);
     open.state = if open.attempts < settings.deliveries_max {
-        OpenState::Backoff { until: time.plus_seconds(delay_seconds.into()) }
+        OpenState::Backoff {
+            until: time.plus_seconds(delay_seconds.into()),
+        }
     } else {
         OpenState::Dead(DeadReason::DeliveriesExceeded)
     };
@@ -541,7 +749,11 @@ impl Queue {
             recent_settings: vec![settings.clone()],
             may_drop: false,
             cursor: MessageRef {
-                offset: if start < created { start } else { Offset(created.0 + 1) },
+                offset: if start < created {
+                    start
+                } else {
+                    Offset(created.0 + 1)
+                },
                 part: 0,
             },
             waiting: VecDeque::new(),
@@ -559,7 +771,10 @@ impl Queue {
     }
 
     fn takes(&self, group: &GroupName) -> bool {
-        self.settings.groups.iter().any(|pattern| matches(pattern, group))
+        self.settings
+            .groups
+            .iter()
+            .any(|pattern| matches(pattern, group))
     }
 
     /// Returns true if any of the recent settings meet a condition.
@@ -568,44 +783,79 @@ impl Queue {
     }
 
     fn is_past_retention(&self, message: &QueuedMessage, time: Time) -> bool {
-        self.had(|settings| message.published_at.plus_seconds(settings.retention_seconds.into()) <= time)
+        self.had(|settings| {
+            message
+                .published_at
+                .plus_seconds(settings.retention_seconds.into())
+                <= time
+        })
     }
 
     /// Returns true if the leader has read all of the log that may have a message for the queue.
     fn is_read(&self) -> bool {
-        self.waiting.is_empty() && self.cursor > MessageRef { offset: self.created, part: 0 }
+        self.waiting.is_empty()
+            && self.cursor
+                > MessageRef {
+                    offset: self.created,
+                    part: 0,
+                }
     }
 
     fn first_needed(&self) -> Option<Offset> {
-        self.open.keys().next().or((!self.is_read()).then_some(&self.cursor)).map(|place| place.offset)
+        self.open
+            .keys()
+            .next()
+            .or((!self.is_read()).then_some(&self.cursor))
+            .map(|place| place.offset)
     }
 
     /// Returns true if a session's worker may get another message of `bytes`.
     fn has_credit(&self, worker: &Worker, bytes: usize) -> bool {
         let open = self.open.values().map(|(open, _)| open);
         let own = open.filter(|open| is_leased(open) && open.connection_id == worker.connection_id);
-        let (count, sum) =
-            own.fold((0, bytes as u64), |(count, sum), open| (count + 1, sum + u64::from(open.bytes)));
+        let (count, sum) = own.fold((0, bytes as u64), |(count, sum), open| {
+            (count + 1, sum + u64::from(open.bytes))
+        });
         count == 0 || (count < worker.credit && sum <= worker.bytes_max)
     }
 
     /// Adds the matching messages of a record. A shard can't know of others' appends in flight, so this only
     /// checks that its own messages alone have not filled the backlog.
-    fn receive(&mut self, record: &Record, messages: &[QueuedMessage], events: &mut Vec<Event>) -> Check {
+    fn receive(
+        &mut self,
+        record: &Record,
+        messages: &[QueuedMessage],
+        events: &mut Vec<Event>,
+    ) -> Check {
         let key = record.key.append;
         let proposer = (key.boot, key.shard);
-        let knows_settings = *self.first_counters.entry(proposer).or_insert(key.counter) < key.resolved_below;
+        let knows_settings =
+            *self.first_counters.entry(proposer).or_insert(key.counter) < key.resolved_below;
         let can_be_refused = match &record.body {
             Body::Transaction(it) if it.advanced.is_some() || !it.settlements.is_empty() => false,
             body => record.key.ack.is_some() || body.connection_id().is_none(),
         };
-        let limit = self.settings.backlog_max.filter(|_| knows_settings && can_be_refused);
-        let messages: Vec<_> = messages.iter().filter(|message| self.takes(&message.group)).collect();
+        let limit = self
+            .settings
+            .backlog_max
+            .filter(|_| knows_settings && can_be_refused);
+        let messages: Vec<_> = messages
+            .iter()
+            .filter(|message| self.takes(&message.group))
+            .collect();
         if let Some(limit) = limit.filter(|_| !messages.is_empty()) {
-            self.admitted.extend(messages.iter().map(|message| (message.origin, (proposer, key.counter))));
+            self.admitted.extend(
+                messages
+                    .iter()
+                    .map(|message| (message.origin, (proposer, key.counter))),
+            );
             // A shard admits records in the order of their counters, but a retried append can land after a
             // later one. So check the record that was admitted last, which need not be this one.
-            let counters = self.admitted.values().filter(|it| it.0 == proposer).map(|it| it.1);
+            let counters = self
+                .admitted
+                .values()
+                .filter(|it| it.0 == proposer)
+                .map(|it| it.1);
             let last = counters.clone().fold(key.counter, u64::max);
             let own = counters.filter(|counter| *counter < last).count() as u64;
             ensure(own < limit, "a publish has passed a full backlog")?;
@@ -623,7 +873,10 @@ impl Queue {
 
     fn take_waiting(&mut self) -> Option<QueuedMessage> {
         let message = self.waiting.pop_front()?;
-        self.cursor = MessageRef { part: message.origin.part + 1, ..message.origin };
+        self.cursor = MessageRef {
+            part: message.origin.part + 1,
+            ..message.origin
+        };
         self.counts.received += u64::from(message.origin.offset < self.created);
         Some(message)
     }
@@ -644,15 +897,28 @@ impl Queue {
             "messages are offered out of order",
         )?;
         let mut waiting = self.waiting.iter();
-        assigned.messages.iter().try_for_each(|offered| match self.open.get(&offered.origin) {
-            Some((open, message)) => {
-                let is_due = matches!(open.state, OpenState::Backoff { until } if until <= planned_at);
-                ensure(is_due, "a message is offered again before it is due")?;
-                let expected = QueuedMessage { attempt: open.attempts + 1, ..message.clone() };
-                ensure(*offered == expected, "a message is offered again with other content")
-            }
-            None => ensure(waiting.next() == Some(offered), "an offered message is not the next one"),
-        })
+        assigned
+            .messages
+            .iter()
+            .try_for_each(|offered| match self.open.get(&offered.origin) {
+                Some((open, message)) => {
+                    let is_due =
+                        matches!(open.state, OpenState::Backoff { until } if until <= planned_at);
+                    ensure(is_due, "a message is offered again before it is due")?;
+                    let expected = QueuedMessage {
+                        attempt: open.attempts + 1,
+                        ..message.clone()
+                    };
+                    ensure(
+                        *offered == expected,
+                        "a message is offered again with other content",
+                    )
+                }
+                None => ensure(
+                    waiting.next() == Some(offered),
+                    "an offered message is not the next one",
+                ),
+            })
     }
 
     /// Ends a message, given with its attempts and the reason why it is dead, if it is. `letter` is the
@@ -670,16 +936,28 @@ impl Queue {
         let Some((transaction, index)) = letter else {
             let is_dropped = reason.is_some() && self.may_drop;
             self.counts.skipped += 1;
-            events.push(if is_dropped { Event::Dropped } else { Event::Skipped });
+            events.push(if is_dropped {
+                Event::Dropped
+            } else {
+                Event::Skipped
+            });
             return ensure(is_dropped || may_skip, "a message is skipped for no reason");
         };
         self.counts.dead_lettered += 1;
         events.push(Event::DeadLettered);
-        let Sent { selection, payload, metadata, .. } = &transaction.items[index].message;
+        let Sent {
+            selection,
+            payload,
+            metadata,
+            ..
+        } = &transaction.items[index].message;
         let is_to = |group| *selection == Selection::unfiltered(Audience::Group(group));
         let attempts = attempts.to_string();
         let added = [
-            ("reason", reason.ok_or("a dead letter is not dead")?.as_str()),
+            (
+                "reason",
+                reason.ok_or("a dead letter is not dead")?.as_str(),
+            ),
             ("subscription", advanced.subscription.as_str()),
             ("source-group", message.group.as_str()),
             ("attempts", &attempts),
@@ -691,7 +969,10 @@ impl Queue {
                 .chain(added)
                 .all(|(key, value)| metadata.get_ignoring_case(key) == Some(value));
         ensure(is_copy, "a dead letter differs from its message")?;
-        ensure(self.had(|it| it.dead_letter_group.clone().is_some_and(is_to)), "a dead letter goes astray")
+        ensure(
+            self.had(|it| it.dead_letter_group.clone().is_some_and(is_to)),
+            "a dead letter goes astray",
+        )
     }
 
     /// Moves the cursor at the end of the leader's record at `offset`.
@@ -699,22 +980,38 @@ impl Queue {
         (self.previous, self.cursor) = (offset, self.cursor.max(cursor));
         (self.recent_settings, self.may_drop) = (vec![self.settings.clone()], false);
         ensure(
-            self.waiting.front().is_none_or(|next| self.cursor <= next.origin),
+            self.waiting
+                .front()
+                .is_none_or(|next| self.cursor <= next.origin),
             "the cursor passes a message",
         )
     }
 
     fn is_described_by(
         &self,
-        SubscriptionDetails { status, open, workers }: &SubscriptionDetails,
+        SubscriptionDetails {
+            status,
+            open,
+            workers,
+        }: &SubscriptionDetails,
         epoch: LogEpoch,
     ) -> bool {
-        let older = self.waiting.partition_point(|message| message.origin.offset < self.created);
-        let oldest = self.open.keys().next().or(self.waiting.front().map(|message| &message.origin));
-        (&status.settings, status.created, status.counts) == (&self.settings, self.created, self.counts)
+        let older = self
+            .waiting
+            .partition_point(|message| message.origin.offset < self.created);
+        let oldest = self
+            .open
+            .keys()
+            .next()
+            .or(self.waiting.front().map(|message| &message.origin));
+        (&status.settings, status.created, status.counts)
+            == (&self.settings, self.created, self.counts)
             && (status.waiting, status.imbalance()) == ((self.waiting.len() - older) as u64, 0)
             && oldest.is_none_or(|oldest| {
-                status.position.offset_in(epoch).is_some_and(|ended| ended < oldest.offset)
+                status
+                    .position
+                    .offset_in(epoch)
+                    .is_some_and(|ended| ended < oldest.offset)
             })
             && open.iter().eq(self.open.values().map(|(open, _)| open))
             && *workers == self.workers

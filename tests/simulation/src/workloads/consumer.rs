@@ -10,8 +10,8 @@ use oncewire_protocol::log::{
     Audience, DeliveryId, Offset, Selection, Sent, Settlement, SubscriptionError, TransactionItem,
 };
 use oncewire_protocol::wire::{
-    AckId, ErrorName, Message, Metadata, Outcome, SequenceId, Settle, SubscriptionName, TransactionMessage,
-    Upstream,
+    AckId, ErrorName, Message, Metadata, Outcome, SequenceId, Settle, SubscriptionName,
+    TransactionMessage, Upstream,
 };
 
 use super::operator::TASKS;
@@ -83,13 +83,16 @@ impl Consumer {
     }
 
     fn add_job(&mut self, message: &Message) {
-        let Some(delivery) = message.delivery() else { return };
+        let Some(delivery) = message.delivery() else {
+            return;
+        };
         let subscription = subscription(&delivery.subscription);
-        self.jobs.extend(DeliveryId::parse(&delivery.id).map(|delivery| Job {
-            subscription,
-            delivery,
-            done_at_us: None,
-        }));
+        self.jobs
+            .extend(DeliveryId::parse(&delivery.id).map(|delivery| Job {
+                subscription,
+                delivery,
+                done_at_us: None,
+            }));
     }
 
     /// Subscribes or unsubscribes where that is due, one request at a time.
@@ -97,8 +100,10 @@ impl Consumer {
         if self.change.is_some() || !link.is_ready() || self.is_retired {
             return;
         }
-        let (is_faulty, is_absent) =
-            (world.stage == Stage::Faulty, self.absence_ms.contains(&world.now_ms()));
+        let (is_faulty, is_absent) = (
+            world.stage == Stage::Faulty,
+            self.absence_ms.contains(&world.now_ms()),
+        );
         if !is_faulty && self.transport == Transport::RetiringSocket {
             self.is_retired = true;
             return link.close_socket(world);
@@ -106,7 +111,8 @@ impl Consumer {
         let name = self.names[world.random.index(self.names.len())].clone();
         let queue = world.hubs[link.hub].oracle.subscriptions.get(&name);
         // A worker is not told when its subscription is deleted.
-        let is_subscribed = queue.is_some_and(|queue| self.subscribed.get(&name) > Some(&queue.created));
+        let is_subscribed =
+            queue.is_some_and(|queue| self.subscribed.get(&name) > Some(&queue.created));
         let is_due = queue.is_some() && is_subscribed == is_absent;
         if !(is_due || is_faulty && world.random.permille(50)) {
             return;
@@ -115,9 +121,16 @@ impl Consumer {
         let (subscription, ack_id) = (name.to_string(), link.next_ack_id());
         self.change = Some((ack_id, link.conn));
         let request = if is_absent || (!is_due && world.random.permille(500)) {
-            Upstream::Unsubscribe { subscription, ack_id: Some(ack_id) }
+            Upstream::Unsubscribe {
+                subscription,
+                ack_id: Some(ack_id),
+            }
         } else {
-            Upstream::Subscribe { subscription, credit: world.random.pick(&[1, 2, 20]), ack_id: Some(ack_id) }
+            Upstream::Subscribe {
+                subscription,
+                credit: world.random.pick(&[1, 2, 20]),
+                ack_id: Some(ack_id),
+            }
         };
         link.submit(world, request);
     }
@@ -125,9 +138,13 @@ impl Consumer {
     /// Starts a pull of each subscription that has none, at a random gateway. Sometimes cancels one.
     fn pull(&mut self, link: &Link, world: &mut World) {
         let is_faulty = world.stage == Stage::Faulty;
-        self.pulls.retain(|_, (command, ..)| world.commands.contains_key(command));
-        for name in
-            self.names.iter().filter(|_| !self.absence_ms.contains(&world.now_ms())).collect::<Vec<_>>()
+        self.pulls
+            .retain(|_, (command, ..)| world.commands.contains_key(command));
+        for name in self
+            .names
+            .iter()
+            .filter(|_| !self.absence_ms.contains(&world.now_ms()))
+            .collect::<Vec<_>>()
         {
             if let Some(&(command, at, shard)) = self.pulls.get(name) {
                 if is_faulty && world.random.permille(50) {
@@ -137,10 +154,16 @@ impl Consumer {
             }
             let queue = world.hubs[link.hub].oracle.subscriptions.get(name);
             let has_work = queue.is_some_and(|queue| queue.has_backlog());
-            if !(if is_faulty { world.random.permille(if has_work { 500 } else { 100 }) } else { has_work }) {
+            if !(if is_faulty {
+                world.random.permille(if has_work { 500 } else { 100 })
+            } else {
+                has_work
+            }) {
                 continue;
             }
-            let Some((at, shard)) = link.random_shard(world) else { continue };
+            let Some((at, shard)) = link.random_shard(world) else {
+                continue;
+            };
             world.next_command += 1;
             let command = world.next_command;
             world.commands.insert(command, (at.node, None));
@@ -159,14 +182,26 @@ impl Consumer {
     /// Starts the new jobs, and settles those that are done.
     fn work(&mut self, link: &mut Link, world: &mut World) {
         let is_faulty = world.stage == Stage::Faulty;
-        let mut commit = Commit { settlements: Vec::new(), outputs: Vec::new() };
+        let mut commit = Commit {
+            settlements: Vec::new(),
+            outputs: Vec::new(),
+        };
         for mut job in std::mem::take(&mut self.jobs) {
             let duration_ms = world.random.pick(&[0, 0, 0, 0, 100, 900, 1_900, 6_000]);
-            if is_faulty && *job.done_at_us.get_or_insert(world.now_us + duration_ms * 1_000) > world.now_us {
+            if is_faulty
+                && *job
+                    .done_at_us
+                    .get_or_insert(world.now_us + duration_ms * 1_000)
+                    > world.now_us
+            {
                 self.jobs.push(job);
                 continue;
             }
-            let outcome = match if is_faulty { world.random.below(100) } else { 0 } {
+            let outcome = match if is_faulty {
+                world.random.below(100)
+            } else {
+                0
+            } {
                 0..50 => Outcome::Complete,
                 50..70 => Outcome::Abandon,
                 70..78 => Outcome::DeadLetter,
@@ -175,7 +210,9 @@ impl Consumer {
                 _ => continue,
             };
             if outcome == Outcome::Complete && job.subscription.as_str() == TASKS {
-                commit.outputs.extend((0..world.random.below(3)).map(|_| world.fresh_marker()));
+                commit
+                    .outputs
+                    .extend((0..world.random.below(3)).map(|_| world.fresh_marker()));
             }
             let delay_seconds = world.random.pick(&[None, None, Some(0), Some(2)]);
             commit.settlements.push(Settlement {
@@ -185,11 +222,17 @@ impl Consumer {
                 delay_seconds: delay_seconds.filter(|_| outcome == Outcome::Abandon),
             });
             if outcome == Outcome::Renew || (is_faulty && world.random.permille(50)) {
-                self.jobs.push(Job { done_at_us: None, ..job });
+                self.jobs.push(Job {
+                    done_at_us: None,
+                    ..job
+                });
             }
             if commit.settlements.len() >= world.random.pick(&[1, 1, 5]) {
                 self.send(link, world, commit);
-                commit = Commit { settlements: Vec::new(), outputs: Vec::new() };
+                commit = Commit {
+                    settlements: Vec::new(),
+                    outputs: Vec::new(),
+                };
             }
         }
         if !commit.settlements.is_empty() {
@@ -201,18 +244,33 @@ impl Consumer {
     fn send(&mut self, link: &mut Link, world: &mut World, commit: Commit) {
         let outputs = commit.outputs.iter().cloned().map(text);
         if !link.is_ready()
-            || world.random.permille(if self.transport == Transport::Pull { 900 } else { 100 })
+            || world.random.permille(if self.transport == Transport::Pull {
+                900
+            } else {
+                100
+            })
         {
             let item = |payload| {
                 let selection = Selection::unfiltered(Audience::Group(group(OUTPUTS)));
-                let message = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
-                TransactionItem { message, no_echo: false }
+                let message = Sent {
+                    selection,
+                    ttl_seconds: 0,
+                    payload,
+                    metadata: Metadata::default(),
+                };
+                TransactionItem {
+                    message,
+                    no_echo: false,
+                }
             };
             let action = Action::Transact {
                 items: outputs.map(item).collect(),
                 settlements: commit.settlements.clone(),
             };
-            return self.commands.extend(link.send_command(world, action).map(|command| (command, commit)));
+            return self.commands.extend(
+                link.send_command(world, action)
+                    .map(|command| (command, commit)),
+            );
         }
         let message = |payload| TransactionMessage {
             group: group(OUTPUTS),
@@ -229,12 +287,18 @@ impl Consumer {
         };
         let (messages, ack_id) = (outputs.map(message).collect(), link.next_ack_id());
         let request = match &commit.settlements[..] {
-            [only] if commit.outputs.is_empty() => {
-                Upstream::Settle { settle: settle(only), ack_id: Some(ack_id) }
-            }
+            [only] if commit.outputs.is_empty() => Upstream::Settle {
+                settle: settle(only),
+                ack_id: Some(ack_id),
+            },
             all => {
                 let settlements = all.iter().map(settle).collect();
-                Upstream::Transaction { messages, sequence_id: None, settlements, ack_id: Some(ack_id) }
+                Upstream::Transaction {
+                    messages,
+                    sequence_id: None,
+                    settlements,
+                    ack_id: Some(ack_id),
+                }
             }
         };
         self.requests.insert(ack_id, commit);
@@ -247,16 +311,32 @@ impl Commit {
     fn check(&self, link: &Link, world: &mut World, is_stale: bool) -> Check {
         let oracle = &world.hubs[link.hub].oracle;
         let is_right = if is_stale {
-            !self.settlements.iter().all(|settlement| oracle.subscriptions.is_current(settlement))
+            !self
+                .settlements
+                .iter()
+                .all(|settlement| oracle.subscriptions.is_current(settlement))
         } else {
-            self.settlements.iter().all(|settlement| oracle.subscriptions.has_settled(settlement))
+            self.settlements
+                .iter()
+                .all(|settlement| oracle.subscriptions.has_settled(settlement))
         };
-        if !is_right || self.outputs.iter().any(|output| oracle.has_published(output.as_bytes()) == is_stale)
+        if !is_right
+            || self
+                .outputs
+                .iter()
+                .any(|output| oracle.has_published(output.as_bytes()) == is_stale)
         {
-            return Err(format!("{:?} with {:?}: stale: {is_stale}", self.settlements, self.outputs));
+            return Err(format!(
+                "{:?} with {:?}: stale: {is_stale}",
+                self.settlements, self.outputs
+            ));
         }
         if !self.outputs.is_empty() {
-            world.cover(if is_stale { Path::OutputsDropped } else { Path::OutputsCommitted });
+            world.cover(if is_stale {
+                Path::OutputsDropped
+            } else {
+                Path::OutputsCommitted
+            });
         }
         Ok(())
     }
@@ -292,9 +372,16 @@ impl Workload for Consumer {
     fn on_pulled(&mut self, link: &mut Link, world: &mut World, result: PullResult) -> Check {
         match result {
             Ok(messages) => {
-                world.cover(if messages.is_empty() { Path::PullEmpty } else { Path::PullAnswered });
+                world.cover(if messages.is_empty() {
+                    Path::PullEmpty
+                } else {
+                    Path::PullAnswered
+                });
                 for (message, published_at) in &messages {
-                    world.hubs[link.hub].oracle.subscriptions.take_pulled(message, *published_at)?;
+                    world.hubs[link.hub]
+                        .oracle
+                        .subscriptions
+                        .take_pulled(message, *published_at)?;
                     self.add_job(message);
                 }
                 self.work(link, world);
@@ -316,13 +403,22 @@ impl Workload for Consumer {
         let ack_id = request.ack_id().unwrap_or_default();
         let change = self.change.take_if(|(pending, _)| *pending == ack_id);
         match (&request, error, self.requests.remove(&ack_id)) {
-            (_, None | Some(ErrorName::Duplicate), Some(commit)) => commit.check(link, world, false),
+            (_, None | Some(ErrorName::Duplicate), Some(commit)) => {
+                commit.check(link, world, false)
+            }
             (_, Some(ErrorName::Stale), Some(commit)) => commit.check(link, world, true),
-            (Upstream::Subscribe { subscription: name, .. }, None, _)
-                if change == Some((ack_id, link.conn)) =>
-            {
-                let execution = link.history(world).and_then(|session| session.requests.get(&ack_id));
-                self.subscribed.extend(execution.map(|execution| (subscription(name), execution.offset)));
+            (
+                Upstream::Subscribe {
+                    subscription: name, ..
+                },
+                None,
+                _,
+            ) if change == Some((ack_id, link.conn)) => {
+                let execution = link
+                    .history(world)
+                    .and_then(|session| session.requests.get(&ack_id));
+                self.subscribed
+                    .extend(execution.map(|execution| (subscription(name), execution.offset)));
                 Ok(())
             }
             (_, None | Some(ErrorName::Duplicate | ErrorName::BadRequest), None) => Ok(()),
@@ -337,10 +433,14 @@ impl Workload for Consumer {
         command: u64,
         result: CommandResult,
     ) -> Check {
-        let Some(commit) = self.commands.remove(&command) else { return Ok(()) };
+        let Some(commit) = self.commands.remove(&command) else {
+            return Ok(());
+        };
         match result {
             Ok(_) => commit.check(link, world, false),
-            Err(CommandError::Subscription(SubscriptionError::Stale)) => commit.check(link, world, true),
+            Err(CommandError::Subscription(SubscriptionError::Stale)) => {
+                commit.check(link, world, true)
+            }
             // A gateway that lags may not have read the rise of the level. Both errors mean "try again".
             Err(CommandError::Unavailable | CommandError::BelowLevel) => Ok(()),
             Err(error) => Err(format!("{:?} was answered {error:?}", commit.settlements)),
@@ -362,7 +462,9 @@ impl Workload for Consumer {
     fn finish(&self, link: &Link, world: &mut World) -> Check {
         let oracle = &world.hubs[link.hub].oracle;
         let mut workers = oracle.subscriptions.workers();
-        match workers.find(|worker| self.is_retired && worker.connection_id.as_ref() == link.session_id()) {
+        match workers
+            .find(|worker| self.is_retired && worker.connection_id.as_ref() == link.session_id())
+        {
             Some(worker) => Err(format!("{worker:?} has outlived its socket")),
             None => Ok(()),
         }

@@ -42,7 +42,10 @@ enum Progress {
 impl Invocation {
     /// Makes the requests in flight due again.
     fn retry(&mut self) {
-        for progress in [&mut self.original, &mut self.other].into_iter().filter(|p| **p == Progress::Sent) {
+        for progress in [&mut self.original, &mut self.other]
+            .into_iter()
+            .filter(|p| **p == Progress::Sent)
+        {
             *progress = Progress::Due;
         }
     }
@@ -52,12 +55,20 @@ impl Invoker {
     fn start_work(&mut self, link: &Link, world: &mut World) {
         let count = self.invocations.len();
         let name = |number| format!("{INVOCATION_ID_PREFIX}{number}");
-        for number in (count..IDS_MAX).take(world.random.pick(&[0, 1, 1, 1, 1, 1, 1, 2, 2, 2, 2, BURST])) {
+        for number in
+            (count..IDS_MAX).take(world.random.pick(&[0, 1, 1, 1, 1, 1, 1, 2, 2, 2, 2, BURST]))
+        {
             self.invocations.entry(name(number)).or_default().original = Progress::Due;
         }
-        let back = if world.random.permille(700) { world.random.index(3) } else { world.random.index(count) };
+        let back = if world.random.permille(700) {
+            world.random.index(3)
+        } else {
+            world.random.index(count)
+        };
         let invocation_id = name(count.saturating_sub(1 + back));
-        let Some(invocation) = self.invocations.get_mut(&invocation_id) else { return };
+        let Some(invocation) = self.invocations.get_mut(&invocation_id) else {
+            return;
+        };
         match world.random.below(4) {
             0 if invocation.is_answered => invocation.other = Progress::Due,
             // A cancel may also take a request with another payload that is still waiting.
@@ -76,12 +87,23 @@ impl Workload for Invoker {
             self.start_work(link, world);
         }
         for (id, invocation) in self.invocations.iter_mut().filter(|_| link.is_ready()) {
-            for (progress, suffix) in [(&mut invocation.original, ""), (&mut invocation.other, " again")] {
+            for (progress, suffix) in [
+                (&mut invocation.original, ""),
+                (&mut invocation.other, " again"),
+            ] {
                 if *progress == Progress::Due {
                     *progress = Progress::Sent;
                     let (event, payload) = (EventName::raw(), Some(text(format!("{id}{suffix}"))));
                     let (invocation_id, metadata) = (id.clone(), Metadata::default());
-                    link.send(world, &Upstream::Invoke { invocation_id, event, payload, metadata });
+                    link.send(
+                        world,
+                        &Upstream::Invoke {
+                            invocation_id,
+                            event,
+                            payload,
+                            metadata,
+                        },
+                    );
                 }
             }
         }
@@ -93,12 +115,23 @@ impl Workload for Invoker {
             Downstream::InvokeFailed { invocation_id, .. } => invocation_id,
             _ => return Ok(()),
         };
-        let invocation = self.invocations.get_mut(id).ok_or(format!("{id} was never invoked"))?;
-        let stored = link.history(world).and_then(|session| session.invocations.get(&xxh3_64(id.as_bytes())));
+        let invocation = self
+            .invocations
+            .get_mut(id)
+            .ok_or(format!("{id} was never invoked"))?;
+        let stored = link
+            .history(world)
+            .and_then(|session| session.invocations.get(&xxh3_64(id.as_bytes())));
         let path = match (&response, stored) {
-            (Downstream::InvokeResponse(response), Some(Invoked { reply, is_reply_dropped: false, .. }))
-                if response.payload.as_ref() == reply.as_ref().map(|reply| &reply.payload)
-                    && (response.is_duplicate || !invocation.is_answered) =>
+            (
+                Downstream::InvokeResponse(response),
+                Some(Invoked {
+                    reply,
+                    is_reply_dropped: false,
+                    ..
+                }),
+            ) if response.payload.as_ref() == reply.as_ref().map(|reply| &reply.payload)
+                && (response.is_duplicate || !invocation.is_answered) =>
             {
                 if response.is_duplicate {
                     Path::InvocationReplayed

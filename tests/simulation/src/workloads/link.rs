@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use oncewire_protocol::hub::Action;
 use oncewire_protocol::log::{ProducerEpoch, Rewind};
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, Encoding, ErrorName, GroupName, Message, Opcode, ReconnectionToken, SequenceId,
-    Subprotocol, Upstream, encode_upstream,
+    AckId, ConnectionId, Encoding, ErrorName, GroupName, Message, Opcode, ReconnectionToken,
+    SequenceId, Subprotocol, Upstream, encode_upstream,
 };
 
 use super::Check;
@@ -111,10 +111,18 @@ impl Link {
         if self.conn.is_none() && !self.is_suspended {
             let (subprotocol, groups) = (self.subprotocol, self.groups.clone());
             let upgrade = match self.session.clone() {
-                Some((id, token)) => Upgrade::Resume { connection_id: id.to_string(), token, subprotocol },
+                Some((id, token)) => Upgrade::Resume {
+                    connection_id: id.to_string(),
+                    token,
+                    subprotocol,
+                },
                 None => {
                     let mut roles = vec!["webpubsub.sendToGroup".to_owned()];
-                    roles.extend(world.has_level(4).then(|| "webpubsub.joinLeaveGroup".to_owned()));
+                    roles.extend(
+                        world
+                            .has_level(4)
+                            .then(|| "webpubsub.joinLeaveGroup".to_owned()),
+                    );
                     roles.extend(world.has_level(5).then(|| "oncewire.subscribe".to_owned()));
                     Upgrade::Open {
                         subprotocol,
@@ -126,8 +134,10 @@ impl Link {
                     }
                 }
             };
-            (self.conn, self.connected_us) =
-                (Some(world.connect(self.actor, self.hub, upgrade)), world.now_us);
+            (self.conn, self.connected_us) = (
+                Some(world.connect(self.actor, self.hub, upgrade)),
+                world.now_us,
+            );
         }
         let sequence_id = self.received.last().copied().unwrap_or_default();
         if self.is_ready()
@@ -145,15 +155,22 @@ impl Link {
                 .values()
                 .filter(|(_, is_sent)| !is_sent)
                 .for_each(|(request, _)| self.send(world, request));
-            self.pending.values_mut().for_each(|(_, is_sent)| *is_sent = true);
+            self.pending
+                .values_mut()
+                .for_each(|(_, is_sent)| *is_sent = true);
         }
     }
 
     /// Drops the socket, but keeps the session.
     pub fn close_socket(&mut self, world: &mut World) {
-        self.conn.take().into_iter().for_each(|conn| world.client_close(conn, None));
+        self.conn
+            .take()
+            .into_iter()
+            .for_each(|conn| world.client_close(conn, None));
         (self.is_open, self.acknowledged) = (false, None);
-        self.pending.values_mut().for_each(|(_, is_sent)| *is_sent = false);
+        self.pending
+            .values_mut()
+            .for_each(|(_, is_sent)| *is_sent = false);
         self.interrupted.extend(self.pending.keys());
     }
 
@@ -177,22 +194,35 @@ impl Link {
     /// Writes a message to the socket once.
     pub fn send(&self, world: &mut World, message: &Upstream) {
         let encoding = self.subprotocol.encoding();
-        let opcode = if encoding == Encoding::Json { Opcode::Text } else { Opcode::Binary };
+        let opcode = if encoding == Encoding::Json {
+            Opcode::Text
+        } else {
+            Opcode::Binary
+        };
         if let Some(conn) = self.conn {
-            world.trace.line(world.now_us, || format!("{} > {conn}: {message:?}", self.actor));
-            world.client_write(conn, &frame_bytes(opcode, &encode_upstream(encoding, message)));
+            world.trace.line(world.now_us, || {
+                format!("{} > {conn}: {message:?}", self.actor)
+            });
+            world.client_write(
+                conn,
+                &frame_bytes(opcode, &encode_upstream(encoding, message)),
+            );
         }
     }
 
     /// Sends a request, and resends it until it has a final ack or the session ends.
     pub fn submit(&mut self, world: &mut World, request: Upstream) {
-        self.pending.extend(request.ack_id().map(|ack_id| (ack_id, (request, false))));
+        self.pending
+            .extend(request.ack_id().map(|ack_id| (ack_id, (request, false))));
         self.flush(world);
     }
 
     /// Picks a random shard of a random gateway. Returns `None` if that gateway is down.
     pub fn random_shard(&self, world: &mut World) -> Option<(HubLocation, usize)> {
-        let at = HubLocation { node: world.random_node(), hub: self.hub };
+        let at = HubLocation {
+            node: world.random_node(),
+            hub: self.hub,
+        };
         let last_shard = world.nodes[at].shards.len().checked_sub(1)?;
         Some((at, world.random.index(last_shard + 1)))
     }
@@ -201,7 +231,9 @@ impl Link {
     pub fn send_command(&self, world: &mut World, action: Action) -> Option<u64> {
         let (at, shard) = self.random_shard(world)?;
         world.send_command(at, shard, None, None, action, self.producer);
-        world.workload_commands.insert(world.next_command, self.actor);
+        world
+            .workload_commands
+            .insert(world.next_command, self.actor);
         Some(world.next_command)
     }
 
@@ -227,16 +259,21 @@ impl Link {
             }
             // For other requests, `BadRequest` means that the hub has not reached its level.
             Some(ErrorName::InternalServerError | ErrorName::BadRequest) => {
-                self.pending.entry(id).and_modify(|(_, is_sent)| *is_sent = false);
+                self.pending
+                    .entry(id)
+                    .and_modify(|(_, is_sent)| *is_sent = false);
                 Ok(None)
             }
-            None if !self.has_executed(world, id) => Err(format!("request {id} succeeded without an effect")),
+            None if !self.has_executed(world, id) => {
+                Err(format!("request {id} succeeded without an effect"))
+            }
             _ => Ok(self.pending.remove(&id).map(|(request, _)| request)),
         }
     }
 
     pub fn has_executed(&self, world: &World, ack_id: AckId) -> bool {
-        self.history(world).is_some_and(|session| session.requests.contains_key(&ack_id))
+        self.history(world)
+            .is_some_and(|session| session.requests.contains_key(&ack_id))
     }
 
     /// Returns the number of the session's deliveries up to the last one that was received.
@@ -260,13 +297,18 @@ impl Link {
         message: &Message,
     ) -> Result<bool, String> {
         let (content, index) = (Content::of(message), position_of(id).wrapping_sub(1));
-        let expected = self.history(world).and_then(|session| session.deliveries.get(index));
+        let expected = self
+            .history(world)
+            .and_then(|session| session.deliveries.get(index));
         let is_new = self.received.last() < Some(&id);
         if expected.map(|delivery| &delivery.content) != Some(&content) {
             return Err(format!("message {id} is {content:?}, not {expected:?}"));
         }
         let skipped = &self.outstanding(world)[..index.saturating_sub(self.received_count())];
-        if let Some(lost) = skipped.iter().find(|delivery| delivery.expires_at.is_none()) {
+        if let Some(lost) = skipped
+            .iter()
+            .find(|delivery| delivery.expires_at.is_none())
+        {
             return Err(format!("{lost:?} is missing before message {id}"));
         }
         self.received.extend(is_new.then_some(id));
@@ -288,11 +330,20 @@ impl Link {
     /// Checks that every gateway has the session's messages as acknowledged.
     pub fn check_acknowledged(&self, world: &World) -> Check {
         // Only the holder knows that the last messages have expired.
-        let Some(id) = self.session_id().filter(|_| self.outstanding(world).is_empty()) else {
+        let Some(id) = self
+            .session_id()
+            .filter(|_| self.outstanding(world).is_empty())
+        else {
             return Ok(());
         };
-        let shards = world.nodes.iter().flat_map(|node| &node.hubs[self.hub].shards);
-        match shards.filter_map(|shard| shard.shard().audit_session(id)).find(|counts| counts.waiting > 0) {
+        let shards = world
+            .nodes
+            .iter()
+            .flat_map(|node| &node.hubs[self.hub].shards);
+        match shards
+            .filter_map(|shard| shard.shard().audit_session(id))
+            .find(|counts| counts.waiting > 0)
+        {
             Some(counts) => Err(format!("messages are still waiting: {counts:?}")),
             None => Ok(()),
         }

@@ -28,19 +28,30 @@ impl Workload for RestartingPublisher {
         // A payload is the id, and one of two contents.
         let id = format!("task-{}", self.next);
         let payload = text(format!("{id}:{}", u8::from(world.random.permille(100))));
-        let Ok(metadata) = Metadata::new([(MESSAGE_ID_KEY, id)]) else { return };
+        let Ok(metadata) = Metadata::new([(MESSAGE_ID_KEY, id)]) else {
+            return;
+        };
         self.next += 1;
         let (is_request, is_command) =
-            world.random.pick(&[(true, false), (true, false), (false, true), (true, true)]);
+            world
+                .random
+                .pick(&[(true, false), (true, false), (false, true), (true, true)]);
         if is_request {
             let request = job(payload.clone(), metadata.clone(), link.next_ack_id());
             link.submit(world, request);
         }
         if is_command {
             let selection = Selection::unfiltered(Audience::Group(group(JOBS)));
-            let sent = Sent { selection, ttl_seconds: 0, payload: payload.clone(), metadata };
-            self.commands
-                .extend(link.send_command(world, Action::Send(sent)).map(|command| (command, payload)));
+            let sent = Sent {
+                selection,
+                ttl_seconds: 0,
+                payload: payload.clone(),
+                metadata,
+            };
+            self.commands.extend(
+                link.send_command(world, Action::Send(sent))
+                    .map(|command| (command, payload)),
+            );
         }
         if world.random.permille(120) {
             world.cover(Path::PublisherRestarted);
@@ -56,7 +67,9 @@ impl Workload for RestartingPublisher {
         request: Upstream,
         error: Option<ErrorName>,
     ) -> Check {
-        let Upstream::SendToGroup { payload, .. } = request else { return Ok(()) };
+        let Upstream::SendToGroup { payload, .. } = request else {
+            return Ok(());
+        };
         check_outcome(link, world, &payload, error)
     }
 
@@ -67,10 +80,20 @@ impl Workload for RestartingPublisher {
         command: u64,
         outcome: CommandResult,
     ) -> Check {
-        let Some(payload) = self.commands.remove(&command) else { return Ok(()) };
+        let Some(payload) = self.commands.remove(&command) else {
+            return Ok(());
+        };
         let error = match outcome {
-            Ok(CommandOutcome::Executed | CommandOutcome::Positioned { is_duplicate: false, .. }) => None,
-            Ok(CommandOutcome::Duplicate | CommandOutcome::Positioned { .. }) => Some(ErrorName::Duplicate),
+            Ok(
+                CommandOutcome::Executed
+                | CommandOutcome::Positioned {
+                    is_duplicate: false,
+                    ..
+                },
+            ) => None,
+            Ok(CommandOutcome::Duplicate | CommandOutcome::Positioned { .. }) => {
+                Some(ErrorName::Duplicate)
+            }
             Err(CommandError::MessageIdConflict) => Some(ErrorName::PayloadMismatch),
             Err(CommandError::Unavailable) => return Ok(()),
             other => return Err(format!("{payload:?} was answered {other:?}")),
@@ -80,17 +103,32 @@ impl Workload for RestartingPublisher {
 }
 
 /// Checks that the message is in the log or, after `PayloadMismatch`, that the other content is.
-fn check_outcome(link: &Link, world: &mut World, payload: &Payload, error: Option<ErrorName>) -> Check {
+fn check_outcome(
+    link: &Link,
+    world: &mut World,
+    payload: &Payload,
+    error: Option<ErrorName>,
+) -> Check {
     let mut expected = payload.bytes.to_vec();
     match error {
         None => {}
         Some(ErrorName::Duplicate) => world.cover(Path::MessageIdDuplicate),
         Some(ErrorName::PayloadMismatch) => {
             world.cover(Path::MessageIdConflict);
-            expected.last_mut().into_iter().for_each(|content| *content ^= 1);
+            expected
+                .last_mut()
+                .into_iter()
+                .for_each(|content| *content ^= 1);
         }
         Some(_) => expected.clear(),
     }
     let is_published = world.hubs[link.hub].oracle.has_published(&expected);
-    if is_published { Ok(()) } else { Err(format!("{:?} was wrongly answered {error:?}", payload.bytes)) }
+    if is_published {
+        Ok(())
+    } else {
+        Err(format!(
+            "{:?} was wrongly answered {error:?}",
+            payload.bytes
+        ))
+    }
 }

@@ -33,8 +33,8 @@ use bytes::Bytes;
 use oncewire_protocol::hub::{CommandError, CommandOutcome};
 use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::{
-    AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Opcode, Payload,
-    PayloadKind, SequenceId, ServerMessage, SubscriptionName, Upstream, decode_downstream,
+    AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Opcode,
+    Payload, PayloadKind, SequenceId, ServerMessage, SubscriptionName, Upstream, decode_downstream,
 };
 
 use crate::Failure;
@@ -62,18 +62,36 @@ trait Workload {
     /// Continues unfinished work. In the fault phase, may also start new work.
     fn act(&mut self, link: &mut Link, world: &mut World);
 
-    fn on_message(&mut self, _link: &mut Link, _world: &mut World, _id: SequenceId, _payload: Bytes) {}
+    fn on_message(
+        &mut self,
+        _link: &mut Link,
+        _world: &mut World,
+        _id: SequenceId,
+        _payload: Bytes,
+    ) {
+    }
 
     /// Like `on_message`, but not for redeliveries.
     fn on_new_message(&mut self, _message: &Message) {}
 
     /// Handles the final ack of a submitted request.
-    fn on_outcome(&mut self, _: &mut Link, _: &mut World, _: Upstream, _error: Option<ErrorName>) -> Check {
+    fn on_outcome(
+        &mut self,
+        _: &mut Link,
+        _: &mut World,
+        _: Upstream,
+        _error: Option<ErrorName>,
+    ) -> Check {
         Ok(())
     }
 
     /// Handles any response. A final ack comes here after `on_outcome`.
-    fn on_response(&mut self, _link: &mut Link, _world: &mut World, _response: Downstream) -> Check {
+    fn on_response(
+        &mut self,
+        _link: &mut Link,
+        _world: &mut World,
+        _response: Downstream,
+    ) -> Check {
         Ok(())
     }
 
@@ -121,25 +139,49 @@ impl World {
     pub(crate) fn add_workloads(&mut self) {
         let hub = self.random.index(self.hubs.len());
         let mut all: Vec<(Box<dyn Workload>, Vec<GroupName>)> = vec![
-            (Box::new(retries::RetryingPublisher::default()), vec![group(RESULTS)]),
-            (Box::new(message_ids::RestartingPublisher::default()), vec![group(JOBS)]),
-            (Box::new(invoker::Invoker::default()), vec![group(JOBS), group(RESULTS)]),
+            (
+                Box::new(retries::RetryingPublisher::default()),
+                vec![group(RESULTS)],
+            ),
+            (
+                Box::new(message_ids::RestartingPublisher::default()),
+                vec![group(JOBS)],
+            ),
+            (
+                Box::new(invoker::Invoker::default()),
+                vec![group(JOBS), group(RESULTS)],
+            ),
             (Box::new(worker::Worker::default()), vec![group(JOBS)]),
             (Box::new(producer::ProducerInstance::default()), vec![]),
-            (Box::new(producer::ProducerInstance::default()), vec![group(RESULTS)]),
+            (
+                Box::new(producer::ProducerInstance::default()),
+                vec![group(RESULTS)],
+            ),
         ];
         if self.has_level(4) {
             all.retain(|_| self.random.permille(400));
-            all.push((Box::new(streamer::Streamer::default()), vec![group(ROOMS[0])]));
+            all.push((
+                Box::new(streamer::Streamer::default()),
+                vec![group(ROOMS[0])],
+            ));
             all.push((Box::new(streamer::Streamer::default()), vec![]));
-            all.push((Box::new(rewinder::Rewinder::default()), ROOMS.map(group).to_vec()));
+            all.push((
+                Box::new(rewinder::Rewinder::default()),
+                ROOMS.map(group).to_vec(),
+            ));
             all.push((Box::new(rewinder::Rewinder::default()), vec![group("g0")]));
-            all.push((Box::new(watcher::Watcher::default()), vec![watcher::companion_of("g0")]));
+            all.push((
+                Box::new(watcher::Watcher::default()),
+                vec![watcher::companion_of("g0")],
+            ));
             all.push((Box::new(watcher::Watcher::default()), vec![]));
             all.push((Box::new(pager::Pager::default()), vec![]));
         }
         for (workload, groups) in all {
-            if self.random.permille(if self.has_level(5) { 250 } else { 700 }) {
+            if self
+                .random
+                .permille(if self.has_level(5) { 250 } else { 700 })
+            {
                 self.add_workload(hub, workload, groups);
             }
         }
@@ -151,7 +193,11 @@ impl World {
     /// Adds an operator, task publishers, and enough consumers to drain every subscription.
     fn add_subscription_workloads(&mut self, hub: usize) {
         // An absence is longer than the shortest retention.
-        let absence_ms = if self.random.permille(100) { 5_000..70_000 } else { 0..0 };
+        let absence_ms = if self.random.permille(100) {
+            5_000..70_000
+        } else {
+            0..0
+        };
         let operator = Operator::new(&mut self.random, absence_ms.is_empty());
         self.add_workload(hub, Box::new(operator), vec![]);
         for _ in 0..self.random.within((1, 2)) {
@@ -159,20 +205,37 @@ impl World {
             self.add_workload(hub, Box::new(publisher), vec![]);
         }
         // The pipes of sockets are too narrow for bulk messages.
-        let pulled = self.random.pick(&[&[BULK][..], &[BULK, TASKS], &[BULK, TASKS, MIXED, DEAD]]);
-        let second = self.random.pick(&[Transport::Pull, Transport::Socket, Transport::RetiringSocket]);
-        let consumers =
-            [(Transport::Socket, &[TASKS, MIXED, DEAD][..]), (Transport::Pull, pulled), (second, &[TASKS])];
+        let pulled = self
+            .random
+            .pick(&[&[BULK][..], &[BULK, TASKS], &[BULK, TASKS, MIXED, DEAD]]);
+        let second = self.random.pick(&[
+            Transport::Pull,
+            Transport::Socket,
+            Transport::RetiringSocket,
+        ]);
+        let consumers = [
+            (Transport::Socket, &[TASKS, MIXED, DEAD][..]),
+            (Transport::Pull, pulled),
+            (second, &[TASKS]),
+        ];
         for (transport, names) in consumers {
             let groups = Vec::from_iter(self.random.permille(500).then(|| group(OUTPUTS)));
-            self.add_workload(hub, Box::new(Consumer::new(transport, names, absence_ms.clone())), groups);
+            self.add_workload(
+                hub,
+                Box::new(Consumer::new(transport, names, absence_ms.clone())),
+                groups,
+            );
         }
     }
 
     fn add_workload(&mut self, hub: usize, workload: Box<dyn Workload>, groups: Vec<GroupName>) {
         let actor = self.actors.len();
         let link = Link::new(&mut self.random, actor, hub, groups);
-        self.actors.push(Some(Actor::Workload(Box::new(WorkloadClient { link, workload }))));
+        self.actors
+            .push(Some(Actor::Workload(Box::new(WorkloadClient {
+                link,
+                workload,
+            }))));
         self.schedule_in((0, 500), Event::Act { actor });
     }
 }
@@ -199,7 +262,9 @@ impl WorkloadClient {
         let is_idle = !is_faulty && self.pending_work(world).is_none();
         world.schedule_in(
             if is_idle { (1_000, 2_000) } else { (20, 400) },
-            Event::Act { actor: self.link.actor },
+            Event::Act {
+                actor: self.link.actor,
+            },
         );
     }
 
@@ -212,7 +277,10 @@ impl WorkloadClient {
             return;
         }
         self.drop_socket(world);
-        if [CloseCode::Normal, CloseCode::PolicyViolation].iter().any(|fatal| code == Some(*fatal as u16)) {
+        if [CloseCode::Normal, CloseCode::PolicyViolation]
+            .iter()
+            .any(|fatal| code == Some(*fatal as u16))
+        {
             self.link.abandon_session(world);
             self.workload.on_session_lost();
         }
@@ -234,9 +302,16 @@ impl WorkloadClient {
 
     fn handle_frame(&mut self, world: &mut World, frame: &RawFrame) -> Check {
         let Self { link, workload } = self;
-        let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
+        let kind = if frame.opcode == Opcode::Text as u8 {
+            FrameKind::Text
+        } else {
+            FrameKind::Binary
+        };
         match decode_downstream(link.subprotocol.encoding(), kind, &frame.payload) {
-            Ok(ServerMessage::Message { message, sequence_id: Some(id) }) => {
+            Ok(ServerMessage::Message {
+                message,
+                sequence_id: Some(id),
+            }) => {
                 if link.check_message(world, id, &message)? {
                     workload.on_new_message(&message);
                 }
@@ -244,14 +319,24 @@ impl WorkloadClient {
             }
             Ok(ServerMessage::Control(response)) => {
                 match &response {
-                    Downstream::Connected { connection_id, reconnection_token, .. } => {
-                        let session = reconnection_token.clone().map(|token| (connection_id.clone(), token));
-                        if link.session.is_some() && (link.session != session || !workload.has_streams()) {
+                    Downstream::Connected {
+                        connection_id,
+                        reconnection_token,
+                        ..
+                    } => {
+                        let session = reconnection_token
+                            .clone()
+                            .map(|token| (connection_id.clone(), token));
+                        if link.session.is_some()
+                            && (link.session != session || !workload.has_streams())
+                        {
                             return Err(format!("it got {response:?} after a resume"));
                         }
                         link.session = session;
                     }
-                    &Downstream::Ack { ack_id, ref error, .. } if link.is_pending(ack_id) => {
+                    &Downstream::Ack {
+                        ack_id, ref error, ..
+                    } if link.is_pending(ack_id) => {
                         let error = error.as_ref().map(|error| error.name);
                         if let Some(request) = link.on_ack(world, ack_id, error)? {
                             workload.on_outcome(link, world, request, error)?;
@@ -267,7 +352,9 @@ impl WorkloadClient {
     }
 
     pub fn on_command_done(&mut self, world: &mut World, command: u64, outcome: CommandResult) {
-        let check = self.workload.on_command_done(&mut self.link, world, command, outcome);
+        let check = self
+            .workload
+            .on_command_done(&mut self.link, world, command, outcome);
         self.report(world, check);
     }
 
@@ -278,15 +365,23 @@ impl WorkloadClient {
 
     /// Describes what the client is waiting for, if anything.
     pub fn pending_work(&self, world: &World) -> Option<String> {
-        let what =
-            self.link.pending_work(world).or(self.workload.is_busy().then_some("waits for responses"))?;
-        Some(format!("client {} {what} ({:?})", self.link.actor, self.link.session_id()))
+        let what = self
+            .link
+            .pending_work(world)
+            .or(self.workload.is_busy().then_some("waits for responses"))?;
+        Some(format!(
+            "client {} {what} ({:?})",
+            self.link.actor,
+            self.link.session_id()
+        ))
     }
 
     /// Checks the whole run, once the world is idle.
     pub fn finish(&self, world: &mut World) {
-        let check =
-            self.link.check_acknowledged(world).and_then(|()| self.workload.finish(&self.link, world));
+        let check = self
+            .link
+            .check_acknowledged(world)
+            .and_then(|()| self.workload.finish(&self.link, world));
         self.report(world, check);
     }
 
@@ -312,11 +407,21 @@ fn subscription(name: &str) -> SubscriptionName {
 }
 
 fn text(text: String) -> Payload {
-    Payload { kind: PayloadKind::Text, bytes: text.into() }
+    Payload {
+        kind: PayloadKind::Text,
+        bytes: text.into(),
+    }
 }
 
 /// Returns a publish to the worker's group.
 fn job(payload: Payload, metadata: Metadata, ack_id: AckId) -> Upstream {
     let (group, ack_id) = (group(JOBS), Some(ack_id));
-    Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo: false, ttl_seconds: 0 }
+    Upstream::SendToGroup {
+        group,
+        payload,
+        metadata,
+        ack_id,
+        no_echo: false,
+        ttl_seconds: 0,
+    }
 }

@@ -28,7 +28,10 @@ pub struct Operator {
 
 impl Operator {
     pub fn new(random: &mut Random, may_block_hub: bool) -> Self {
-        Self { change_permille: random.pick(&[0, 40, 200]), may_block_hub }
+        Self {
+            change_permille: random.pick(&[0, 40, 200]),
+            may_block_hub,
+        }
     }
 
     /// Draws settings whose limits are small enough to be reached.
@@ -49,9 +52,14 @@ impl Operator {
             ack_wait_seconds: random.pick(&[1, 2, 5]),
             deliveries_max: random.pick(&[1, 2, 3, 10]),
             backoff_seconds: random.pick(&[&[][..], &[0, 1], &[1, 3]]).to_vec(),
-            outstanding_max: random.pick(if name == MIXED { &[10, 100] } else { &[1, 1, 3, 100] }),
+            outstanding_max: random.pick(if name == MIXED {
+                &[10, 100]
+            } else {
+                &[1, 1, 3, 100]
+            }),
             // The workers of dead letters have sockets, whose pipes are too narrow for bulk messages.
-            dead_letter_group: (![DEAD, BULK].contains(&name) && random.permille(800)).then(|| group(DEAD)),
+            dead_letter_group: (![DEAD, BULK].contains(&name) && random.permille(800))
+                .then(|| group(DEAD)),
             retention_seconds: random.pick(&[60, 86_400]),
             // The clients of other workloads don't expect a refusal.
             backlog_max: (name != MIXED && random.permille(400)).then(|| random.pick(&[1, 3, 10])),
@@ -81,19 +89,40 @@ impl Workload for Operator {
             SubscriptionStart::First,
             SubscriptionStart::After(Offset(oracle.last_offset.0.saturating_sub(back))),
         ];
-        let (settings, start) = (Box::new(self.draw_settings(random, text)), random.pick(&starts));
+        let (settings, start) = (
+            Box::new(self.draw_settings(random, text)),
+            random.pick(&starts),
+        );
         // Doing both at once lets records for the old subscription reach the new one.
-        let (deletes, puts) =
-            random.pick(&[(false, true), (false, true), (true, false), (true, true), (true, true)]);
+        let (deletes, puts) = random.pick(&[
+            (false, true),
+            (false, true),
+            (true, false),
+            (true, true),
+            (true, true),
+        ]);
         if deletes && exists {
             link.send_command(world, Action::DeleteSubscription(name.clone()));
         }
         if puts {
-            link.send_command(world, Action::PutSubscription { name, settings, start });
+            link.send_command(
+                world,
+                Action::PutSubscription {
+                    name,
+                    settings,
+                    start,
+                },
+            );
         }
     }
 
-    fn on_command_done(&mut self, _: &mut Link, world: &mut World, _: u64, result: CommandResult) -> Check {
+    fn on_command_done(
+        &mut self,
+        _: &mut Link,
+        world: &mut World,
+        _: u64,
+        result: CommandResult,
+    ) -> Check {
         match result {
             Err(CommandError::Subscription(_)) => world.cover(Path::SubscriptionRefused),
             Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),

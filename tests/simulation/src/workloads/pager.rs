@@ -52,24 +52,48 @@ struct Request {
 
 impl Listing {
     fn draw(world: &mut World, hub: usize) -> Self {
-        let group = group(world.random.pick(&[ROOMS[0], ROOMS[1], "g0", "g1", "jobs", RESULTS]));
-        let Oracle { last_offset, time, .. } = world.hubs[hub].oracle;
+        let group = group(
+            world
+                .random
+                .pick(&[ROOMS[0], ROOMS[1], "g0", "g1", "jobs", RESULTS]),
+        );
+        let Oracle {
+            last_offset, time, ..
+        } = world.hubs[hub].oracle;
         let back = world.random.pick(&[0, 10, 100, 1_000]);
         let start = match world.random.below(3) {
-            0 => PageStart::After(Position::new(EPOCH, Offset(last_offset.0.saturating_sub(back)))),
+            0 => PageStart::After(Position::new(
+                EPOCH,
+                Offset(last_offset.0.saturating_sub(back)),
+            )),
             1 => PageStart::Since(Time(time.0.saturating_sub(30 * back))),
             _ => PageStart::Last(world.random.pick(&[1, 5, 50])),
         };
         let (messages, first, now) = (Vec::new(), Offset(0), Time(0));
-        Self { group, start, next: start, messages, first, now, began_at: last_offset, request: None }
+        Self {
+            group,
+            start,
+            next: start,
+            messages,
+            first,
+            now,
+            began_at: last_offset,
+            request: None,
+        }
     }
 
     /// Continues the current page. Returns `None` until it is complete.
     fn advance(&mut self, world: &mut World, hub: usize) -> Option<Result<HistoryPage, PageError>> {
-        self.request.take_if(|request| world.nodes[request.at.node].process != request.process);
+        self.request
+            .take_if(|request| world.nodes[request.at.node].process != request.process);
         let request = self.request.get_or_insert_with(|| {
-            let (at, barrier) =
-                (HubLocation { node: world.random_node(), hub }, world.hubs[hub].oracle.last_offset);
+            let (at, barrier) = (
+                HubLocation {
+                    node: world.random_node(),
+                    hub,
+                },
+                world.hubs[hub].oracle.last_offset,
+            );
             Request {
                 at,
                 process: world.nodes[at.node].process,
@@ -89,10 +113,19 @@ impl Listing {
         }
         let reader = request.reader.get_or_insert_with(|| {
             self.now = self.now.max(now);
-            PageReader::new(self.group.clone(), self.next, world.random.pick(&[1, 4, 100, 100]), EPOCH, now)
+            PageReader::new(
+                self.group.clone(),
+                self.next,
+                world.random.pick(&[1, 4, 100, 100]),
+                EPOCH,
+                now,
+            )
         });
         let path = request.scan.take().map(|from| {
-            let index = from.0.checked_sub(1).map_or(0, |before| log.index_after(Offset(before)));
+            let index = from
+                .0
+                .checked_sub(1)
+                .map_or(0, |before| log.index_after(Offset(before)));
             if index < log.first_index() {
                 reader.on_trimmed(log.offset_at(log.first_index()).unwrap_or(log.end()));
                 return Path::PageOvertaken;
@@ -121,24 +154,45 @@ impl Listing {
             let is_it = |entry: &&Entry| {
                 let revision = Some(entry.delivery.offset.0);
                 content.revision == revision
-                    && *content == Content { revision, ..entry.delivery.content.clone() }
+                    && *content
+                        == Content {
+                            revision,
+                            ..entry.delivery.content.clone()
+                        }
             };
-            all.iter().position(is_it).ok_or("a message was never published")
+            all.iter()
+                .position(is_it)
+                .ok_or("a message was never published")
         };
-        let listed = self.messages.iter().map(index_of).collect::<Result<Vec<_>, _>>()?;
+        let listed = self
+            .messages
+            .iter()
+            .map(index_of)
+            .collect::<Result<Vec<_>, _>>()?;
         if !listed.is_sorted_by(|earlier, later| earlier < later) {
             return Err("a message is repeated or out of order");
         }
         let oldest = listed.first().copied();
-        let is_deleted =
-            |deleted_at: &Offset| oldest.is_some_and(|index| all[index].delivery.offset < *deleted_at);
-        if oracle.deletions.get(&self.group).filter(|at| **at <= self.began_at).is_some_and(is_deleted) {
+        let is_deleted = |deleted_at: &Offset| {
+            oldest.is_some_and(|index| all[index].delivery.offset < *deleted_at)
+        };
+        if oracle
+            .deletions
+            .get(&self.group)
+            .filter(|at| **at <= self.began_at)
+            .is_some_and(is_deleted)
+        {
             return Err("a message was deleted before");
         }
         // One of the last messages may expire before its page is read.
-        let is_counted = |index: &usize| listed.contains(index) || all[*index].delivery.expires_at.is_some();
+        let is_counted =
+            |index: &usize| listed.contains(index) || all[*index].delivery.expires_at.is_some();
         let is_in_range = |index: usize| {
-            let Entry { delivery, published_at, .. } = all[index];
+            let Entry {
+                delivery,
+                published_at,
+                ..
+            } = all[index];
             let is_kept = delivery.offset > self.first;
             oldest.is_some_and(|oldest| index >= oldest)
                 || match self.start {
@@ -164,21 +218,29 @@ impl Listing {
             return Err("a message is missing");
         }
         let has_too_many = match self.start {
-            PageStart::After(position) => {
-                oldest.is_some_and(|index| Some(all[index].delivery.offset) <= position.offset_in(EPOCH))
-            }
+            PageStart::After(position) => oldest
+                .is_some_and(|index| Some(all[index].delivery.offset) <= position.offset_in(EPOCH)),
             PageStart::Since(since) => oldest.is_some_and(|index| all[index].published_at < since),
             PageStart::Last(count) => listed.len() > count as usize,
             PageStart::Continue(_) => false,
         };
-        if has_too_many { Err("a message is before the start") } else { Ok(()) }
+        if has_too_many {
+            Err("a message is before the start")
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns true if the retained log has everything after the listing's position.
     fn is_retained(&self, oracle: &Oracle) -> bool {
-        let PageStart::After(position) = self.start else { return false };
+        let PageStart::After(position) = self.start else {
+            return false;
+        };
         let after = position.offset_in(EPOCH);
-        oracle.rules.log_retention.is_some_and(|rule| rule.seconds == LONG_SECONDS)
+        oracle
+            .rules
+            .log_retention
+            .is_some_and(|rule| rule.seconds == LONG_SECONDS)
             && after
                 >= oracle
                     .subscriptions
@@ -190,29 +252,57 @@ impl Listing {
 
 impl Workload for Pager {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        if self.listing.is_none() && world.stage == Stage::Faulty && world.hubs[link.hub].oracle.level() >= 4
+        if self.listing.is_none()
+            && world.stage == Stage::Faulty
+            && world.hubs[link.hub].oracle.level() >= 4
         {
             self.listing = Some(Listing::draw(world, link.hub));
         }
-        let Some(listing) = &mut self.listing else { return };
-        let Some(result) = listing.advance(world, link.hub) else { return };
+        let Some(listing) = &mut self.listing else {
+            return;
+        };
+        let Some(result) = listing.advance(world, link.hub) else {
+            return;
+        };
         let oracle = &world.hubs[link.hub].oracle;
         let (check, next) = match &result {
-            Ok(HistoryPage { messages, first, end, next, .. }) => {
-                listing.messages.extend(messages.iter().map(|(message, _)| Content::of(message)));
-                listing.first = listing.first.max(first.offset_in(EPOCH).unwrap_or_default());
-                (listing.check(oracle, end.offset_in(EPOCH).filter(|_| next.is_none())), *next)
+            Ok(HistoryPage {
+                messages,
+                first,
+                end,
+                next,
+                ..
+            }) => {
+                listing
+                    .messages
+                    .extend(messages.iter().map(|(message, _)| Content::of(message)));
+                listing.first = listing
+                    .first
+                    .max(first.offset_in(EPOCH).unwrap_or_default());
+                (
+                    listing.check(oracle, end.offset_in(EPOCH).filter(|_| next.is_none())),
+                    *next,
+                )
             }
             Err(_) if listing.is_retained(oracle) => (Err("its messages are retained"), None),
             Err(_) => (Ok(()), None),
         };
         if let Err(what) = check {
-            let Listing { group, start, messages, .. } = listing;
+            let Listing {
+                group,
+                start,
+                messages,
+                ..
+            } = listing;
             world.fail(Failure::Oracle(format!(
                 "pages of {group} from {start:?}: {what}: {messages:?}, {result:?}"
             )));
         }
-        world.cover(if result.is_ok() { Path::PageRead } else { Path::PageRefused });
+        world.cover(if result.is_ok() {
+            Path::PageRead
+        } else {
+            Path::PageRefused
+        });
         match next {
             Some(cursor) => listing.next = PageStart::Continue(cursor),
             None => self.listing = None,

@@ -27,7 +27,12 @@ pub struct ProducerInstance {
 
 impl Workload for ProducerInstance {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        let change = |is_removed| Action::ChangeProducer(Producer { name_hash: NAME_HASH, is_removed });
+        let change = |is_removed| {
+            Action::ChangeProducer(Producer {
+                name_hash: NAME_HASH,
+                is_removed,
+            })
+        };
         link.is_suspended = link.producer.is_none();
         let Some(epoch) = link.producer else {
             if world.now_us - self.fenced_us > FENCE_TIMEOUT_US {
@@ -49,16 +54,30 @@ impl Workload for ProducerInstance {
             }
             40..55 => {
                 let own = link.session_id().cloned().map(Audience::Connection);
-                let audiences =
-                    [JOBS, RESULTS].map(|name| Audience::Group(group(name))).into_iter().chain(own);
+                let audiences = [JOBS, RESULTS]
+                    .map(|name| Audience::Group(group(name)))
+                    .into_iter()
+                    .chain(own);
                 let item = |audience| {
-                    let (selection, payload) = (Selection::unfiltered(audience), text(world.fresh_marker()));
-                    let message = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
-                    TransactionItem { message, no_echo: false }
+                    let (selection, payload) =
+                        (Selection::unfiltered(audience), text(world.fresh_marker()));
+                    let message = Sent {
+                        selection,
+                        ttl_seconds: 0,
+                        payload,
+                        metadata: Metadata::default(),
+                    };
+                    TransactionItem {
+                        message,
+                        no_echo: false,
+                    }
                 };
-                let action =
-                    Action::Transact { items: audiences.map(item).collect(), settlements: Vec::new() };
-                self.zombie_commands.extend(link.send_command(world, action).filter(|_| is_zombie));
+                let action = Action::Transact {
+                    items: audiences.map(item).collect(),
+                    settlements: Vec::new(),
+                };
+                self.zombie_commands
+                    .extend(link.send_command(world, action).filter(|_| is_zombie));
             }
             55..57 => _ = link.send_command(world, change(true)),
             57..70 if is_zombie => {
@@ -78,11 +97,21 @@ impl Workload for ProducerInstance {
     ) -> Check {
         let ack_id = request.ack_id().unwrap_or_default();
         let is_executed = link.has_executed(world, ack_id);
-        let is_replaced = link.producer.is_some_and(|epoch| !world.hubs[link.hub].oracle.is_current(epoch));
+        let is_replaced = link
+            .producer
+            .is_some_and(|epoch| !world.hubs[link.hub].oracle.is_current(epoch));
         match error {
-            None | Some(ErrorName::Duplicate) if is_executed && !self.zombie_requests.contains(&ack_id) => {}
-            Some(ErrorName::Stale) if is_replaced && !is_executed => world.cover(Path::ZombieRefused),
-            _ => return Err(format!("request {ack_id} of {:?} was answered {error:?}", link.producer)),
+            None | Some(ErrorName::Duplicate)
+                if is_executed && !self.zombie_requests.contains(&ack_id) => {}
+            Some(ErrorName::Stale) if is_replaced && !is_executed => {
+                world.cover(Path::ZombieRefused)
+            }
+            _ => {
+                return Err(format!(
+                    "request {ack_id} of {:?} was answered {error:?}",
+                    link.producer
+                ));
+            }
         }
         Ok(())
     }
@@ -96,14 +125,22 @@ impl Workload for ProducerInstance {
     ) -> Check {
         match outcome {
             Ok(CommandOutcome::NewEpoch { offset, .. }) => {
-                link.producer.get_or_insert(ProducerEpoch { name_hash: NAME_HASH, offset: offset.0 });
+                link.producer.get_or_insert(ProducerEpoch {
+                    name_hash: NAME_HASH,
+                    offset: offset.0,
+                });
             }
             Err(CommandError::ProducerFenced) => world.cover(Path::ZombieCommandRefused),
             Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),
             Err(CommandError::Unavailable) => {}
             Ok(CommandOutcome::Executed | CommandOutcome::Positioned { .. })
                 if !self.zombie_commands.contains(&command) => {}
-            other => return Err(format!("command {command} of {:?} was answered {other:?}", link.producer)),
+            other => {
+                return Err(format!(
+                    "command {command} of {:?} was answered {other:?}",
+                    link.producer
+                ));
+            }
         }
         Ok(())
     }

@@ -42,33 +42,76 @@ enum Kind {
 
 impl Message {
     fn request(&self, ack_id: AckId) -> Upstream {
-        let (group, payload, metadata) =
-            (group(JOBS), text(format!("#{}#", self.marker)), Metadata::default());
+        let (group, payload, metadata) = (
+            group(JOBS),
+            text(format!("#{}#", self.marker)),
+            Metadata::default(),
+        );
         let no_echo = matches!(self.kind, Kind::PublishWithoutEcho) && self.attempts.is_empty();
         let (ack_id, ttl_seconds) = (Some(ack_id), 0);
         match self.kind {
-            Kind::Event => Upstream::Event { event: EventName::raw(), payload, metadata, ack_id },
+            Kind::Event => Upstream::Event {
+                event: EventName::raw(),
+                payload,
+                metadata,
+                ack_id,
+            },
             Kind::Transaction => {
-                let messages = vec![TransactionMessage { group, payload, metadata, no_echo, ttl_seconds }];
-                Upstream::Transaction { messages, sequence_id: None, settlements: Vec::new(), ack_id }
+                let messages = vec![TransactionMessage {
+                    group,
+                    payload,
+                    metadata,
+                    no_echo,
+                    ttl_seconds,
+                }];
+                Upstream::Transaction {
+                    messages,
+                    sequence_id: None,
+                    settlements: Vec::new(),
+                    ack_id,
+                }
             }
-            _ => Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds },
+            _ => Upstream::SendToGroup {
+                group,
+                payload,
+                metadata,
+                ack_id,
+                no_echo,
+                ttl_seconds,
+            },
         }
     }
 
     /// Checks that no attempt was executed after another, unless the guard was off or its period had ended.
     fn check(&self, world: &mut World, hub: usize) -> Check {
-        let Some(session) = world.hubs[hub].oracle.sessions.get(&self.session) else { return Ok(()) };
-        let applied =
-            |(ack_id, connected_us): &(AckId, u64)| Some((*session.requests.get(ack_id)?, *connected_us));
+        let Some(session) = world.hubs[hub].oracle.sessions.get(&self.session) else {
+            return Ok(());
+        };
+        let applied = |(ack_id, connected_us): &(AckId, u64)| {
+            Some((*session.requests.get(ack_id)?, *connected_us))
+        };
         let mut attempts: Vec<_> = self.attempts.iter().filter_map(applied).collect();
         attempts.sort_by_key(|(execution, _)| execution.offset);
-        let is_own = |original| attempts.iter().any(|(execution, _)| execution.offset == original);
-        if !attempts.iter().filter_map(|(execution, _)| execution.original).all(is_own) {
-            return Err(format!("{} was suppressed as the retry of another request", self.marker));
+        let is_own = |original| {
+            attempts
+                .iter()
+                .any(|(execution, _)| execution.offset == original)
+        };
+        if !attempts
+            .iter()
+            .filter_map(|(execution, _)| execution.original)
+            .all(is_own)
+        {
+            return Err(format!(
+                "{} was suppressed as the retry of another request",
+                self.marker
+            ));
         }
-        let mut executed = attempts.iter().filter(|(execution, _)| execution.original.is_none());
-        let (Some((first, _)), Some((second, connected_us))) = (executed.next(), executed.next()) else {
+        let mut executed = attempts
+            .iter()
+            .filter(|(execution, _)| execution.original.is_none());
+        let (Some((first, _)), Some((second, connected_us))) = (executed.next(), executed.next())
+        else {
             return Ok(());
         };
         if !first.is_guard_on {
@@ -87,19 +130,32 @@ impl Message {
 
 /// Returns true if a guard period that began at `start_us` or later may have ended by `at_us`.
 fn is_period_over(world: &World, start_us: u64, at_us: u64) -> bool {
-    let period_seconds = world.rollout.as_ref().map_or(0, |rollout| rollout.retry_guard_seconds);
+    let period_seconds = world
+        .rollout
+        .as_ref()
+        .map_or(0, |rollout| rollout.retry_guard_seconds);
     at_us - start_us >= u64::from(period_seconds) * 1_000_000
 }
 
 impl Workload for RetryingPublisher {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        let Some(session) = link.session_id().filter(|_| link.is_ready()).cloned() else { return };
+        let Some(session) = link.session_id().filter(|_| link.is_ready()).cloned() else {
+            return;
+        };
         if link.accepts_work(world) && self.open.len() < OPEN_MAX {
             for _ in 0..world.random.pick(&[0, 1, 1, 3]) {
-                let kinds =
-                    [Kind::Publish, Kind::Publish, Kind::PublishWithoutEcho, Kind::Transaction, Kind::Event];
-                let (session, marker, kind) =
-                    (session.clone(), world.fresh_marker(), world.random.pick(&kinds));
+                let kinds = [
+                    Kind::Publish,
+                    Kind::Publish,
+                    Kind::PublishWithoutEcho,
+                    Kind::Transaction,
+                    Kind::Event,
+                ];
+                let (session, marker, kind) = (
+                    session.clone(),
+                    world.fresh_marker(),
+                    world.random.pick(&kinds),
+                );
                 self.open.push(Message {
                     session,
                     marker,
@@ -111,7 +167,11 @@ impl Workload for RetryingPublisher {
             }
         }
         for message in &mut self.open {
-            if message.due_us.take_if(|due_us| *due_us <= world.now_us).is_some() {
+            if message
+                .due_us
+                .take_if(|due_us| *due_us <= world.now_us)
+                .is_some()
+            {
                 let ack_id = link.next_ack_id();
                 link.send(world, &message.request(ack_id));
                 message.attempts.push((ack_id, link.connected_us));
@@ -120,18 +180,33 @@ impl Workload for RetryingPublisher {
     }
 
     fn on_response(&mut self, link: &mut Link, world: &mut World, response: Downstream) -> Check {
-        let Downstream::Ack { ack_id, error, .. } = response else { return Ok(()) };
-        let awaits = |message: &Message| {
-            message.due_us.is_none() && message.attempts.last().is_some_and(|(last, _)| *last == ack_id)
+        let Downstream::Ack { ack_id, error, .. } = response else {
+            return Ok(());
         };
-        let Some(index) = self.open.iter().position(awaits) else { return Ok(()) };
+        let awaits = |message: &Message| {
+            message.due_us.is_none()
+                && message
+                    .attempts
+                    .last()
+                    .is_some_and(|(last, _)| *last == ack_id)
+        };
+        let Some(index) = self.open.iter().position(awaits) else {
+            return Ok(());
+        };
         self.open[index].is_late |= is_period_over(world, link.connected_us, world.now_us);
         match error.map(|error| error.name) {
-            Some(ErrorName::InternalServerError | ErrorName::BadRequest) => self.open[index].due_us = Some(0),
+            Some(ErrorName::InternalServerError | ErrorName::BadRequest) => {
+                self.open[index].due_us = Some(0)
+            }
             None | Some(ErrorName::Duplicate) if link.has_executed(world, ack_id) => {
                 self.closed.push(self.open.remove(index));
             }
-            other => return Err(format!("{} was answered {other:?}", self.open[index].marker)),
+            other => {
+                return Err(format!(
+                    "{} was answered {other:?}",
+                    self.open[index].marker
+                ));
+            }
         }
         Ok(())
     }
@@ -153,6 +228,8 @@ impl Workload for RetryingPublisher {
     }
 
     fn finish(&self, link: &Link, world: &mut World) -> Check {
-        self.closed.iter().try_for_each(|message| message.check(world, link.hub))
+        self.closed
+            .iter()
+            .try_for_each(|message| message.check(world, link.hub))
     }
 }

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
-use oncewire_protocol::log::{Audience, LogEpoch, Offset, Position, Rewind, RewindStart, Selection};
+use oncewire_protocol::log::{
+    Audience, LogEpoch, Offset, Position, Rewind, RewindStart, Selection,
+};
 use oncewire_protocol::wire::{
     AckId, Downstream, ErrorName, GroupName, Message, Metadata, PositionFields, RewindOutcome,
     TransactionMessage, Upstream,
@@ -39,7 +41,13 @@ impl Rewinder {
     fn draw_rewind(&self, link: &Link, world: &mut World) -> Option<Rewind> {
         let log_end = world.hubs[link.hub].log.end();
         let back = world.random.pick(&[0, 0, 1, 5, 30]);
-        let revision = self.revisions.iter().rev().nth(back).copied().unwrap_or_default();
+        let revision = self
+            .revisions
+            .iter()
+            .rev()
+            .nth(back)
+            .copied()
+            .unwrap_or_default();
         Some(match world.random.below(20) {
             0..3 => return None,
             3..7 => Rewind::Last(world.random.pick(&[0, 1, 3, 20, 1_000])),
@@ -47,13 +55,25 @@ impl Rewinder {
             10 => Rewind::After(Position::new(LogEpoch(0), Offset(revision))),
             11 => Rewind::After(Position::new(EPOCH, Offset(log_end.0 + 1_000_000))),
             // A gateway that lags has not reached this position yet.
-            12..14 => Rewind::After(Position::new(EPOCH, world.hubs[link.hub].oracle.last_offset)),
-            _ => Rewind::After(Position::new(EPOCH, Offset(revision.saturating_sub(world.random.below(2))))),
+            12..14 => Rewind::After(Position::new(
+                EPOCH,
+                world.hubs[link.hub].oracle.last_offset,
+            )),
+            _ => Rewind::After(Position::new(
+                EPOCH,
+                Offset(revision.saturating_sub(world.random.below(2))),
+            )),
         })
     }
 
     /// Checks the first final ack of a join.
-    fn check_join(link: &Link, world: &mut World, ack_id: AckId, join: &Join, ack: Ack<'_>) -> Check {
+    fn check_join(
+        link: &Link,
+        world: &mut World,
+        ack_id: AckId,
+        join: &Join,
+        ack: Ack<'_>,
+    ) -> Check {
         let oracle = &world.hubs[link.hub].oracle;
         let session = link.history(world).ok_or("it has no session")?;
         let start = join.rewind.map(|rewind| match rewind {
@@ -63,13 +83,25 @@ impl Rewinder {
         });
         match ack {
             (None | Some(ErrorName::Duplicate), fields) => {
-                let offset = session.requests.get(&ack_id).ok_or("the join is not in the log")?.offset;
+                let offset = session
+                    .requests
+                    .get(&ack_id)
+                    .ok_or("the join is not in the log")?
+                    .offset;
                 let expected = session.rewinds.get(&offset);
                 if expected.and_then(|expected| expected.start).map(Some) != start {
-                    return Err(format!("it asked for {:?}, but the log has {expected:?}", join.rewind));
+                    return Err(format!(
+                        "it asked for {:?}, but the log has {expected:?}",
+                        join.rewind
+                    ));
                 }
-                let rewound = session.deliveries.iter().position(|delivery| delivery.offset == offset);
-                if link.conn == join.conn && rewound.is_some_and(|first| first < link.received_count()) {
+                let rewound = session
+                    .deliveries
+                    .iter()
+                    .position(|delivery| delivery.offset == offset);
+                if link.conn == join.conn
+                    && rewound.is_some_and(|first| first < link.received_count())
+                {
                     return Err("a rewound message has overtaken the ack".to_owned());
                 }
                 let path = check_fields(fields, offset, expected)?;
@@ -80,14 +112,18 @@ impl Rewinder {
                 if let Some(Some(RewindStart::After(after))) = start
                     && (oracle.configured_at..=Some(oracle.last_offset)).contains(&Some(after))
                     && rule.is_some_and(|rule| rule.seconds == LONG_SECONDS)
-                    && (oracle.history.of(&join.group))
-                        .all(|entry| entry.delivery.offset <= after || entry.state == EntryState::Kept)
+                    && (oracle.history.of(&join.group)).all(|entry| {
+                        entry.delivery.offset <= after || entry.state == EntryState::Kept
+                    })
                 {
                     return Err(format!("all messages after {after:?} are kept"));
                 }
                 world.cover(Path::RewindCompacted);
             }
-            (Some(ErrorName::BadRequest | ErrorName::TooManyRequests | ErrorName::Forbidden), _) => {}
+            (
+                Some(ErrorName::BadRequest | ErrorName::TooManyRequests | ErrorName::Forbidden),
+                _,
+            ) => {}
             _ => return Err("the error is wrong".to_owned()),
         }
         Ok(())
@@ -105,9 +141,13 @@ fn check_fields(
 ) -> Result<Option<Path>, String> {
     match (fields, expected) {
         (None, None) => Ok(None),
-        (Some(PositionFields { position, rewind: Some(outcome) }), Some(expected))
-            if *position == Position::new(EPOCH, offset).to_string() =>
-        {
+        (
+            Some(PositionFields {
+                position,
+                rewind: Some(outcome),
+            }),
+            Some(expected),
+        ) if *position == Position::new(EPOCH, offset).to_string() => {
             check_outcome(*outcome, expected).map(Some)
         }
         _ => Err(format!("it got {fields:?} for {expected:?} at {offset:?}")),
@@ -115,38 +155,74 @@ fn check_fields(
 }
 
 fn check_outcome(outcome: RewindOutcome, expected: &Rewound) -> Result<Path, String> {
-    if outcome.rewound as usize != expected.count || expected.is_complete == Some(!outcome.is_complete) {
+    if outcome.rewound as usize != expected.count
+        || expected.is_complete == Some(!outcome.is_complete)
+    {
         return Err(format!("it got {outcome:?}, not {expected:?}"));
     }
-    Ok(if outcome.is_complete { Path::RewindComplete } else { Path::RewindIncomplete })
+    Ok(if outcome.is_complete {
+        Path::RewindComplete
+    } else {
+        Path::RewindIncomplete
+    })
 }
 
 impl Workload for Rewinder {
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if link.session.is_none() && link.conn.is_none() {
-            link.rewind = self.draw_rewind(link, world).filter(|_| world.stage == Stage::Faulty);
+            link.rewind = self
+                .draw_rewind(link, world)
+                .filter(|_| world.stage == Stage::Faulty);
         }
         if !link.accepts_work(world) {
             return;
         }
         let room = group(world.random.pick(&ROOMS));
-        let any = group(world.random.pick(&[ROOMS[0], ROOMS[1], "g0", "g1", RESULTS]));
+        let any = group(
+            world
+                .random
+                .pick(&[ROOMS[0], ROOMS[1], "g0", "g1", RESULTS]),
+        );
         let ack_id = link.next_ack_id();
         match world.random.below(100) {
             0..45 => {
                 if world.random.permille(800) {
                     let ack_id = Some(link.next_ack_id());
-                    link.submit(world, Upstream::LeaveGroup { group: any.clone(), ack_id });
+                    link.submit(
+                        world,
+                        Upstream::LeaveGroup {
+                            group: any.clone(),
+                            ack_id,
+                        },
+                    );
                 }
                 let (ack_id, rewind) = (link.next_ack_id(), self.draw_rewind(link, world));
-                self.joins.insert(ack_id, Join { group: any.clone(), rewind, conn: link.conn });
+                self.joins.insert(
+                    ack_id,
+                    Join {
+                        group: any.clone(),
+                        rewind,
+                        conn: link.conn,
+                    },
+                );
                 let rewind = rewind.map(|rewind| rewind.to_string().into());
-                link.submit(world, Upstream::JoinGroup { group: any, ack_id: Some(ack_id), rewind });
+                link.submit(
+                    world,
+                    Upstream::JoinGroup {
+                        group: any,
+                        ack_id: Some(ack_id),
+                        rewind,
+                    },
+                );
             }
             45..75 => {
                 let count = world.random.within((1, 4));
                 let message = |_| TransactionMessage {
-                    group: if world.random.permille(700) { room.clone() } else { group(ROOMS[0]) },
+                    group: if world.random.permille(700) {
+                        room.clone()
+                    } else {
+                        group(ROOMS[0])
+                    },
                     payload: text(world.fresh_marker()),
                     metadata: Metadata::default(),
                     no_echo: world.random.permille(200),
@@ -155,16 +231,36 @@ impl Workload for Rewinder {
                 let (messages, ack_id) = ((0..count).map(message).collect(), Some(ack_id));
                 link.submit(
                     world,
-                    Upstream::Transaction { messages, sequence_id: None, settlements: Vec::new(), ack_id },
+                    Upstream::Transaction {
+                        messages,
+                        sequence_id: None,
+                        settlements: Vec::new(),
+                        ack_id,
+                    },
                 );
             }
-            75..82 => link.submit(world, Upstream::LeaveGroup { group: any, ack_id: Some(ack_id) }),
+            75..82 => link.submit(
+                world,
+                Upstream::LeaveGroup {
+                    group: any,
+                    ack_id: Some(ack_id),
+                },
+            ),
             82..92 => {
                 let own = link.session_id().filter(|_| world.random.permille(600));
-                let selection =
-                    Selection::unfiltered(own.cloned().map_or(Audience::Group(room), Audience::Connection));
+                let selection = Selection::unfiltered(
+                    own.cloned()
+                        .map_or(Audience::Group(room), Audience::Connection),
+                );
                 let (groups, rewind) = (ROOMS.map(group).to_vec(), self.draw_rewind(link, world));
-                link.send_command(world, Action::Add { selection, groups, rewind });
+                link.send_command(
+                    world,
+                    Action::Add {
+                        selection,
+                        groups,
+                        rewind,
+                    },
+                );
             }
             92..94 => _ = link.send_command(world, Action::DeleteHistory(any)),
             _ => {
@@ -183,16 +279,29 @@ impl Workload for Rewinder {
         match &response {
             Downstream::Connected { position, .. } => {
                 let session = link.history(world).ok_or("it has no session")?;
-                let expected = session.rewinds.get(&session.opened_at).filter(|it| it.is_wanted);
+                let expected = session
+                    .rewinds
+                    .get(&session.opened_at)
+                    .filter(|it| it.is_wanted);
                 let was_asked = expected.is_some_and(|it| it.start.is_some());
                 if link.received_count() > 0 || was_asked != link.rewind.is_some() {
-                    return Err(format!("{response:?} is late, or is not for {:?}", link.rewind));
+                    return Err(format!(
+                        "{response:?} is late, or is not for {:?}",
+                        link.rewind
+                    ));
                 }
                 let path = check_fields(position.as_deref(), session.opened_at, expected)?;
-                path.into_iter().for_each(|_| world.cover(Path::RewindAtOpen));
+                path.into_iter()
+                    .for_each(|_| world.cover(Path::RewindAtOpen));
             }
-            Downstream::Ack { ack_id, error, position } if !link.is_pending(*ack_id) => {
-                let Some(join) = self.joins.remove(ack_id) else { return Ok(()) };
+            Downstream::Ack {
+                ack_id,
+                error,
+                position,
+            } if !link.is_pending(*ack_id) => {
+                let Some(join) = self.joins.remove(ack_id) else {
+                    return Ok(());
+                };
                 let ack = (error.as_ref().map(|error| error.name), position.as_deref());
                 Self::check_join(link, world, *ack_id, &join, ack)
                     .map_err(|what| format!("{response:?}: {what}"))?;
@@ -210,10 +319,18 @@ impl Workload for Rewinder {
         result: CommandResult,
     ) -> Check {
         match result {
-            Ok(CommandOutcome::Positioned { position, rewind: Some(outcome), .. }) => {
+            Ok(CommandOutcome::Positioned {
+                position,
+                rewind: Some(outcome),
+                ..
+            }) => {
                 let mut sessions = world.hubs[link.hub].oracle.sessions.values();
-                let expected = sessions.find_map(|session| session.rewinds.get(&position.offset_in(EPOCH)?));
-                check_outcome(outcome, expected.ok_or(format!("nothing was rewound at {position}"))?)?;
+                let expected =
+                    sessions.find_map(|session| session.rewinds.get(&position.offset_in(EPOCH)?));
+                check_outcome(
+                    outcome,
+                    expected.ok_or(format!("nothing was rewound at {position}"))?,
+                )?;
                 world.cover(Path::RewindByApplication);
             }
             Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use oncewire_protocol::wire::{
-    ConnectionId, Downstream, ErrorName, GroupName, Payload, StreamAction, StreamId, StreamOptions, Upstream,
+    ConnectionId, Downstream, ErrorName, GroupName, Payload, StreamAction, StreamId, StreamOptions,
+    Upstream,
 };
 
 use super::{Check, Link, ROOMS, Workload, group, text};
@@ -52,16 +53,31 @@ impl Streamer {
             ..StreamOptions::new(room)
         };
         let part_count = random.pick(&[0, 1, 5, 20]);
-        let written_max = if random.permille(100) { 1 + random.below(part_count) } else { part_count + 2 };
+        let written_max = if random.permille(100) {
+            1 + random.below(part_count)
+        } else {
+            part_count + 2
+        };
         self.all.push((session, id.clone(), part_count));
-        self.open
-            .insert(id, Outgoing { options, part_count, written: 1, written_max, sent: 0, acknowledged: 0 });
+        self.open.insert(
+            id,
+            Outgoing {
+                options,
+                part_count,
+                written: 1,
+                written_max,
+                sent: 0,
+                acknowledged: 0,
+            },
+        );
     }
 }
 
 impl Workload for Streamer {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        let Some(session) = link.session_id().filter(|_| link.is_ready()).cloned() else { return };
+        let Some(session) = link.session_id().filter(|_| link.is_ready()).cloned() else {
+            return;
+        };
         if link.accepts_work(world) && self.open.len() < OPEN_MAX && world.random.permille(500) {
             self.start(session.clone(), world);
         }
@@ -69,9 +85,14 @@ impl Workload for Streamer {
         let may_be_forgotten =
             !world.profile.keeps_sessions(link.hub) || world.profile.has(Fault::ClockForward);
         for (id, stream) in &mut self.open {
-            stream.written = stream.written_max.min(stream.written + world.random.pick(&[0, 1, 1, 4]));
+            stream.written = stream
+                .written_max
+                .min(stream.written + world.random.pick(&[0, 1, 1, 4]));
             let logged = world.hubs[link.hub].oracle.streams.latest(&session, id);
-            if may_be_forgotten && world.stage != Stage::Faulty && logged.is_some_and(|it| it.end.is_some()) {
+            if may_be_forgotten
+                && world.stage != Stage::Faulty
+                && logged.is_some_and(|it| it.end.is_some())
+            {
                 link.send(
                     world,
                     &Upstream::Stream {
@@ -88,9 +109,19 @@ impl Workload for Streamer {
                 let action = match step {
                     0 => StreamAction::Start(Box::new(stream.options.clone())),
                     _ if step > stream.part_count => StreamAction::End(None),
-                    number => StreamAction::Part { number, payload: part(id, number) },
+                    number => StreamAction::Part {
+                        number,
+                        payload: part(id, number),
+                    },
                 };
-                link.send(world, &Upstream::Stream { stream_id: id.clone(), action, ack_id: None });
+                link.send(
+                    world,
+                    &Upstream::Stream {
+                        stream_id: id.clone(),
+                        action,
+                        ack_id: None,
+                    },
+                );
             }
         }
         if world.stage == Stage::Faulty && world.random.permille(15) {
@@ -100,12 +131,23 @@ impl Workload for Streamer {
     }
 
     fn on_response(&mut self, link: &mut Link, world: &mut World, response: Downstream) -> Check {
-        let logged = |id| world.hubs[link.hub].oracle.streams.latest(link.session_id()?, id);
+        let logged = |id| {
+            world.hubs[link.hub]
+                .oracle
+                .streams
+                .latest(link.session_id()?, id)
+        };
         match &response {
             Downstream::Connected { .. } => self.awaits_connected = false,
-            Downstream::StreamAck { stream_id, next_number } => {
-                let Some(stream) = self.open.get_mut(stream_id) else { return Ok(()) };
-                let stored_steps = logged(stream_id).map_or(0, |logged| logged.parts.len() as u64 + 1);
+            Downstream::StreamAck {
+                stream_id,
+                next_number,
+            } => {
+                let Some(stream) = self.open.get_mut(stream_id) else {
+                    return Ok(());
+                };
+                let stored_steps =
+                    logged(stream_id).map_or(0, |logged| logged.parts.len() as u64 + 1);
                 if !(stream.acknowledged..=stored_steps).contains(next_number) {
                     return Err(format!(
                         "{response:?} follows {}, with {stored_steps} stored",
@@ -114,16 +156,27 @@ impl Workload for Streamer {
                 }
                 (stream.acknowledged, stream.sent) = (*next_number, stream.sent.max(*next_number));
             }
-            Downstream::StreamNack { .. } => return Err(format!("it sent no gap, but got {response:?}")),
-            Downstream::StreamClosed { stream_id, error } if self.open.remove(stream_id).is_some() => {
-                if error.is_none() && !logged(stream_id).is_some_and(|it| matches!(it.end, Some((_, None)))) {
-                    return Err(format!("{stream_id} was closed normally, but is {:?}", logged(stream_id)));
+            Downstream::StreamNack { .. } => {
+                return Err(format!("it sent no gap, but got {response:?}"));
+            }
+            Downstream::StreamClosed { stream_id, error }
+                if self.open.remove(stream_id).is_some() =>
+            {
+                if error.is_none()
+                    && !logged(stream_id).is_some_and(|it| matches!(it.end, Some((_, None))))
+                {
+                    return Err(format!(
+                        "{stream_id} was closed normally, but is {:?}",
+                        logged(stream_id)
+                    ));
                 }
                 match error.as_ref().map(|error| error.name) {
                     None => world.cover(Path::StreamCompleted),
                     Some(ErrorName::InternalServerError) => world.cover(Path::StreamFailed),
                     // `BadRequest` means that the hub has not reached its level.
-                    Some(ErrorName::IdleTimeout | ErrorName::StreamNotFound | ErrorName::BadRequest) => {}
+                    Some(
+                        ErrorName::IdleTimeout | ErrorName::StreamNotFound | ErrorName::BadRequest,
+                    ) => {}
                     Some(_) => return Err(format!("it got {response:?}")),
                 }
             }
@@ -134,7 +187,9 @@ impl Workload for Streamer {
 
     fn on_socket_lost(&mut self, _link: &mut Link, _world: &mut World) {
         self.awaits_connected = true;
-        self.open.values_mut().for_each(|stream| stream.sent = stream.acknowledged);
+        self.open
+            .values_mut()
+            .for_each(|stream| stream.sent = stream.acknowledged);
     }
 
     fn on_session_lost(&mut self) {
@@ -154,7 +209,11 @@ impl Workload for Streamer {
     fn finish(&self, link: &Link, world: &mut World) -> Check {
         let retention_seconds = world.profile.settings[link.hub].session_retention_seconds;
         for (session, id, part_count) in &self.all {
-            let Some(copies) = world.hubs[link.hub].oracle.streams.0.get(&(session.clone(), id.clone()))
+            let Some(copies) = world.hubs[link.hub]
+                .oracle
+                .streams
+                .0
+                .get(&(session.clone(), id.clone()))
             else {
                 continue;
             };
@@ -162,9 +221,17 @@ impl Workload for Streamer {
                 let is_valid = copy.end.is_some_and(|(ended_at, error)| {
                     let forgotten_at = ended_at.plus_seconds(retention_seconds.into());
                     (error.is_some() || copy.parts.len() as u64 == *part_count)
-                        && copies.get(index + 1).is_none_or(|next| next.started_at >= forgotten_at)
+                        && copies
+                            .get(index + 1)
+                            .is_none_or(|next| next.started_at >= forgotten_at)
                 });
-                if !is_valid || !copy.parts.iter().zip(1..).all(|(bytes, n)| *bytes == part(id, n).bytes) {
+                if !is_valid
+                    || !copy
+                        .parts
+                        .iter()
+                        .zip(1..)
+                        .all(|(bytes, n)| *bytes == part(id, n).bytes)
+                {
                     return Err(format!(
                         "{id} of {session} has {part_count} parts, but the log has {copies:?}"
                     ));

@@ -26,14 +26,25 @@ pub struct TaskPublisher {
 
 impl TaskPublisher {
     pub fn new(random: &mut Random) -> Self {
-        Self { bulk_left: random.pick(&[0, 0, 0, 6]), commands: BTreeMap::new() }
+        Self {
+            bulk_left: random.pick(&[0, 0, 0, 6]),
+            commands: BTreeMap::new(),
+        }
     }
 
     fn send(&mut self, link: &Link, world: &mut World, selection: Selection, text_payload: String) {
         let payload = text(text_payload);
         let bytes = payload.bytes.clone();
-        let sent = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
-        self.commands.extend(link.send_command(world, Action::Send(sent)).map(|command| (command, bytes)));
+        let sent = Sent {
+            selection,
+            ttl_seconds: 0,
+            payload,
+            metadata: Metadata::default(),
+        };
+        self.commands.extend(
+            link.send_command(world, Action::Send(sent))
+                .map(|command| (command, bytes)),
+        );
     }
 }
 
@@ -53,7 +64,13 @@ impl Workload for TaskPublisher {
         if !link.accepts_work(world) {
             return;
         }
-        let TransactionMessage { group: to, payload, mut metadata, no_echo, ttl_seconds } = draw_task(world);
+        let TransactionMessage {
+            group: to,
+            payload,
+            mut metadata,
+            no_echo,
+            ttl_seconds,
+        } = draw_task(world);
         let (ack_id, marker) = (Some(link.next_ack_id()), world.fresh_marker());
         let selection = Selection::unfiltered(Audience::Group(to.clone()));
         match world.random.below(100) {
@@ -61,26 +78,51 @@ impl Workload for TaskPublisher {
                 // The application sends the same message at once, so that the log often has both.
                 if world.random.permille(300) {
                     metadata = Metadata::new([(MESSAGE_ID_KEY, marker)]).unwrap_or_default();
-                    let sent =
-                        Sent { selection, ttl_seconds, payload: payload.clone(), metadata: metadata.clone() };
+                    let sent = Sent {
+                        selection,
+                        ttl_seconds,
+                        payload: payload.clone(),
+                        metadata: metadata.clone(),
+                    };
                     link.send_command(world, Action::Send(sent));
                 }
-                let publish =
-                    Upstream::SendToGroup { group: to, payload, metadata, ack_id, no_echo, ttl_seconds };
+                let publish = Upstream::SendToGroup {
+                    group: to,
+                    payload,
+                    metadata,
+                    ack_id,
+                    no_echo,
+                    ttl_seconds,
+                };
                 link.submit(world, publish);
             }
             45..55 => {
-                let messages = (0..world.random.within((1, 4))).map(|_| draw_task(world)).collect();
+                let messages = (0..world.random.within((1, 4)))
+                    .map(|_| draw_task(world))
+                    .collect();
                 let settlements = Vec::new();
                 link.submit(
                     world,
-                    Upstream::Transaction { messages, sequence_id: None, settlements, ack_id },
+                    Upstream::Transaction {
+                        messages,
+                        sequence_id: None,
+                        settlements,
+                        ack_id,
+                    },
                 );
             }
             55..65 => self.send(link, world, selection, marker),
             65..70 => {
                 let excluded = vec![ConnectionId::new("nobody")];
-                self.send(link, world, Selection { excluded, ..selection }, marker);
+                self.send(
+                    link,
+                    world,
+                    Selection {
+                        excluded,
+                        ..selection
+                    },
+                    marker,
+                );
             }
             70.. if self.bulk_left > 0 && world.profile.has_memory() && world.now_ms() > 3_000 => {
                 self.bulk_left -= 1;
@@ -89,12 +131,23 @@ impl Workload for TaskPublisher {
                     let (selection, metadata) = (selection.clone(), Metadata::default());
                     let payload = text(world.fresh_marker() + &" ".repeat(BULK_BYTES));
                     TransactionItem {
-                        message: Sent { selection, ttl_seconds: 0, payload, metadata },
+                        message: Sent {
+                            selection,
+                            ttl_seconds: 0,
+                            payload,
+                            metadata,
+                        },
                         no_echo: false,
                     }
                 };
                 let items = (0..5).map(item).collect();
-                link.send_command(world, Action::Transact { items, settlements: Vec::new() });
+                link.send_command(
+                    world,
+                    Action::Transact {
+                        items,
+                        settlements: Vec::new(),
+                    },
+                );
             }
             _ => {}
         }
@@ -107,12 +160,16 @@ impl Workload for TaskPublisher {
         request: Upstream,
         error: Option<ErrorName>,
     ) -> Check {
-        let is_executed = request.ack_id().is_some_and(|ack_id| link.has_executed(world, ack_id));
+        let is_executed = request
+            .ack_id()
+            .is_some_and(|ack_id| link.has_executed(world, ack_id));
         match error {
             None | Some(ErrorName::Duplicate) => {}
             Some(ErrorName::TooManyRequests) if !is_executed => world.cover(Path::BacklogRefused),
             Some(ErrorName::TooManyRequests)
-                if request.ack_id().is_some_and(|id| link.interrupted.contains(&id)) => {}
+                if request
+                    .ack_id()
+                    .is_some_and(|id| link.interrupted.contains(&id)) => {}
             Some(_) => return Err(format!("{request:?} was answered {error:?}")),
         }
         Ok(())
@@ -125,7 +182,9 @@ impl Workload for TaskPublisher {
         command: u64,
         result: CommandResult,
     ) -> Check {
-        let Some(payload) = self.commands.remove(&command) else { return Ok(()) };
+        let Some(payload) = self.commands.remove(&command) else {
+            return Ok(());
+        };
         let is_published = world.hubs[link.hub].oracle.has_published(&payload);
         if result.is_ok() != is_published && result != Err(CommandError::Unavailable) {
             return Err(format!("command {command} was answered {result:?}"));

@@ -38,7 +38,11 @@ impl Workload for Watcher {
             let group = companion_of(world.random.pick(&["g0", "g1", ROOMS[0]]));
             let ack_id = Some(link.next_ack_id());
             let request = if world.random.permille(700) {
-                Upstream::JoinGroup { group, ack_id, rewind: None }
+                Upstream::JoinGroup {
+                    group,
+                    ack_id,
+                    rewind: None,
+                }
             } else {
                 Upstream::LeaveGroup { group, ack_id }
             };
@@ -47,12 +51,20 @@ impl Workload for Watcher {
     }
 
     fn on_new_message(&mut self, message: &Message) {
-        let Sender::Group { group, .. } = &message.sender else { return };
-        let (list, values) =
-            (self.lists.entry(group.clone()).or_default(), |name| json_values(&message.payload.bytes, name));
-        let (event, at) = (values("event").next(), values("at").next().and_then(|at| at.parse().ok()));
+        let Sender::Group { group, .. } = &message.sender else {
+            return;
+        };
+        let (list, values) = (self.lists.entry(group.clone()).or_default(), |name| {
+            json_values(&message.payload.bytes, name)
+        });
+        let (event, at) = (
+            values("event").next(),
+            values("at").next().and_then(|at| at.parse().ok()),
+        );
         list.is_suspended = event == Some("suspended");
-        let Some(at) = at.filter(|at| Some(*at) >= list.listed_at) else { return };
+        let Some(at) = at.filter(|at| Some(*at) >= list.listed_at) else {
+            return;
+        };
         if event == Some("present") {
             list.sessions.retain(|_, (changed_at, _)| *changed_at > at);
             list.listed_at = Some(at);
@@ -69,14 +81,27 @@ impl Workload for Watcher {
     }
 
     fn finish(&self, link: &Link, world: &mut World) -> Check {
-        let companions = link.history(world).map(|session| session.groups.clone()).unwrap_or_default();
+        let companions = link
+            .history(world)
+            .map(|session| session.groups.clone())
+            .unwrap_or_default();
         for companion in companions {
             let oracle = &world.hubs[link.hub].oracle;
             let watched = group(companion.as_str().trim_end_matches(PRESENCE_SUFFIX));
-            let Some(rule) = rule_for(&oracle.rules, &watched) else { continue };
-            let members: BTreeSet<&str> = oracle.members_of(&watched).map(|id| id.as_str()).collect();
-            let list = self.lists.get(&companion).ok_or(format!("{companion} has sent nothing"))?;
-            let listed = list.sessions.iter().filter(|(_, (_, is_member))| *is_member).map(|(id, _)| &**id);
+            let Some(rule) = rule_for(&oracle.rules, &watched) else {
+                continue;
+            };
+            let members: BTreeSet<&str> =
+                oracle.members_of(&watched).map(|id| id.as_str()).collect();
+            let list = self
+                .lists
+                .get(&companion)
+                .ok_or(format!("{companion} has sent nothing"))?;
+            let listed = list
+                .sessions
+                .iter()
+                .filter(|(_, (_, is_member))| *is_member)
+                .map(|(id, _)| &**id);
             let is_suspended = oracle.presence.suspended.contains(&watched);
             let is_right = if is_suspended {
                 members.len() > rule.members_max as usize

@@ -23,12 +23,17 @@ pub struct Worker {
 
 impl Worker {
     fn commit_first(&self, link: &mut Link, world: &mut World) {
-        let Some((id, input)) = self.jobs.front() else { return };
+        let Some((id, input)) = self.jobs.front() else {
+            return;
+        };
         // A second attempt sometimes has another result.
         let result = world.random.pick(&[1, 1, 1, 2]);
         let output = |part| TransactionMessage {
             group: group(RESULTS),
-            payload: text(format!("{}>{result}.{part}", String::from_utf8_lossy(input))),
+            payload: text(format!(
+                "{}>{result}.{part}",
+                String::from_utf8_lossy(input)
+            )),
             metadata: Metadata::default(),
             no_echo: false,
             ttl_seconds: 0,
@@ -36,7 +41,12 @@ impl Worker {
         let (messages, ack_id) = ((0..=id % 3).map(output).collect(), Some(ACK_ID_BASE + id));
         link.submit(
             world,
-            Upstream::Transaction { messages, sequence_id: Some(*id), settlements: Vec::new(), ack_id },
+            Upstream::Transaction {
+                messages,
+                sequence_id: Some(*id),
+                settlements: Vec::new(),
+                ack_id,
+            },
         );
     }
 }
@@ -60,7 +70,9 @@ impl Workload for Worker {
         request: Upstream,
         error: Option<ErrorName>,
     ) -> Check {
-        let is_executed = request.ack_id().is_some_and(|ack_id| link.has_executed(world, ack_id));
+        let is_executed = request
+            .ack_id()
+            .is_some_and(|ack_id| link.has_executed(world, ack_id));
         world.cover(match error {
             None => Path::JobCommitted,
             Some(ErrorName::Duplicate | ErrorName::PayloadMismatch) if is_executed => {
@@ -75,8 +87,13 @@ impl Workload for Worker {
 
     fn on_response(&mut self, _link: &mut Link, world: &mut World, response: Downstream) -> Check {
         // The ack of the attempt before the crash has already completed the job.
-        if let Downstream::Ack { error: Some(error), .. } = response
-            && matches!(error.name, ErrorName::Duplicate | ErrorName::PayloadMismatch)
+        if let Downstream::Ack {
+            error: Some(error), ..
+        } = response
+            && matches!(
+                error.name,
+                ErrorName::Duplicate | ErrorName::PayloadMismatch
+            )
         {
             world.cover(Path::JobCommittedBefore);
         }
@@ -97,10 +114,21 @@ impl Workload for Worker {
             if !is_current && !session.transactions.first().is_some_and(is_output) {
                 continue;
             }
-            let answered =
-                session.transactions.iter().filter_map(|output| output.split(|byte| *byte == b'>').next());
-            let count = if is_current { usize::MAX } else { session.transactions.len() };
-            if !answered.eq(session.deliveries.iter().take(count).map(|job| &job.content.payload[..])) {
+            let answered = session
+                .transactions
+                .iter()
+                .filter_map(|output| output.split(|byte| *byte == b'>').next());
+            let count = if is_current {
+                usize::MAX
+            } else {
+                session.transactions.len()
+            };
+            if !answered.eq(session
+                .deliveries
+                .iter()
+                .take(count)
+                .map(|job| &job.content.payload[..]))
+            {
                 return Err(format!(
                     "{id} answered {:?} with {:?}",
                     session.deliveries, session.transactions

@@ -23,7 +23,11 @@ pub enum Policy {
 ///
 /// # Errors
 /// The listener fails.
-pub async fn balance(listener: TcpListener, mut nodes: Vec<Arc<Node>>, policy: Policy) -> Result<()> {
+pub async fn balance(
+    listener: TcpListener,
+    mut nodes: Vec<Arc<Node>>,
+    policy: Policy,
+) -> Result<()> {
     let mut connections = JoinSet::new();
     loop {
         let (client, _) = listener.accept().await?;

@@ -71,22 +71,37 @@ const FREQUENT: [(Fault, usize); 4] = [
     (Fault::TwoAtOnce, 3),
 ];
 /// The faults that [`Fault::TwoAtOnce`] chooses from.
-const FIRST_OF_PAIR: [Fault; 4] =
-    [Fault::GatewayKilled, Fault::GatewayReplaced, Fault::GatewayFrozen, Fault::LinkCut];
-const SECOND_OF_PAIR: [Fault; 4] =
-    [Fault::NatsLeaderKilled, Fault::NatsLeaderFrozen, Fault::GatewayKilled, Fault::GatewayFrozen];
+const FIRST_OF_PAIR: [Fault; 4] = [
+    Fault::GatewayKilled,
+    Fault::GatewayReplaced,
+    Fault::GatewayFrozen,
+    Fault::LinkCut,
+];
+const SECOND_OF_PAIR: [Fault; 4] = [
+    Fault::NatsLeaderKilled,
+    Fault::NatsLeaderFrozen,
+    Fault::GatewayKilled,
+    Fault::GatewayFrozen,
+];
 
 impl Fault {
     /// Draws `count` faults from shuffled decks of 25. Each deck contains every kind.
     pub fn draw(count: usize, seed: u64) -> Vec<Self> {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut deck = Self::value_variants().to_vec();
-        deck.extend(FREQUENT.into_iter().flat_map(|(fault, more)| std::iter::repeat_n(fault, more)));
+        deck.extend(
+            FREQUENT
+                .into_iter()
+                .flat_map(|(fault, more)| std::iter::repeat_n(fault, more)),
+        );
         let shuffled = || {
             deck.shuffle(&mut random);
             deck.clone()
         };
-        std::iter::repeat_with(shuffled).flatten().take(count).collect()
+        std::iter::repeat_with(shuffled)
+            .flatten()
+            .take(count)
+            .collect()
     }
 }
 
@@ -116,7 +131,11 @@ impl FaultInjector<'_> {
         match fault {
             Fault::GatewayKilled | Fault::GatewayReplaced => {
                 announce();
-                let down = if fault == Fault::GatewayKilled { DOWN_DURATION } else { Duration::ZERO };
+                let down = if fault == Fault::GatewayKilled {
+                    DOWN_DURATION
+                } else {
+                    Duration::ZERO
+                };
                 node.kill(down);
                 sleep(down).await;
             }
@@ -126,7 +145,11 @@ impl FaultInjector<'_> {
                 sleep(FREEZE_DURATION).await;
                 node.signal(Signal::CONT)?;
             }
-            Fault::AllGatewaysKilled => self.cluster.nodes.iter().for_each(|node| node.kill(Duration::ZERO)),
+            Fault::AllGatewaysKilled => self
+                .cluster
+                .nodes
+                .iter()
+                .for_each(|node| node.kill(Duration::ZERO)),
             Fault::RollingRestart => {
                 for node in &self.cluster.nodes {
                     node.wait_until_ready().await?;
@@ -140,12 +163,15 @@ impl FaultInjector<'_> {
             }
             Fault::NatsLeaderKilled => self.kill_servers(fault, &[0], DOWN_DURATION).await?,
             Fault::NatsFollowerKilled => self.kill_servers(fault, &[other], DOWN_DURATION).await?,
-            Fault::NatsQuorumLost => self.kill_servers(fault, &[0, other], FREEZE_DURATION).await?,
+            Fault::NatsQuorumLost => {
+                self.kill_servers(fault, &[0, other], FREEZE_DURATION)
+                    .await?
+            }
             Fault::NatsLeaderFrozen => self.freeze_server(fault, 0).await?,
             Fault::NatsFollowerFrozen => self.freeze_server(fault, other).await?,
             Fault::TwoAtOnce => {
-                let [first, second] =
-                    [FIRST_OF_PAIR, SECOND_OF_PAIR].map(|kinds| kinds[random.random_range(0..kinds.len())]);
+                let [first, second] = [FIRST_OF_PAIR, SECOND_OF_PAIR]
+                    .map(|kinds| kinds[random.random_range(0..kinds.len())]);
                 let later = async {
                     sleep(BRIEF_DURATION.mul_f64(random.random())).await;
                     Box::pin(self.inject(second, (victim + other) % SIZE, seed)).await
@@ -200,7 +226,13 @@ impl FaultInjector<'_> {
         });
         kill.await?;
         sleep(down).await;
-        self.cluster.nats(|nats| servers.into_iter().try_for_each(|server| nats.restart(server))).await
+        self.cluster
+            .nats(|nats| {
+                servers
+                    .into_iter()
+                    .try_for_each(|server| nats.restart(server))
+            })
+            .await
     }
 
     async fn freeze_server(&self, fault: Fault, rank: usize) -> Result<()> {

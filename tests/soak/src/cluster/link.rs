@@ -35,8 +35,9 @@ impl Link {
             Some(number) => Some(Namespace::new(number).await?),
             None => None,
         };
-        let host =
-            namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(NATS_HOST_BYTES[0]));
+        let host = namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| {
+            namespace.host(NATS_HOST_BYTES[0])
+        });
         let mut proxies = Vec::new();
         for server in servers {
             proxies.push(Proxy::start((host, 0).into(), *server).await?);
@@ -46,17 +47,27 @@ impl Link {
 
     /// Returns the IP address that the gateway must listen on.
     pub fn gateway_host(&self) -> Ipv4Addr {
-        self.namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(CLIENT_HOST_BYTES[1]))
+        self.namespace
+            .as_ref()
+            .map_or(Ipv4Addr::LOCALHOST, |namespace| {
+                namespace.host(CLIENT_HOST_BYTES[1])
+            })
     }
 
     /// Returns the NATS URLs for the gateway, which point to the proxies.
     pub fn urls(&self) -> Vec<String> {
-        self.proxies.iter().map(|proxy| format!("nats://{}", proxy.address())).collect()
+        self.proxies
+            .iter()
+            .map(|proxy| format!("nats://{}", proxy.address()))
+            .collect()
     }
 
     /// Returns a command that runs `program` in the gateway's network namespace.
     pub fn command(&self, program: &Path) -> Command {
-        self.namespace.as_ref().map_or_else(|| Command::new(program), |namespace| namespace.command(program))
+        self.namespace.as_ref().map_or_else(
+            || Command::new(program),
+            |namespace| namespace.command(program),
+        )
     }
 
     /// Blocks all traffic until [`Link::heal`].
@@ -65,8 +76,12 @@ impl Link {
     /// `ip` fails.
     pub fn cut(&self) -> Result<()> {
         match &self.namespace {
-            Some(namespace) => namespace.set_neighbours(&format!("lladdr {BLACKHOLE_MAC} nud permanent"))?,
-            None => Direction::BOTH.into_iter().for_each(|direction| self.stall(direction)),
+            Some(namespace) => {
+                namespace.set_neighbours(&format!("lladdr {BLACKHOLE_MAC} nud permanent"))?
+            }
+            None => Direction::BOTH
+                .into_iter()
+                .for_each(|direction| self.stall(direction)),
         }
         Ok(())
     }
@@ -91,10 +106,14 @@ impl Link {
         // Resume towards NATS first. A write to a socket that the gateway has closed would end the connection
         // before the buffered data is forwarded.
         for direction in Direction::BOTH {
-            self.proxies.iter().for_each(|proxy| proxy.resume(direction));
+            self.proxies
+                .iter()
+                .for_each(|proxy| proxy.resume(direction));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.set_neighbours("nud none"))
+        self.namespace
+            .as_ref()
+            .map_or(Ok(()), |namespace| namespace.set_neighbours("nud none"))
     }
 }
 
@@ -115,16 +134,32 @@ struct Namespace {
 
 impl Namespace {
     async fn new(number: u8) -> Result<Self> {
-        let mut keeper = Process::start(Command::new("unshare").args(["--net", "sleep", "infinity"]))?;
+        let mut keeper =
+            Process::start(Command::new("unshare").args(["--net", "sleep", "infinity"]))?;
         let keeper_id = keeper.child().id();
         let network = |process| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        wait_until("a namespace is there", || network(keeper_id) != network(std::process::id())).await?;
-        let namespace = Self { number, keeper_id, _keeper: keeper };
-        namespace.ip(0, &format!("link add gw{number} type veth peer name gw{number} netns {keeper_id}"))?;
+        wait_until("a namespace is there", || {
+            network(keeper_id) != network(std::process::id())
+        })
+        .await?;
+        let namespace = Self {
+            number,
+            keeper_id,
+            _keeper: keeper,
+        };
+        namespace.ip(
+            0,
+            &format!("link add gw{number} type veth peer name gw{number} netns {keeper_id}"),
+        )?;
         for side in 0..2 {
             for hosts in [CLIENT_HOST_BYTES, NATS_HOST_BYTES] {
-                namespace
-                    .ip(side, &format!("address add {}/30 dev gw{number}", namespace.host(hosts[side])))?;
+                namespace.ip(
+                    side,
+                    &format!(
+                        "address add {}/30 dev gw{number}",
+                        namespace.host(hosts[side])
+                    ),
+                )?;
             }
             namespace.ip(side, &format!("link set gw{number} up"))?;
         }
@@ -137,7 +172,9 @@ impl Namespace {
 
     fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--target", &self.keeper_id.to_string()]).arg(program);
+        command
+            .args(["--net", "--target", &self.keeper_id.to_string()])
+            .arg(program);
         command
     }
 
@@ -157,12 +194,26 @@ impl Namespace {
 
     /// Runs `ip` outside (side 0) or inside (side 1).
     fn ip(&self, side: usize, arguments: &str) -> Result<()> {
-        ip(if side == 0 { Command::new("ip") } else { self.command(Path::new("ip")) }, arguments)
+        ip(
+            if side == 0 {
+                Command::new("ip")
+            } else {
+                self.command(Path::new("ip"))
+            },
+            arguments,
+        )
     }
 }
 
 fn ip(mut command: Command, arguments: &str) -> Result<()> {
-    let output = command.args(arguments.split(' ')).output().context("install iproute2 and util-linux")?;
-    ensure!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .args(arguments.split(' '))
+        .output()
+        .context("install iproute2 and util-linux")?;
+    ensure!(
+        output.status.success(),
+        "ip {arguments}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }

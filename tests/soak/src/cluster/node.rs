@@ -76,11 +76,24 @@ impl Node {
     ///
     /// # Errors
     /// No port is free.
-    pub fn new(name: String, command: GatewayCommand, link: Link, directory: &Path) -> Result<Self> {
+    pub fn new(
+        name: String,
+        command: GatewayCommand,
+        link: Link,
+        directory: &Path,
+    ) -> Result<Self> {
         let port = Port::free()?;
         let address = (link.gateway_host(), port.address.port()).into();
         let log = directory.join(format!("{name}.log"));
-        Ok(Self { name, address, link, command, log, state: Mutex::default(), _port: port })
+        Ok(Self {
+            name,
+            address,
+            link,
+            command,
+            log,
+            state: Mutex::default(),
+            _port: port,
+        })
     }
 
     /// Keeps the gateway running until the future is dropped.
@@ -90,7 +103,10 @@ impl Node {
     pub async fn supervise(self: Arc<Self>) -> Result<()> {
         loop {
             self.poll_process()?;
-            let is_ready = matches!(timeout(HEALTH_TIMEOUT, self.check_health()).await, Ok(Ok(true)));
+            let is_ready = matches!(
+                timeout(HEALTH_TIMEOUT, self.check_health()).await,
+                Ok(Ok(true))
+            );
             if let Some(instance) = &mut self.state.lock().instance {
                 if is_ready && !instance.was_ready {
                     log_progress(&format!(
@@ -109,7 +125,11 @@ impl Node {
 
     /// Returns true if it passed its last health check and is not stopping.
     pub fn is_ready(&self) -> bool {
-        self.state.lock().instance.as_ref().is_some_and(|instance| instance.is_ready && !instance.is_stopping)
+        self.state
+            .lock()
+            .instance
+            .as_ref()
+            .is_some_and(|instance| instance.is_ready && !instance.is_stopping)
     }
 
     /// Returns true if it has exited in a way that no fault explains.
@@ -170,7 +190,11 @@ impl Node {
     }
 
     fn record_exit(&self, instance: &Instance, status: ExitStatus, exits: &mut Exits) {
-        let words = if status.code().is_some_and(|code| code != 0) { self.log_tail() } else { String::new() };
+        let words = if status.code().is_some_and(|code| code != 0) {
+            self.log_tail()
+        } else {
+            String::new()
+        };
         let text = format!("{} ended with {status}. {words}", self.name);
         log_progress(&format!("  {text}"));
         match status.code() {
@@ -183,15 +207,30 @@ impl Node {
     }
 
     fn log_tail(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default().lines().last().unwrap_or_default().to_owned()
+        fs::read_to_string(&self.log)
+            .unwrap_or_default()
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     fn start(&self) -> Result<Process> {
         let mut command = self.link.command(&self.command.binary);
         command.args(["serve", "--store", "nats", "--node-name", &self.name]);
-        command.args(["--listen", &self.address.to_string(), "--nats-url", &self.link.urls().join(",")]);
-        command.args(&self.command.arguments).env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY).process_group(0);
-        command.stdout(Stdio::null()).stderr(File::options().create(true).append(true).open(&self.log)?);
+        command.args([
+            "--listen",
+            &self.address.to_string(),
+            "--nats-url",
+            &self.link.urls().join(","),
+        ]);
+        command
+            .args(&self.command.arguments)
+            .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
+            .process_group(0);
+        command
+            .stdout(Stdio::null())
+            .stderr(File::options().create(true).append(true).open(&self.log)?);
         Process::start(&mut command)
             .with_context(|| format!("cannot start {}", self.command.binary.display()))
     }

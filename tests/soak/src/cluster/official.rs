@@ -80,9 +80,15 @@ impl OfficialClient {
         while client.last_completed == 0 {
             client.read_event().await.context(INSTALL_HINT)?;
         }
-        let joined = Signal { name: format!("{name} joined") };
+        let joined = Signal {
+            name: format!("{name} joined"),
+        };
         client.record(Event::Signal(joined.clone()));
-        client.run.history.borrow_mut().push(client.run.recorder, Event::Awaited(joined));
+        client
+            .run
+            .history
+            .borrow_mut()
+            .push(client.run.recorder, Event::Awaited(joined));
         Ok(client)
     }
 
@@ -94,7 +100,9 @@ impl OfficialClient {
         let (name, mut has_said_last) = (self.name, false);
         let mut ticks = interval(PUBLISH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while self.last_completed < self.last_requested || self.last_messages_received.len() < clients {
+        while self.last_completed < self.last_requested
+            || self.last_messages_received.len() < clients
+        {
             let may_ask = self.last_completed == self.last_requested && !has_said_last;
             tokio::select! {
                 heard = self.read_event() => heard.with_context(|| format!("client {name}"))?,
@@ -111,12 +119,20 @@ impl OfficialClient {
 
     /// Reads and records one event of the client's history.
     async fn read_event(&mut self) -> Result<()> {
-        let line = self.output.next_line().await?.context("its process has ended")?;
+        let line = self
+            .output
+            .next_line()
+            .await?
+            .context("its process has ended")?;
         let mut event: Event = serde_json::from_str(&line)?;
         if let Event::Publish(Publish { message, .. }) | Event::Delivered(Message { message, .. }) =
             &mut event
         {
-            *message = message.split('#').nth(1).context("a message without a marker")?.to_owned();
+            *message = message
+                .split('#')
+                .nth(1)
+                .context("a message without a marker")?
+                .to_owned();
         }
         match &event {
             Event::Opened(opened) => {
@@ -126,7 +142,9 @@ impl OfficialClient {
             }
             Event::Publish(_) if !self.has_published => {
                 self.has_published = true;
-                self.record(Event::Awaited(Signal { name: ALL_JOINED.to_owned() }));
+                self.record(Event::Awaited(Signal {
+                    name: ALL_JOINED.to_owned(),
+                }));
             }
             Event::Acked(ack) if is_executed(ack) && ack.ack_id > self.last_completed => {
                 self.last_completed = ack.ack_id;

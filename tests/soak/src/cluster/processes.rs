@@ -72,8 +72,12 @@ impl Cluster {
             enable_loopback()?;
         }
         let front = TcpListener::bind((Ipv4Addr::LOCALHOST, setup.port)).await;
-        let front = front
-            .with_context(|| format!("port {} can't be used: choose another with --port", setup.port))?;
+        let front = front.with_context(|| {
+            format!(
+                "port {} can't be used: choose another with --port",
+                setup.port
+            )
+        })?;
         let blind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (address, unchecked_balancer_address) = (front.local_addr()?, blind.local_addr()?);
         let nats = spawn_blocking(|| Nats::start(SIZE)).await??;
@@ -86,7 +90,9 @@ impl Cluster {
             let own = format!("hub_shards = {shards}\ndrain_seconds = {DRAIN_SECONDS}\n");
             fs::write(&file, own + &setup.configuration)?;
             let mut command = setup.command.clone();
-            command.arguments.extend(["--config".to_owned(), file.display().to_string()]);
+            command
+                .arguments
+                .extend(["--config".to_owned(), file.display().to_string()]);
             command.arguments.push(if setup.has_namespaces {
                 // The monitoring ports are outside the gateway's network namespace.
                 "--allow-unchecked-sync".to_owned()
@@ -137,6 +143,8 @@ impl Cluster {
     /// Waits until all servers and gateways are healthy.
     pub(super) async fn wait_until_healthy(&self) -> Result<()> {
         self.nats(|nats| nats.wait_until_healthy()).await?;
-        try_join_all(self.nodes.iter().map(|node| node.wait_until_ready())).await.map(drop)
+        try_join_all(self.nodes.iter().map(|node| node.wait_until_ready()))
+            .await
+            .map(drop)
     }
 }

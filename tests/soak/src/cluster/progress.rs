@@ -11,11 +11,21 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLLS_MAX: u32 = 1_800;
 
 /// Prints a line with the time of day in UTC, as the gateways' logs have it.
-#[expect(clippy::print_stdout, reason = "a test captures only what the macro prints")]
+#[expect(
+    clippy::print_stdout,
+    reason = "a test captures only what the macro prints"
+)]
 pub fn log_progress(text: &str) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let (seconds, millis) = (now.as_secs(), now.subsec_millis());
-    println!("{:02}:{:02}:{:02}.{millis:03} {text}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    println!(
+        "{:02}:{:02}:{:02}.{millis:03} {text}",
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60
+    );
 }
 
 /// Waits until a condition holds.

@@ -89,7 +89,10 @@ impl Round<'_> {
             counts: Rc::default(),
             stage: watched,
         };
-        let official = RunContext { counts: Rc::default(), ..own.clone() };
+        let official = RunContext {
+            counts: Rc::default(),
+            ..own.clone()
+        };
         let random = SmallRng::seed_from_u64(self.seed);
         let mut play = RoundRunner {
             round: self,
@@ -112,11 +115,18 @@ impl Round<'_> {
 impl RoundRunner<'_> {
     async fn play(&mut self) -> Result<()> {
         let cluster = self.cluster;
-        let roaming =
-            Proxy::start((Ipv4Addr::LOCALHOST, 0).into(), cluster.unchecked_balancer_address).await?;
+        let roaming = Proxy::start(
+            (Ipv4Addr::LOCALHOST, 0).into(),
+            cluster.unchecked_balancer_address,
+        )
+        .await?;
         let mut clients = self.start_clients(&roaming).await?;
         let inject_faults = async {
-            self.inject_faults(&FaultInjector { cluster, roaming: &roaming }).await?;
+            self.inject_faults(&FaultInjector {
+                cluster,
+                roaming: &roaming,
+            })
+            .await?;
             roaming.inject_all(Action::CutRst);
             self.stage.send_replace(Stage::Heal);
             // This is only a timeout: the clients finish first, unless a message is missing.
@@ -139,31 +149,64 @@ impl RoundRunner<'_> {
             () = gateway_fails => Err(anyhow!("a gateway has failed")),
         }?;
         self.record_quiescence();
-        try_join_all(cluster.nodes.iter().map(|node| check_audit(node.address, HUB))).await.map(drop)
+        try_join_all(
+            cluster
+                .nodes
+                .iter()
+                .map(|node| check_audit(node.address, HUB)),
+        )
+        .await
+        .map(drop)
     }
 
     fn record_quiescence(&self) {
         let mut history = self.own_clients.history.borrow_mut();
-        for recorder in history.recorders().map(|(recorder, _)| recorder).collect::<Vec<_>>() {
+        for recorder in history
+            .recorders()
+            .map(|(recorder, _)| recorder)
+            .collect::<Vec<_>>()
+        {
             history.push(recorder, quiesced(None));
         }
     }
 
     async fn start_clients(&mut self, roaming: &Proxy) -> Result<JoinSet<Result<()>>> {
         let Self { cluster, round, .. } = *self;
-        let grant = Grant { hub: HUB, user: "soak", groups: &[] };
+        let grant = Grant {
+            hub: HUB,
+            user: "soak",
+            groups: &[],
+        };
         let url = grant.url(&cluster.binary, cluster.address()).await?;
-        let names = OFFICIAL_CLIENTS.into_iter().filter(|_| round.has_official_clients);
-        let officials =
-            try_join_all(names.map(|name| OfficialClient::join(name, &url, self.official_clients.clone())))
-                .await?;
-        let url = Grant { groups: &[COMMON_GROUP], ..grant }.url(&cluster.binary, cluster.address()).await?;
+        let names = OFFICIAL_CLIENTS
+            .into_iter()
+            .filter(|_| round.has_official_clients);
+        let officials = try_join_all(
+            names.map(|name| OfficialClient::join(name, &url, self.official_clients.clone())),
+        )
+        .await?;
+        let url = Grant {
+            groups: &[COMMON_GROUP],
+            ..grant
+        }
+        .url(&cluster.binary, cluster.address())
+        .await?;
         let (mut tasks, clients) = (JoinSet::new(), round.clients + officials.len());
         for index in 0..round.clients {
-            let address = if index % 2 == 0 { cluster.unchecked_balancer_address } else { roaming.address() };
+            let address = if index % 2 == 0 {
+                cluster.unchecked_balancer_address
+            } else {
+                roaming.address()
+            };
             let name = format!("c{index}");
-            let place =
-                ClientSpec { name, hub: HUB, groups: vec![COMMON_GROUP], url: url.clone(), address, clients };
+            let place = ClientSpec {
+                name,
+                hub: HUB,
+                groups: vec![COMMON_GROUP],
+                url: url.clone(),
+                address,
+                clients,
+            };
             let manner = PeerConfig {
                 pause_ms_max: round.pause_ms_max,
                 padding_bytes_max: PADDING_BYTES_MAX,
@@ -171,10 +214,15 @@ impl RoundRunner<'_> {
             };
             let event_logs = EventLog::default();
             self.event_logs.push(Rc::clone(&event_logs));
-            let peer = Peer::new(place, self.own_clients.clone(), manner, self.random.random());
-            tasks.spawn_local(
-                peer.run(move |client_event| event_logs.borrow_mut().push((Instant::now(), client_event))),
+            let peer = Peer::new(
+                place,
+                self.own_clients.clone(),
+                manner,
+                self.random.random(),
             );
+            tasks.spawn_local(peer.run(move |client_event| {
+                event_logs.borrow_mut().push((Instant::now(), client_event))
+            }));
         }
         if let Some(features) = round.features.clone() {
             let run = FeatureRun {
@@ -187,7 +235,9 @@ impl RoundRunner<'_> {
             tasks.spawn_local(features.run(run, Rc::clone(&self.feature_counts)));
         }
         self.wait_for_acks().await?;
-        self.record(Event::Signal(Signal { name: ALL_JOINED.to_owned() }));
+        self.record(Event::Signal(Signal {
+            name: ALL_JOINED.to_owned(),
+        }));
         for official in officials {
             tasks.spawn_local(official.run(clients));
         }
@@ -201,9 +251,17 @@ impl RoundRunner<'_> {
             let text = format!("fault {}: {fault}", self.stats.faults.values().sum::<u64>());
             log_progress(&text);
             self.record(Event::Note(Note { text }));
-            self.event_logs.iter().for_each(|event_logs| event_logs.borrow_mut().clear());
+            self.event_logs
+                .iter()
+                .for_each(|event_logs| event_logs.borrow_mut().clear());
             let began = Instant::now();
-            injector.inject(fault, self.random.random_range(0..SIZE), self.random.random()).await?;
+            injector
+                .inject(
+                    fault,
+                    self.random.random_range(0..SIZE),
+                    self.random.random(),
+                )
+                .await?;
             let undone = Instant::now();
             injector.roaming.set_random(None);
             // A gateway that was declared gone may still look healthy. It has exited once its clients get
@@ -212,10 +270,13 @@ impl RoundRunner<'_> {
             self.cluster.wait_until_healthy().await?;
             self.wait_for_acks().await?;
             for steady in self.event_logs.iter().step_by(2) {
-                self.stats.record_timings(fault, began, undone, &steady.borrow());
+                self.stats
+                    .record_timings(fault, began, undone, &steady.borrow());
             }
-            let info =
-                self.cluster.nats(|nats| nats.request(&format!("$JS.API.STREAM.INFO.{STREAM}"), "")).await?;
+            let info = self
+                .cluster
+                .nats(|nats| nats.request(&format!("$JS.API.STREAM.INFO.{STREAM}"), ""))
+                .await?;
             let first = info["state"]["first_seq"].as_u64().unwrap_or(0);
             if first > self.stats.first_sequence.max(1) {
                 self.stats.first_sequence = first;
@@ -259,7 +320,10 @@ impl RoundRunner<'_> {
     }
 
     fn record(&self, event: Event) {
-        self.own_clients.history.borrow_mut().push(self.own_clients.recorder, event);
+        self.own_clients
+            .history
+            .borrow_mut()
+            .push(self.own_clients.recorder, event);
     }
 
     /// Checks the history and the gateways' exits. The partial history of a failed round is checked too.
@@ -285,7 +349,10 @@ impl RoundRunner<'_> {
         }
         failures.extend((!verdict.is_ok()).then(|| verdict.to_string()));
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
-        ensure!(verdict.statistics.must_arrive > 0, "the checker required no deliveries");
+        ensure!(
+            verdict.statistics.must_arrive > 0,
+            "the checker required no deliveries"
+        );
         Ok(())
     }
 }

@@ -79,26 +79,35 @@ impl Stats {
                 });
                 let Some(dialled) = dialled else { return };
                 let first = |is_it: fn(&ClientEvent) -> bool| {
-                    rest.clone().find(|(_, client_event)| is_it(client_event)).map(|(at, _)| *at - dialled)
+                    rest.clone()
+                        .find(|(_, client_event)| is_it(client_event))
+                        .map(|(at, _)| *at - dialled)
                 };
                 let moves = self.moves.entry(fault).or_default();
-                moves
-                    .delivery
-                    .0
-                    .extend(first(|client_event| matches!(client_event, ClientEvent::Received(_))));
+                moves.delivery.0.extend(first(|client_event| {
+                    matches!(client_event, ClientEvent::Received(_))
+                }));
                 moves.ack.0.extend(first(is_ack));
             }
             Fault::NatsLeaderKilled
             | Fault::NatsLeaderFrozen
             | Fault::NatsFollowerKilled
             | Fault::NatsFollowerFrozen => {
-                let count = |what| events.iter().filter(|(_, client_event)| *client_event == what).count();
+                let count = |what| {
+                    events
+                        .iter()
+                        .filter(|(_, client_event)| *client_event == what)
+                        .count()
+                };
                 let outages = self.outages.entry(fault).or_default();
                 outages.sockets_closed += count(ClientEvent::Broken);
                 outages.errors += count(ClientEvent::Failed);
-                let acks = events.iter().filter(|(_, client_event)| is_ack(client_event));
-                let gaps =
-                    acks.scan(started_at, |before, (at, _)| Some(*at - std::mem::replace(before, *at)));
+                let acks = events
+                    .iter()
+                    .filter(|(_, client_event)| is_ack(client_event));
+                let gaps = acks.scan(started_at, |before, (at, _)| {
+                    Some(*at - std::mem::replace(before, *at))
+                });
                 outages.without_acks.0.extend(gaps.max());
             }
             _ => {}
@@ -118,24 +127,47 @@ impl fmt::Display for Stats {
             trims,
             ..
         } = self;
-        let kinds: Vec<_> = self.faults.iter().map(|(fault, count)| format!("{count} {fault}")).collect();
-        writeln!(f, "{} faults: {}", self.faults.values().sum::<u64>(), kinds.join(", "))?;
-        let [lost, duplicated, reordered] =
-            [ViolationKind::Lost, ViolationKind::Duplicated, ViolationKind::OutOfOrder]
-                .map(|kind| self.violations.get(&kind).copied().unwrap_or(0));
+        let kinds: Vec<_> = self
+            .faults
+            .iter()
+            .map(|(fault, count)| format!("{count} {fault}"))
+            .collect();
+        writeln!(
+            f,
+            "{} faults: {}",
+            self.faults.values().sum::<u64>(),
+            kinds.join(", ")
+        )?;
+        let [lost, duplicated, reordered] = [
+            ViolationKind::Lost,
+            ViolationKind::Duplicated,
+            ViolationKind::OutOfOrder,
+        ]
+        .map(|kind| self.violations.get(&kind).copied().unwrap_or(0));
         let other = self.violations.values().sum::<u64>() - lost - duplicated - reordered;
         writeln!(
             f,
             "{lost} lost of {required_deliveries} that had to arrive, {duplicated} duplicated, {reordered} reordered, \
              {other} other violations, {sessions_lost} sessions lost"
         )?;
-        let Counts { published, delivered, resumed, duplicates, refused, .. } = self.counts;
+        let Counts {
+            published,
+            delivered,
+            resumed,
+            duplicates,
+            refused,
+            ..
+        } = self.counts;
         writeln!(
             f,
             "own clients: {published} requests, {delivered} deliveries, {resumed} resumes, \
              {duplicates} answers \"Duplicate\", {refused} upgrades refused"
         )?;
-        writeln!(f, "official clients: {} requests, {} deliveries", official.published, official.delivered)?;
+        writeln!(
+            f,
+            "official clients: {} requests, {} deliveries",
+            official.published, official.delivered
+        )?;
         writeln!(f, "{}", self.features)?;
         writeln!(
             f,
@@ -147,7 +179,15 @@ impl fmt::Display for Stats {
                 "{fault}: from the upgrade to the first delivery {delivery}; to the first ack {ack}"
             )?;
         }
-        for (fault, Outages { sockets_closed, errors, without_acks }) in &self.outages {
+        for (
+            fault,
+            Outages {
+                sockets_closed,
+                errors,
+                without_acks,
+            },
+        ) in &self.outages
+        {
             writeln!(
                 f,
                 "{fault}: {sockets_closed} sockets closed, {errors} errors; without acks {without_acks}"
@@ -164,9 +204,13 @@ impl fmt::Display for Times {
         if sorted.is_empty() {
             return f.write_str("not measured");
         }
-        let [median, p99, max] =
-            [50, 99, 100].map(|percent| sorted[(sorted.len() * percent).div_ceil(100) - 1].as_secs_f64());
-        write!(f, "p50 {median:.2} s, p99 {p99:.2} s, max {max:.2} s (of {})", sorted.len())
+        let [median, p99, max] = [50, 99, 100]
+            .map(|percent| sorted[(sorted.len() * percent).div_ceil(100) - 1].as_secs_f64());
+        write!(
+            f,
+            "p50 {median:.2} s, p99 {p99:.2} s, max {max:.2} s (of {})",
+            sorted.len()
+        )
     }
 }
 
@@ -192,11 +236,16 @@ mod tests {
         stats.record_timings(Fault::NatsLeaderKilled, started_at, at(8), &events);
         stats.record_timings(Fault::GatewayFrozen, started_at, at(2), &events);
         let text = stats.to_string();
-        for part in
-            ["delivery p50 2.00 s", "ack p50 5.00 s", "1 sockets closed, 0 errors; without acks p50 6.00 s"]
-        {
+        for part in [
+            "delivery p50 2.00 s",
+            "ack p50 5.00 s",
+            "1 sockets closed, 0 errors; without acks p50 6.00 s",
+        ] {
             assert!(text.contains(part), "{text}");
         }
-        assert!(!text.contains("frozen"), "a client that waited for the thaw is not timed: {text}");
+        assert!(
+            !text.contains("frozen"),
+            "a client that waited for the thaw is not timed: {text}"
+        );
     }
 }

@@ -90,25 +90,51 @@ impl<'a> Actor<'a> {
         oracle: &'a RefCell<Oracle>,
     ) -> Self {
         let mut random = SmallRng::seed_from_u64(run.seed ^ role as u64);
-        let session = Session::new(run.address, hub, json!({"role": [SEND_ROLE]}), random.random());
+        let session = Session::new(
+            run.address,
+            hub,
+            json!({"role": [SEND_ROLE]}),
+            random.random(),
+        );
         let (worker, epoch, responses) = (None, None, Vec::new());
-        Self { role, run, hub, group, oracle, session, worker, epoch, responses, next: 0, last_id: 0, random }
+        Self {
+            role,
+            run,
+            hub,
+            group,
+            oracle,
+            session,
+            worker,
+            epoch,
+            responses,
+            next: 0,
+            last_id: 0,
+            random,
+        }
     }
 
     /// Takes steps until the stage is `Heal`, and at least one.
     pub async fn run(mut self) -> Result<()> {
         while self.next == 0 || *self.run.stage.borrow() == Stage::Faulty {
-            let step = timeout(STEP_TIMEOUT, self.step()).await.context("stuck").and_then(|step| step);
-            let count = step.with_context(|| format!("{:?}, at message {}", self.role, self.next))?;
+            let step = timeout(STEP_TIMEOUT, self.step())
+                .await
+                .context("stuck")
+                .and_then(|step| step);
+            let count =
+                step.with_context(|| format!("{:?}, at message {}", self.role, self.next))?;
             self.next += count;
-            self.oracle.borrow_mut().on_acknowledged(&format!("{:?}", self.role), count);
+            self.oracle
+                .borrow_mut()
+                .on_acknowledged(&format!("{:?}", self.role), count);
             sleep(self.run.pause(&mut self.random)).await;
         }
         Ok(())
     }
 
     pub async fn publish_end(mut self) -> Result<()> {
-        self.request(vec![publish(self.group, END)], EXECUTED).await.map(drop)
+        self.request(vec![publish(self.group, END)], EXECUTED)
+            .await
+            .map(drop)
     }
 
     /// Returns the number of messages added to the stream.
@@ -117,7 +143,9 @@ impl<'a> Actor<'a> {
         match self.role {
             Role::Publisher | Role::GuardedPublisher => {
                 let numbers = self.next..self.next + count;
-                let requests = numbers.map(|number| publish(self.group, &self.text(number))).collect();
+                let requests = numbers
+                    .map(|number| publish(self.group, &self.text(number)))
+                    .collect();
                 self.request(requests, EXECUTED).await.map(|_| count)
             }
             Role::Events | Role::GuardedEvents => self.send_event().await,
@@ -130,8 +158,7 @@ impl<'a> Actor<'a> {
     }
 
     async fn send_event(&mut self) -> Result<u64> {
-        let event =
-            json!({"type": "event", "event": "event", "dataType": "text", "data": self.text(self.next)});
+        let event = json!({"type": "event", "event": "event", "dataType": "text", "data": self.text(self.next)});
         self.request(vec![event], EXECUTED).await?;
         // A second reply to this event would be taken for that of the next, and so be found.
         let reply = self.session.next_text().await?;
@@ -143,9 +170,13 @@ impl<'a> Actor<'a> {
             self.rest_send(self.text(self.next))
         } else {
             let body = json!({"messages": self.items(self.next, count, "")});
-            Request::new("POST", self.hub, ":transaction").body("application/json", body.to_string())
+            Request::new("POST", self.hub, ":transaction")
+                .body("application/json", body.to_string())
         };
-        let request = request.header("x-ms-client-request-id", &format!("{}-{}", self.group, self.next));
+        let request = request.header(
+            "x-ms-client-request-id",
+            &format!("{}-{}", self.group, self.next),
+        );
         if self.random.random_bool(0.3) {
             let patience = Duration::from_millis(self.random.random_range(0..10));
             let _abandoned = timeout(patience, request.attempt(self.run.address)).await;
@@ -170,29 +201,53 @@ impl<'a> Actor<'a> {
         if is_over_rest {
             // Without a request id, so that only the message id protects the retries.
             for number in numbers {
-                let request =
-                    self.rest_send(self.text(number)).header("x-webpubsub-metadata-message-id", &id(number));
+                let request = self
+                    .rest_send(self.text(number))
+                    .header("x-webpubsub-metadata-message-id", &id(number));
                 self.expect_status(&request, 202).await?;
             }
         } else {
-            let requests = numbers.map(|number| identified(number, &self.text(number))).collect();
+            let requests = numbers
+                .map(|number| identified(number, &self.text(number)))
+                .collect();
             self.request(requests, EXECUTED).await?;
         }
-        self.request(vec![identified(self.next, REFUSED)], &["PayloadMismatch"]).await.map(|_| count)
+        self.request(vec![identified(self.next, REFUSED)], &["PayloadMismatch"])
+            .await
+            .map(|_| count)
     }
 
     async fn invoke(&mut self) -> Result<u64> {
         let first = self.call(self.next, &self.text(self.next)).await?;
         ensure!(first["success"] == true, "{first}");
-        self.oracle.borrow_mut().on_reply(first["data"].as_str().unwrap_or_default())?;
+        self.oracle
+            .borrow_mut()
+            .on_reply(first["data"].as_str().unwrap_or_default())?;
         self.responses.push(first["data"].clone());
         // An id is either replayed or misused, so that a late answer to one is not taken for the other's.
-        let earlier = self.next.saturating_sub(self.random.random_range(0..RECENT_IDS));
+        let earlier = self
+            .next
+            .saturating_sub(self.random.random_range(0..RECENT_IDS));
         let is_replay = earlier.is_multiple_of(2);
-        let response =
-            self.call(earlier, &if is_replay { self.text(earlier) } else { REFUSED.to_owned() }).await?;
-        ensure!(outcome(&response) == if is_replay { "ok" } else { "PayloadMismatch" }, "{response}");
-        self.count(if is_replay { "replayed" } else { "PayloadMismatch" });
+        let response = self
+            .call(
+                earlier,
+                &if is_replay {
+                    self.text(earlier)
+                } else {
+                    REFUSED.to_owned()
+                },
+            )
+            .await?;
+        ensure!(
+            outcome(&response) == if is_replay { "ok" } else { "PayloadMismatch" },
+            "{response}"
+        );
+        self.count(if is_replay {
+            "replayed"
+        } else {
+            "PayloadMismatch"
+        });
         Ok(1)
     }
 
@@ -205,10 +260,16 @@ impl<'a> Actor<'a> {
         loop {
             self.session.send(&request).await?;
             while let Some(response) = self.session.response().await? {
-                let id: usize = response["invocationId"].as_str().unwrap_or_default().parse()?;
+                let id: usize = response["invocationId"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .parse()?;
                 let is_success = response["success"] == true;
                 if let Some(first) = self.responses.get(id).filter(|_| is_success) {
-                    ensure!(*first == response["data"], "executed twice: {first}, and then {response}");
+                    ensure!(
+                        *first == response["data"],
+                        "executed twice: {first}, and then {response}"
+                    );
                 }
                 // A success may be the late answer to the first use of a misused id.
                 if id as u64 != number || (is_success && text == REFUSED) {
@@ -234,10 +295,19 @@ impl<'a> Actor<'a> {
         let (mut published, mut end) = (self.next / 2, self.next / 2 + count);
         loop {
             let inputs = std::mem::replace(&mut published, end)..end;
-            self.request(inputs.map(|input| publish(&group, &input.to_string())).collect(), EXECUTED).await?;
+            self.request(
+                inputs
+                    .map(|input| publish(&group, &input.to_string()))
+                    .collect(),
+                EXECUTED,
+            )
+            .await?;
             let (sequence_id, input) = worker.next_message().await?;
             let input = input.parse()?;
-            match (self.commit(&mut worker, sequence_id, input).await?, input + 1 == end) {
+            match (
+                self.commit(&mut worker, sequence_id, input).await?,
+                input + 1 == end,
+            ) {
                 (true, true) => break,
                 (true, false) => {}
                 (false, is_last) => {
@@ -256,10 +326,16 @@ impl<'a> Actor<'a> {
     /// Sends an input's transaction once. Returns true if it is known to be done.
     async fn commit(&mut self, worker: &mut Session, sequence_id: u64, input: u64) -> Result<bool> {
         // Only some attempts have the same outputs as the first.
-        let variant = if self.random.random() { " heads" } else { " tails" };
-        let (ack_id, messages) = ((1_u64 << 52) + sequence_id, self.items(2 * input, 2, variant));
-        let request =
-            json!({"type": "transaction", "ackId": ack_id, "messages": messages, "sequenceId": sequence_id});
+        let variant = if self.random.random() {
+            " heads"
+        } else {
+            " tails"
+        };
+        let (ack_id, messages) = (
+            (1_u64 << 52) + sequence_id,
+            self.items(2 * input, 2, variant),
+        );
+        let request = json!({"type": "transaction", "ackId": ack_id, "messages": messages, "sequenceId": sequence_id});
         worker.send(&[request]).await?;
         while let Some(ack) = worker.response().await? {
             match outcome(&ack) {
@@ -277,18 +353,32 @@ impl<'a> Actor<'a> {
     }
 
     async fn replace_producer(&mut self) -> Result<u64> {
-        let fence = Request::new("POST", self.hub, &format!("producers/p{}/:fence", self.group));
+        let fence = Request::new(
+            "POST",
+            self.hub,
+            &format!("producers/p{}/:fence", self.group),
+        );
         let (status, body) = fence.send(self.run.address).await;
-        let epoch = body["producer"].as_str().with_context(|| format!("no epoch: {status} {body}"))?;
+        let epoch = body["producer"]
+            .as_str()
+            .with_context(|| format!("no epoch: {status} {body}"))?;
         if let Some(previous) = self.epoch.replace(epoch.to_owned()) {
-            self.request(vec![publish(self.group, REFUSED)], &["Stale"]).await?;
-            let request = self.rest_send(REFUSED.to_owned()).header("x-oncewire-producer", &previous);
+            self.request(vec![publish(self.group, REFUSED)], &["Stale"])
+                .await?;
+            let request = self
+                .rest_send(REFUSED.to_owned())
+                .header("x-oncewire-producer", &previous);
             self.expect_status(&request, 409).await?;
         }
-        self.session = self.new_session(json!({"role": [SEND_ROLE, format!("oncewire.producer.{epoch}")]}));
+        self.session =
+            self.new_session(json!({"role": [SEND_ROLE, format!("oncewire.producer.{epoch}")]}));
         // A fence that timed out may land late, and replace this epoch.
         let request = publish(self.group, &self.text(self.next));
-        Ok(u64::from(self.request(vec![request], &["ok", "Duplicate", "Stale"]).await? != "Stale"))
+        Ok(u64::from(
+            self.request(vec![request], &["ok", "Duplicate", "Stale"])
+                .await?
+                != "Stale",
+        ))
     }
 
     /// Sends requests, and repeats the open ones in order until each has one of the `expected` outcomes. Returns the
@@ -296,18 +386,23 @@ impl<'a> Actor<'a> {
     async fn request(&mut self, mut open: Vec<Value>, expected: &[&str]) -> Result<String> {
         let mut last = String::new();
         while !open.is_empty() {
-            for request in
-                open.iter_mut().filter(|request| self.role.needs_guard() || request["ackId"].is_null())
+            for request in open
+                .iter_mut()
+                .filter(|request| self.role.needs_guard() || request["ackId"].is_null())
             {
                 self.last_id += 1;
                 request["ackId"] = self.last_id.into();
             }
             self.session.send(&open).await?;
-            let mut unanswered: Vec<_> = open.iter().map(|request| request["ackId"].clone()).collect();
+            let mut unanswered: Vec<_> = open
+                .iter()
+                .map(|request| request["ackId"].clone())
+                .collect();
             while !unanswered.is_empty()
                 && let Some(ack) = self.session.response().await?
             {
-                let Some(index) = unanswered.iter().position(|ack_id| *ack_id == ack["ackId"]) else {
+                let Some(index) = unanswered.iter().position(|ack_id| *ack_id == ack["ackId"])
+                else {
                     continue;
                 };
                 unanswered.remove(index);
@@ -315,7 +410,10 @@ impl<'a> Actor<'a> {
                     sleep(RETRY_PAUSE).await;
                     continue;
                 }
-                ensure!(expected.contains(&outcome(&ack)), "expected {expected:?}, but got {ack}");
+                ensure!(
+                    expected.contains(&outcome(&ack)),
+                    "expected {expected:?}, but got {ack}"
+                );
                 open.retain(|request| request["ackId"] != ack["ackId"]);
                 last = outcome(&ack).to_owned();
                 self.count(&last);
@@ -326,18 +424,26 @@ impl<'a> Actor<'a> {
 
     async fn expect_status(&self, request: &Request, expected: u16) -> Result<()> {
         let (status, body) = request.send(self.run.address).await;
-        ensure!(status == expected, "expected {expected}, but got {status} {body}");
+        ensure!(
+            status == expected,
+            "expected {expected}, but got {status} {body}"
+        );
         Ok(())
     }
 
     fn rest_send(&self, text: String) -> Request {
-        Request::new("POST", self.hub, &format!("groups/{}/:send", self.group)).body("text/plain", text)
+        Request::new("POST", self.hub, &format!("groups/{}/:send", self.group))
+            .body("text/plain", text)
     }
 
     /// Returns the `count` messages of a transaction, numbered from `first`.
     fn items(&self, first: u64, count: u64, suffix: &str) -> Vec<Value> {
         let item = |number| {
-            let mark = if number + 1 < first + count { " continued" } else { "" };
+            let mark = if number + 1 < first + count {
+                " continued"
+            } else {
+                ""
+            };
             json!({"group": self.group, "dataType": "text", "data": self.text(number) + mark + suffix})
         };
         (first..first + count).map(item).collect()
@@ -353,7 +459,9 @@ impl<'a> Actor<'a> {
 
     fn count(&self, outcome: &str) {
         if outcome != "ok" {
-            self.oracle.borrow_mut().count(format!("{:?}/{outcome}", self.role));
+            self.oracle
+                .borrow_mut()
+                .count(format!("{:?}/{outcome}", self.role));
         }
     }
 }

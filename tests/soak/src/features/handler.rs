@@ -31,7 +31,10 @@ struct Call {
 impl Handler {
     pub async fn start() -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let handler = Self { address: listener.local_addr()?, calls: Arc::default() };
+        let handler = Self {
+            address: listener.local_addr()?,
+            calls: Arc::default(),
+        };
         let serving = handler.clone();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -46,11 +49,22 @@ impl Handler {
     pub fn check(&self) -> Result<()> {
         let mut event_ids = BTreeMap::new();
         for Call { headers, body } in self.calls.lock().iter() {
-            ensure!(body != REFUSED, "the handler was called for a refused request: {headers:?}");
-            if headers.get("ce-eventname").is_some_and(|name| name == "invocation") {
+            ensure!(
+                body != REFUSED,
+                "the handler was called for a refused request: {headers:?}"
+            );
+            if headers
+                .get("ce-eventname")
+                .is_some_and(|name| name == "invocation")
+            {
                 let event_id = headers.get("ce-id");
-                let first = *event_ids.entry((headers.get("ce-connectionid"), body)).or_insert(event_id);
-                ensure!(first == event_id, "{body:?} was called as {first:?} and as {event_id:?}");
+                let first = *event_ids
+                    .entry((headers.get("ce-connectionid"), body))
+                    .or_insert(event_id);
+                ensure!(
+                    first == event_id,
+                    "{body:?} was called as {first:?} and as {event_id:?}"
+                );
             }
         }
         Ok(())
@@ -61,16 +75,29 @@ impl Handler {
             let (mut headers, mut line) = (BTreeMap::new(), String::new());
             while line != "\r\n" {
                 line.clear();
-                ensure!(socket.read_line(&mut line).await? > 0, "the gateway has closed the connection");
+                ensure!(
+                    socket.read_line(&mut line).await? > 0,
+                    "the gateway has closed the connection"
+                );
                 let header = line.trim_end().split_once(": ");
-                headers.extend(header.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned())));
+                headers.extend(
+                    header.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned())),
+                );
             }
-            let mut body = vec![0; headers.get("content-length").map_or(Ok(0), |length| length.parse())?];
+            let mut body = vec![
+                0;
+                headers
+                    .get("content-length")
+                    .map_or(Ok(0), |length| length.parse())?
+            ];
             socket.read_exact(&mut body).await?;
             let body = String::from_utf8(body)?;
             let reply = {
                 let mut calls = self.calls.lock();
-                calls.push(Call { headers, body: body.clone() });
+                calls.push(Call {
+                    headers,
+                    body: body.clone(),
+                });
                 format!("{body} call {}", calls.len())
             };
             tokio::time::sleep(Duration::from_millis(rand::random_range(0..CALL_MS_MAX))).await;
@@ -78,7 +105,9 @@ impl Handler {
                 "HTTP/1.1 200 OK\r\nwebhook-allowed-origin: *\r\ncontent-type: text/plain\r\ncontent-length: {}",
                 reply.len()
             );
-            socket.write_all(format!("{head}\r\n\r\n{reply}").as_bytes()).await?;
+            socket
+                .write_all(format!("{head}\r\n\r\n{reply}").as_bytes())
+                .await?;
         }
     }
 }

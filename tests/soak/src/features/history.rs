@@ -69,8 +69,16 @@ struct Feed<'a> {
 /// Runs the publisher and the readers in `group` until the stage is `Heal`.
 pub async fn run(run: &FeatureRun, group: &str) -> Result<FeatureCounts> {
     let (sent, acknowledged, marks, counts) = Default::default();
-    let feed = Feed { run, group, sent, acknowledged, marks, counts };
-    let readers = [Reader::ByCount, Reader::ByPosition, Reader::Pages].map(|reader| feed.read(reader));
+    let feed = Feed {
+        run,
+        group,
+        sent,
+        acknowledged,
+        marks,
+        counts,
+    };
+    let readers =
+        [Reader::ByCount, Reader::ByPosition, Reader::Pages].map(|reader| feed.read(reader));
     tokio::select! {
         result = feed.publish() => result.context("history publisher")?,
         result = try_join_all(readers) => drop(result?),
@@ -92,9 +100,16 @@ impl Feed<'_> {
             let ack = session.request(request).await?;
             ensure!(["ok", "Duplicate"].contains(&outcome(&ack)), "{ack}");
             if let Some(position) = ack["position"].as_str() {
-                self.marks.borrow_mut().push(Mark { number, position: position.to_owned(), sent_at });
+                self.marks.borrow_mut().push(Mark {
+                    number,
+                    position: position.to_owned(),
+                    sent_at,
+                });
             } else {
-                ensure!(outcome(&ack) == "Duplicate", "an ack without a position: {ack}");
+                ensure!(
+                    outcome(&ack) == "Duplicate",
+                    "an ack without a position: {ack}"
+                );
             }
             self.acknowledged.set(number + 1);
             sleep(self.run.pause(&mut random) / 8).await;
@@ -111,7 +126,9 @@ impl Feed<'_> {
             let back = random.random_range(0..reach);
             let mark = {
                 let marks = self.marks.borrow();
-                marks.get(marks.len().saturating_sub(back as usize + 1)).cloned()
+                marks
+                    .get(marks.len().saturating_sub(back as usize + 1))
+                    .cloned()
             };
             let Some(mark) = mark else { continue };
             let check = async {
@@ -121,11 +138,15 @@ impl Feed<'_> {
                     Reader::Pages => self.read_pages(&mark, random.random_range(5..50)).await,
                 }
             };
-            let checked = timeout(STEP_TIMEOUT, check).await.context("stuck").and_then(|checked| checked);
-            let (name, count) = match checked.with_context(|| format!("history reader {reader:?}"))? {
-                Some(messages) => (format!("History{reader:?}"), messages),
-                None => (format!("History{reader:?}/Compacted"), 1),
-            };
+            let checked = timeout(STEP_TIMEOUT, check)
+                .await
+                .context("stuck")
+                .and_then(|checked| checked);
+            let (name, count) =
+                match checked.with_context(|| format!("history reader {reader:?}"))? {
+                    Some(messages) => (format!("History{reader:?}"), messages),
+                    None => (format!("History{reader:?}/Compacted"), 1),
+                };
             self.counts.borrow_mut().count(name, count);
             if is_last {
                 return Ok(());
@@ -145,17 +166,24 @@ impl Feed<'_> {
         let ack = session.request(join).await?;
         let sent = self.sent.get();
         if let (Rewind::After(mark), "Compacted") = (rewind, outcome(&ack)) {
-            ensure!(sent - (mark.number + 1) > BUFFERED, "message {} of {sent} is kept: {ack}", mark.number);
+            ensure!(
+                sent - (mark.number + 1) > BUFFERED,
+                "message {} of {sent} is kept: {ack}",
+                mark.number
+            );
             session.close().await;
             return Ok(None);
         }
         let (rewound, complete) = (ack["rewound"].as_u64(), ack["complete"].as_bool());
-        let (rewound, complete) = rewound.zip(complete).with_context(|| format!("the join got {ack}"))?;
+        let (rewound, complete) = rewound
+            .zip(complete)
+            .with_context(|| format!("the join got {ack}"))?;
         let mut messages = Vec::new();
         for _ in 0..rewound + LIVE_MESSAGES {
             messages.push(session.next_frame().await?);
         }
-        let context = || format!("rewind {text} got {ack}, with {acknowledged} to {sent} messages published");
+        let context =
+            || format!("rewind {text} got {ack}, with {acknowledged} to {sent} messages published");
         let first = check_consecutive(&messages).with_context(context)?;
         let at_join = first + rewound;
         let (wanted, is_complete) = match rewind {
@@ -172,7 +200,9 @@ impl Feed<'_> {
             context()
         );
         // In case the close is lost, so that the session's outbox does not fill.
-        session.request(json!({"type": "leaveGroup", "group": self.group, "ackId": 2})).await?;
+        session
+            .request(json!({"type": "leaveGroup", "group": self.group, "ackId": 2}))
+            .await?;
         session.close().await;
         Ok(Some(rewound + LIVE_MESSAGES))
     }
@@ -185,12 +215,17 @@ impl Feed<'_> {
         let messages = match read_history(self.run.address, HUB, self.group, &query).await? {
             Ok(messages) => messages,
             Err(status) => {
-                let is_gone = mark.sent_at.elapsed() > RETENTION && self.sent.get() - next > BUFFERED;
+                let is_gone =
+                    mark.sent_at.elapsed() > RETENTION && self.sent.get() - next > BUFFERED;
                 ensure!(status == 410 && is_gone, "{query} got {status}");
                 return Ok(None);
             }
         };
-        let first = if messages.is_empty() { next } else { check_consecutive(&messages)? };
+        let first = if messages.is_empty() {
+            next
+        } else {
+            check_consecutive(&messages)?
+        };
         let end = first + messages.len() as u64;
         ensure!(
             first == next && (acknowledged..=self.sent.get()).contains(&end),
@@ -214,8 +249,12 @@ enum Rewind<'a> {
 /// Checks that the messages have consecutive numbers and increasing revisions. Returns the first number.
 fn check_consecutive(messages: &[Value]) -> Result<u64> {
     let parse = |message: &Value| {
-        let number = message["data"].as_str().and_then(|text| text.parse::<u64>().ok());
-        number.zip(message["revision"].as_u64()).with_context(|| format!("unexpected {message}"))
+        let number = message["data"]
+            .as_str()
+            .and_then(|text| text.parse::<u64>().ok());
+        number
+            .zip(message["revision"].as_u64())
+            .with_context(|| format!("unexpected {message}"))
     };
     let parsed = messages.iter().map(parse).collect::<Result<Vec<_>>>()?;
     for (before, after) in parsed.iter().zip(parsed.iter().skip(1)) {
@@ -234,8 +273,7 @@ mod tests {
     #[test]
     fn a_gap_a_duplicate_and_a_falling_revision_are_found() {
         let check = |pairs: [(u64, u64); 2]| {
-            let message =
-                |(number, revision): (u64, u64)| json!({"data": number.to_string(), "revision": revision});
+            let message = |(number, revision): (u64, u64)| json!({"data": number.to_string(), "revision": revision});
             check_consecutive(&pairs.map(message)).ok()
         };
         assert_eq!(check([(4, 10), (5, 17)]), Some(4));

@@ -75,12 +75,17 @@ impl FeatureLoad {
     /// # Errors
     /// Fails if it can't listen.
     pub async fn start() -> Result<Self> {
-        Ok(Self { handler: Handler::start().await? })
+        Ok(Self {
+            handler: Handler::start().await?,
+        })
     }
 
     /// Returns the hubs' sections of the gateway's configuration file.
     pub fn configuration(&self) -> String {
-        let settings = ["retry_guard_seconds = 60", "message_id_metadata = \"message-id\""];
+        let settings = [
+            "retry_guard_seconds = 60",
+            "message_id_metadata = \"message-id\"",
+        ];
         let section = |(hub, setting)| {
             format!(
                 "[hubs.{hub}]\n{setting}\nsession_retention_seconds = 600\n[[hubs.{hub}.event_handlers]]\n\
@@ -96,7 +101,11 @@ impl FeatureLoad {
     }
 
     /// Runs the actors until the stage is `Heal`. Then checks their streams, and the audit at every gateway.
-    pub(crate) async fn run(self, run: FeatureRun, counts: Rc<RefCell<FeatureCounts>>) -> Result<()> {
+    pub(crate) async fn run(
+        self,
+        run: FeatureRun,
+        counts: Rc<RefCell<FeatureCounts>>,
+    ) -> Result<()> {
         // Rounds share the hubs, so groups and ids must differ between them, even with equal seeds.
         let name = format!("{:08x}", rand::random::<u32>());
         let stream_group = format!("{name}-streams");
@@ -104,29 +113,52 @@ impl FeatureLoad {
             try_join_all(HUBS.map(|hub| self.run_hub(&run, hub, &name))),
             history::run(&run, &name),
             streams::run(&run, &stream_group),
-            try_join_all([1, 8].map(|outstanding_max| subscriptions::run(&run, &name, outstanding_max))),
+            try_join_all([1, 8].map(|outstanding_max| subscriptions::run(
+                &run,
+                &name,
+                outstanding_max
+            ))),
         )?;
         hubs.iter()
             .chain(&queues)
             .chain([&history, &streams])
             .for_each(|other| counts.borrow_mut().add(other));
         for hub in [history::HUB, subscriptions::HUB] {
-            try_join_all(run.gateways.iter().map(|gateway| check_audit(*gateway, hub))).await?;
+            try_join_all(
+                run.gateways
+                    .iter()
+                    .map(|gateway| check_audit(*gateway, hub)),
+            )
+            .await?;
         }
         self.handler.check()
     }
 
-    async fn run_hub(&self, run: &FeatureRun, hub: &'static str, name: &str) -> Result<FeatureCounts> {
+    async fn run_hub(
+        &self,
+        run: &FeatureRun,
+        hub: &'static str,
+        name: &str,
+    ) -> Result<FeatureCounts> {
         let oracle = RefCell::new(Oracle::default());
-        let mut observer = Session::new(run.address, hub, json!({"webpubsub.group": [name]}), run.seed);
+        let mut observer = Session::new(
+            run.address,
+            hub,
+            json!({"webpubsub.group": [name]}),
+            run.seed,
+        );
         observer.connect().await?;
         let published = async |address| {
-            check_audit(address, hub).await?["published"].as_u64().context("an audit without `published`")
+            check_audit(address, hub).await?["published"]
+                .as_u64()
+                .context("an audit without `published`")
         };
         let published_before = published(run.address).await?;
         let actor = |role: Role| Actor::new(role, run, hub, name, &oracle);
         let act = async {
-            let roles = Role::ALL.into_iter().filter(|role| role.needs_guard() == (hub == GUARDED_HUB));
+            let roles = Role::ALL
+                .into_iter()
+                .filter(|role| role.needs_guard() == (hub == GUARDED_HUB));
             try_join_all(roles.map(|role| actor(role).run())).await?;
             timeout(STEP_TIMEOUT, actor(Role::Publisher).publish_end()).await?
         };
@@ -139,7 +171,10 @@ impl FeatureLoad {
             }
         };
         tokio::try_join!(act, observe).with_context(|| format!("hub {hub}"))?;
-        let (counts, messages) = oracle.into_inner().finish().with_context(|| format!("hub {hub}"))?;
+        let (counts, messages) = oracle
+            .into_inner()
+            .finish()
+            .with_context(|| format!("hub {hub}"))?;
         for gateway in &run.gateways {
             let counted = published(*gateway).await? - published_before;
             ensure!(

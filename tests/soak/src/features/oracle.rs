@@ -20,17 +20,28 @@ impl FeatureCounts {
 
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
-        other.0.iter().for_each(|(name, count)| self.count(name.clone(), *count));
+        other
+            .0
+            .iter()
+            .for_each(|(name, count)| self.count(name.clone(), *count));
     }
 }
 
 impl fmt::Display for FeatureCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts: Vec<_> = self.0.iter().map(|(name, count)| format!("{count} {name}")).collect();
+        let counts: Vec<_> = self
+            .0
+            .iter()
+            .map(|(name, count)| format!("{count} {name}"))
+            .collect();
         write!(
             f,
             "features: {}",
-            if counts.is_empty() { "none checked".to_owned() } else { counts.join(", ") }
+            if counts.is_empty() {
+                "none checked".to_owned()
+            } else {
+                counts.join(", ")
+            }
         )
     }
 }
@@ -65,7 +76,10 @@ impl Oracle {
     pub fn on_received(&mut self, text: &str) -> Result<()> {
         let stream = self.on_reply(text)?;
         if let Some(continued) = self.continued.take() {
-            ensure!(continued == stream, "{text:?} interrupts a transaction of {continued}");
+            ensure!(
+                continued == stream,
+                "{text:?} interrupts a transaction of {continued}"
+            );
         }
         self.continued = text.contains(" continued").then(|| stream.to_owned());
         self.published += 1;
@@ -75,12 +89,16 @@ impl Oracle {
     /// Checks that a message is the next of its stream, and returns that stream.
     pub fn on_reply<'a>(&mut self, text: &'a str) -> Result<&'a str> {
         let mut words = text.split(' ');
-        let (Some(stream), Some(Ok(number))) = (words.next(), words.next().map(str::parse::<u64>)) else {
+        let (Some(stream), Some(Ok(number))) = (words.next(), words.next().map(str::parse::<u64>))
+        else {
             bail!("{text:?} must never be delivered");
         };
         let next = self.received.entry(stream.to_owned()).or_default();
         ensure!(number >= *next, "{text:?} is duplicated");
-        ensure!(number == *next, "{stream} {next} is lost or reordered: {text:?} came first");
+        ensure!(
+            number == *next,
+            "{stream} {next} is lost or reordered: {text:?} came first"
+        );
         *next += 1;
         Ok(stream)
     }
@@ -88,8 +106,15 @@ impl Oracle {
     /// Checks that nothing is missing. Returns the counts, and the number of messages published, including the last
     /// one that ended the observer.
     pub fn finish(mut self) -> Result<(FeatureCounts, u64)> {
-        let Self { acknowledged, received, .. } = &self;
-        ensure!(acknowledged == received, "acknowledged {acknowledged:?}, but received {received:?}");
+        let Self {
+            acknowledged,
+            received,
+            ..
+        } = &self;
+        ensure!(
+            acknowledged == received,
+            "acknowledged {acknowledged:?}, but received {received:?}"
+        );
         received.keys().next().context("nothing was checked")?;
         self.outcomes.add(&FeatureCounts(self.received));
         Ok((self.outcomes, self.published + 1))
@@ -120,7 +145,10 @@ mod tests {
             (&["a 0", "a 1", "b 0", "refused"], "never"),
         ];
         for (texts, expected) in violations {
-            assert!(check(texts).unwrap_err().to_string().contains(expected), "{texts:?}");
+            assert!(
+                check(texts).unwrap_err().to_string().contains(expected),
+                "{texts:?}"
+            );
         }
     }
 }

@@ -44,7 +44,10 @@ impl Session {
     /// Creates a session that connects when it is first used.
     pub fn new(address: SocketAddr, hub: &str, claims: Value, seed: u64) -> Self {
         let path = format!("/client/hubs/{hub}");
-        let url = format!("ws://{HOST}{path}?access_token={}", token::sign(&path, claims));
+        let url = format!(
+            "ws://{HOST}{path}?access_token={}",
+            token::sign(&path, claims)
+        );
         let (inbox, random) = (VecDeque::new(), SmallRng::seed_from_u64(seed));
         Self {
             address,
@@ -61,7 +64,10 @@ impl Session {
     /// Opens or resumes the session, unless it has a socket. Retries indefinitely.
     pub async fn connect(&mut self) -> Result<()> {
         while self.socket.is_none() {
-            self.socket = timeout(SILENCE_TIMEOUT, self.dial()).await.ok().and_then(Result::ok);
+            self.socket = timeout(SILENCE_TIMEOUT, self.dial())
+                .await
+                .ok()
+                .and_then(Result::ok);
             self.socket_number += 1;
             if self.socket.is_none() {
                 sleep(RETRY_PAUSE).await;
@@ -129,7 +135,12 @@ impl Session {
     /// Ends the session, if it has a socket that works.
     pub async fn close(self) {
         if let Some(mut socket) = self.socket {
-            let _ = socket.close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })).await;
+            let _ = socket
+                .close(Some(CloseFrame {
+                    code: CloseCode::Normal,
+                    reason: "".into(),
+                }))
+                .await;
         }
     }
 
@@ -158,7 +169,8 @@ impl Session {
     pub async fn next_frame(&mut self) -> Result<Value> {
         let (sequence_id, frame) = self.receive().await?;
         if sequence_id % MESSAGES_PER_ACK == 0 {
-            self.write(&json!({"type": "sequenceAck", "sequenceId": sequence_id})).await;
+            self.write(&json!({"type": "sequenceAck", "sequenceId": sequence_id}))
+                .await;
         }
         Ok(frame)
     }
@@ -174,11 +186,15 @@ impl Session {
     }
 
     async fn dial(&self) -> Result<WebSocketStream<TcpStream>> {
-        let recovery =
-            |(id, token): &(_, _)| format!("&awps_connection_id={id}&awps_reconnection_token={token}");
+        let recovery = |(id, token): &(_, _)| {
+            format!("&awps_connection_id={id}&awps_reconnection_token={token}")
+        };
         let url = self.url.clone() + &self.identity.as_ref().map(recovery).unwrap_or_default();
         let mut request = url.into_client_request()?;
-        request.headers_mut().insert("Sec-WebSocket-Protocol", "json.reliable.webpubsub.azure.v1".parse()?);
+        request.headers_mut().insert(
+            "Sec-WebSocket-Protocol",
+            "json.reliable.webpubsub.azure.v1".parse()?,
+        );
         let tcp = TcpStream::connect(self.address).await?;
         tcp.set_nodelay(true)?;
         Ok(tokio_tungstenite::client_async(request, tcp).await?.0)
@@ -194,7 +210,9 @@ impl Session {
 
     /// Returns the next frame, or `None` if the socket is gone or silent. A new message also goes into the inbox.
     async fn read(&mut self) -> Result<Option<Value>> {
-        let Some(socket) = &mut self.socket else { return Ok(None) };
+        let Some(socket) = &mut self.socket else {
+            return Ok(None);
+        };
         let next = async {
             loop {
                 match socket.next().await {
@@ -205,7 +223,9 @@ impl Session {
         };
         let frame: Value = match (timeout(SILENCE_TIMEOUT, next).await, &self.identity) {
             (Ok(Some(Ok(Message::Text(text)))), _) => serde_json::from_str(&text)?,
-            (Ok(Some(Ok(Message::Close(Some(close))))), Some((id, _))) if u16::from(close.code) == 1008 => {
+            (Ok(Some(Ok(Message::Close(Some(close))))), Some((id, _)))
+                if u16::from(close.code) == 1008 =>
+            {
                 bail!(SessionLost(id.clone()))
             }
             _ => {
@@ -213,7 +233,10 @@ impl Session {
                 return Ok(None);
             }
         };
-        if let Some(sequence_id) = frame["sequenceId"].as_u64().filter(|id| *id > self.last_sequence_id) {
+        if let Some(sequence_id) = frame["sequenceId"]
+            .as_u64()
+            .filter(|id| *id > self.last_sequence_id)
+        {
             self.last_sequence_id = sequence_id;
             self.inbox.push_back((sequence_id, frame.clone()));
         }
@@ -227,5 +250,8 @@ pub fn outcome(response: &Value) -> &str {
 }
 
 fn text_of(message: &Value) -> Result<String> {
-    Ok(message["data"].as_str().with_context(|| format!("no text in {message}"))?.to_owned())
+    Ok(message["data"]
+        .as_str()
+        .with_context(|| format!("no text in {message}"))?
+        .to_owned())
 }

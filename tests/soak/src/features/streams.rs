@@ -27,7 +27,9 @@ pub async fn run(run: &FeatureRun, group: &str) -> Result<FeatureCounts> {
         let is_last = *run.stage.borrow() == Stage::Heal;
         let (id, parts) = (number.to_string(), random.random_range(0..6 * BURST));
         let step = async {
-            let Some((stored, is_whole)) = send(&mut sender, group, &id, parts).await? else { return Ok(0) };
+            let Some((stored, is_whole)) = send(&mut sender, group, &id, parts).await? else {
+                return Ok(0);
+            };
             let (received, error) = receive(&mut member, &id).await?;
             ensure!(
                 (stored..=parts).contains(&received) && error.is_null() == is_whole,
@@ -35,8 +37,14 @@ pub async fn run(run: &FeatureRun, group: &str) -> Result<FeatureCounts> {
             );
             Ok(received)
         };
-        let received = timeout(STEP_TIMEOUT, step).await.context("stuck").and_then(|step| step);
-        counts.count("StreamParts".to_owned(), received.with_context(|| format!("stream {id}"))?);
+        let received = timeout(STEP_TIMEOUT, step)
+            .await
+            .context("stuck")
+            .and_then(|step| step);
+        counts.count(
+            "StreamParts".to_owned(),
+            received.with_context(|| format!("stream {id}"))?,
+        );
         if is_last {
             break;
         }
@@ -47,19 +55,29 @@ pub async fn run(run: &FeatureRun, group: &str) -> Result<FeatureCounts> {
 
 /// Sends a stream. Returns the number of acknowledged parts, and true if it ended without an error. Returns
 /// `None` if its start failed.
-async fn send(sender: &mut Session, group: &str, id: &str, parts: u64) -> Result<Option<(u64, bool)>> {
+async fn send(
+    sender: &mut Session,
+    group: &str,
+    id: &str,
+    parts: u64,
+) -> Result<Option<(u64, bool)>> {
     let start = json!({"type": "sendToGroup", "group": group, "stream": {"streamId": id}});
     if exchange(sender, id, &[start], 1).await?.is_some() {
         return Ok(None);
     }
     for first in (1..=parts).step_by(BURST as usize) {
         let numbers = first..(first + BURST).min(parts + 1);
-        if exchange(sender, id, &data_frames(id, numbers.clone()), numbers.end).await?.is_some() {
+        if exchange(sender, id, &data_frames(id, numbers.clone()), numbers.end)
+            .await?
+            .is_some()
+        {
             return Ok(Some((first - 1, false)));
         }
     }
     let end = json!({"type": "streamEnd", "streamId": id});
-    Ok(exchange(sender, id, &[end], u64::MAX).await?.map(|is_whole| (parts, is_whole)))
+    Ok(exchange(sender, id, &[end], u64::MAX)
+        .await?
+        .map(|is_whole| (parts, is_whole)))
 }
 
 fn data_frames(id: &str, numbers: Range<u64>) -> Vec<Value> {
@@ -74,17 +92,26 @@ fn data_frames(id: &str, numbers: Range<u64>) -> Vec<Value> {
 
 /// Sends `frames` on each new socket until the gateway expects part `next`. If the stream is closed instead,
 /// returns `Some`, with true for a good end.
-async fn exchange(sender: &mut Session, id: &str, frames: &[Value], next: u64) -> Result<Option<bool>> {
+async fn exchange(
+    sender: &mut Session,
+    id: &str,
+    frames: &[Value],
+    next: u64,
+) -> Result<Option<bool>> {
     loop {
         sender.send(frames).await?;
         while let Some(response) = sender.response().await? {
             match (response["type"].as_str(), outcome(&response)) {
                 _ if response["streamId"] != id => {}
-                (Some("streamAck"), _) if response["expectedSequenceId"] == next => return Ok(None),
+                (Some("streamAck"), _) if response["expectedSequenceId"] == next => {
+                    return Ok(None);
+                }
                 (Some("streamAck"), _) => {}
                 (Some("streamClosed"), "ok") => return Ok(Some(true)),
                 // A store failure closes the stream. If that answer is lost, the resent parts find no stream.
-                (Some("streamClosed"), "InternalServerError" | "StreamNotFound") => return Ok(Some(false)),
+                (Some("streamClosed"), "InternalServerError" | "StreamNotFound") => {
+                    return Ok(Some(false));
+                }
                 _ => bail!("{response}"),
             }
         }
@@ -99,13 +126,22 @@ async fn receive(member: &mut Session, id: &str) -> Result<(u64, Value)> {
         let stream = &message["stream"];
         let is_end = stream["endOfStream"] == true;
         // A start that was reported as failed may have left an empty stream.
-        if stream["streamId"] != id && is_end && stream["streamSequenceId"] == 1 && !stream["error"].is_null()
+        if stream["streamId"] != id
+            && is_end
+            && stream["streamSequenceId"] == 1
+            && !stream["error"].is_null()
         {
             continue;
         }
-        let data = if is_end { String::new() } else { (parts + 1).to_string() };
+        let data = if is_end {
+            String::new()
+        } else {
+            (parts + 1).to_string()
+        };
         ensure!(
-            stream["streamId"] == id && stream["streamSequenceId"] == parts + 1 && message["data"] == data,
+            stream["streamId"] == id
+                && stream["streamSequenceId"] == parts + 1
+                && message["data"] == data,
             "{message} after {parts} parts"
         );
         if is_end {

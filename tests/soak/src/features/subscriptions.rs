@@ -45,9 +45,20 @@ struct Queue<'a> {
 /// Runs a subscription with this `outstandingMax` until the stage is `Heal` and all its tasks have ended.
 pub async fn run(run: &FeatureRun, round: &str, outstanding_max: u32) -> Result<FeatureCounts> {
     let name = format!("q{outstanding_max}-{round}");
-    let ledger = RefCell::new(Ledger { is_ordered: outstanding_max == 1, ..Ledger::default() });
-    let queue = Queue { run, name, ledger, counts: RefCell::default() };
-    queue.run(outstanding_max).await.with_context(|| format!("subscription {}", queue.name))?;
+    let ledger = RefCell::new(Ledger {
+        is_ordered: outstanding_max == 1,
+        ..Ledger::default()
+    });
+    let queue = Queue {
+        run,
+        name,
+        ledger,
+        counts: RefCell::default(),
+    };
+    queue
+        .run(outstanding_max)
+        .await
+        .with_context(|| format!("subscription {}", queue.name))?;
     Ok(queue.counts.take())
 }
 
@@ -66,7 +77,8 @@ impl Queue<'_> {
         let groups = json!({"webpubsub.group": [self.group("outputs"), self.group("dead")]});
         let mut observer = Session::new(self.run.address, HUB, groups, random.random());
         observer.connect().await?;
-        let workers = [false, false, true, true].map(|has_socket| self.work(has_socket, random.random()));
+        let workers =
+            [false, false, true, true].map(|has_socket| self.work(has_socket, random.random()));
         let tasks = tokio::select! {
             result = async { tokio::try_join!(self.produce(random.random()), self.observe(observer)) } => result?.0,
             result = try_join_all(workers) => bail!("a worker has stopped: {result:?}"),
@@ -76,26 +88,39 @@ impl Queue<'_> {
         for gateway in &self.run.gateways {
             let counts = subscription_counts(*gateway, HUB, &self.name).await?;
             ensure!(
-                (counts.backlog, counts.completed, counts.dead_lettered, counts.skipped)
-                    == (0, completed, dead, 0),
+                (
+                    counts.backlog,
+                    counts.completed,
+                    counts.dead_lettered,
+                    counts.skipped
+                ) == (0, completed, dead, 0),
                 "{gateway} has {counts:?} after {completed} outputs and {dead} dead letters"
             );
         }
         self.count("Completed", completed);
         self.count("DeadLettered", dead);
-        ensure!(request("DELETE").send(self.run.address).await.0 == 204, "DELETE was refused");
+        ensure!(
+            request("DELETE").send(self.run.address).await.0 == 204,
+            "DELETE was refused"
+        );
         Ok(())
     }
 
     /// Publishes tasks until the stage is `Heal`, waits for their end, and ends the observer. Returns their number.
     async fn produce(&self, seed: u64) -> Result<u64> {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mut session =
-            Session::new(self.run.address, HUB, json!({"role": ["webpubsub.sendToGroup"]}), seed);
+        let mut session = Session::new(
+            self.run.address,
+            HUB,
+            json!({"role": ["webpubsub.sendToGroup"]}),
+            seed,
+        );
         let publish = |group, ack_id: u64, data: Value| json!({"type": "sendToGroup", "group": self.group(group), "ackId": ack_id, "dataType": "json", "data": data});
         let mut tasks = 0;
         while tasks == 0 || *self.run.stage.borrow() != Stage::Heal {
-            let ack = session.request(publish("tasks", tasks, tasks.into())).await?;
+            let ack = session
+                .request(publish("tasks", tasks, tasks.into()))
+                .await?;
             match outcome(&ack) {
                 "ok" | "Duplicate" => tasks += 1,
                 "TooManyRequests" => self.count("Backpressure", 1),
@@ -104,13 +129,21 @@ impl Queue<'_> {
             sleep(self.run.pause(&mut random) / 2).await;
         }
         let drained = async {
-            while subscription_counts(self.run.address, HUB, &self.name).await?.backlog > 0 {
+            while subscription_counts(self.run.address, HUB, &self.name)
+                .await?
+                .backlog
+                > 0
+            {
                 sleep(RETRY_PAUSE).await;
             }
             anyhow::Ok(())
         };
-        timeout(STEP_TIMEOUT, drained).await.context("the backlog is stuck")??;
-        let ack = session.request(publish("outputs", u32::MAX.into(), END.into())).await?;
+        timeout(STEP_TIMEOUT, drained)
+            .await
+            .context("the backlog is stuck")??;
+        let ack = session
+            .request(publish("outputs", u32::MAX.into(), END.into()))
+            .await?;
         ensure!(["ok", "Duplicate"].contains(&outcome(&ack)), "{ack}");
         Ok(tasks)
     }
@@ -124,9 +157,13 @@ impl Queue<'_> {
                 return Ok(());
             }
             // An output names its task and its delivery. A dead letter is the task itself.
-            let task =
-                data["task"].as_u64().or(data.as_u64()).with_context(|| format!("unexpected {message}"))?;
-            self.ledger.borrow_mut().on_ended(task, data["delivery"].as_str())?;
+            let task = data["task"]
+                .as_u64()
+                .or(data.as_u64())
+                .with_context(|| format!("unexpected {message}"))?;
+            self.ledger
+                .borrow_mut()
+                .on_ended(task, data["delivery"].as_str())?;
         }
     }
 
@@ -135,10 +172,19 @@ impl Queue<'_> {
         let mut random = SmallRng::seed_from_u64(seed);
         let claims = json!({"role": ["oncewire.subscribe", "webpubsub.sendToGroup"]});
         let session = has_socket.then(|| Session::new(self.run.address, HUB, claims, seed));
-        let mut worker = Worker { queue: self, session, subscribed_socket: None, ack_id: 0 };
+        let mut worker = Worker {
+            queue: self,
+            session,
+            subscribed_socket: None,
+            ack_id: 0,
+        };
         loop {
-            let Some(message) = worker.next_delivery().await? else { continue };
-            let parsed = message["data"].as_u64().zip(message["delivery"]["id"].as_str());
+            let Some(message) = worker.next_delivery().await? else {
+                continue;
+            };
+            let parsed = message["data"]
+                .as_u64()
+                .zip(message["delivery"]["id"].as_str());
             let (task, delivery) = parsed.with_context(|| format!("unexpected {message}"))?;
             self.ledger.borrow_mut().on_delivered(task, delivery)?;
             let choice = random.random_range(0..100);
@@ -161,7 +207,14 @@ impl Queue<'_> {
                 .borrow_mut()
                 .answers
                 .insert(delivery.to_owned(), is_accepted && outcome == "complete");
-            self.count(if is_accepted { if has_socket { "WebSocket" } else { "Http" } } else { "Stale" }, 1);
+            self.count(
+                if is_accepted {
+                    if has_socket { "WebSocket" } else { "Http" }
+                } else {
+                    "Stale"
+                },
+                1,
+            );
         }
     }
 
@@ -170,7 +223,9 @@ impl Queue<'_> {
     }
 
     fn count(&self, what: &str, count: u64) {
-        self.counts.borrow_mut().count(format!("Subscription/{what}"), count);
+        self.counts
+            .borrow_mut()
+            .count(format!("Subscription/{what}"), count);
     }
 }
 
@@ -191,13 +246,18 @@ impl Worker<'_> {
             return Ok(pull(run.address, HUB, name, 1).await?.pop());
         };
         session.connect().await?;
-        if self.subscribed_socket.replace(session.socket_number()) == Some(session.socket_number()) {
+        if self.subscribed_socket.replace(session.socket_number()) == Some(session.socket_number())
+        {
             return session.next_frame_of_socket().await;
         }
         self.ack_id += 1;
-        let subscribe = json!({"type": "subscribe", "subscription": name, "credit": 2, "ackId": self.ack_id});
+        let subscribe =
+            json!({"type": "subscribe", "subscription": name, "credit": 2, "ackId": self.ack_id});
         let ack = session.request(subscribe).await?;
-        ensure!(["ok", "Duplicate"].contains(&outcome(&ack)), "subscribe got {ack}");
+        ensure!(
+            ["ok", "Duplicate"].contains(&outcome(&ack)),
+            "subscribe got {ack}"
+        );
         Ok(None)
     }
 
@@ -206,13 +266,20 @@ impl Worker<'_> {
         let Queue { run, name, .. } = self.queue;
         let settle = json!([{"subscription": name, "delivery": delivery, "outcome": result}]);
         let Some(session) = &mut self.session else {
-            return transact(run.address, HUB, &json!({"messages": messages, "settle": settle})).await;
+            return transact(
+                run.address,
+                HUB,
+                &json!({"messages": messages, "settle": settle}),
+            )
+            .await;
         };
         self.ack_id += 1;
-        let request =
-            json!({"type": "transaction", "ackId": self.ack_id, "messages": messages, "settle": settle});
+        let request = json!({"type": "transaction", "ackId": self.ack_id, "messages": messages, "settle": settle});
         let ack = session.request(request).await?;
-        ensure!(["ok", "Duplicate", "Stale"].contains(&outcome(&ack)), "{result} got {ack}");
+        ensure!(
+            ["ok", "Duplicate", "Stale"].contains(&outcome(&ack)),
+            "{result} got {ack}"
+        );
         Ok(outcome(&ack) != "Stale")
     }
 }
@@ -232,19 +299,38 @@ struct Ledger {
 
 impl Ledger {
     fn on_delivered(&mut self, task: u64, delivery: &str) -> Result<()> {
-        let (key, _lease) = delivery.rsplit_once('.').with_context(|| format!("the id {delivery}"))?;
+        let (key, _lease) = delivery
+            .rsplit_once('.')
+            .with_context(|| format!("the id {delivery}"))?;
         let first_key = self.keys.entry(task).or_insert_with(|| key.to_owned());
-        ensure!(first_key == key, "task {task} has the keys {first_key} and {key}");
+        ensure!(
+            first_key == key,
+            "task {task} has the keys {first_key} and {key}"
+        );
         let first_task = *self.tasks.entry(key.to_owned()).or_insert(task);
-        ensure!(first_task == task, "the tasks {first_task} and {task} share the key {key}");
-        ensure!(!self.answers.contains_key(delivery), "the lease {delivery} was given twice");
+        ensure!(
+            first_task == task,
+            "the tasks {first_task} and {task} share the key {key}"
+        );
+        ensure!(
+            !self.answers.contains_key(delivery),
+            "the lease {delivery} was given twice"
+        );
         Ok(())
     }
 
     fn on_ended(&mut self, task: u64, delivery: Option<&str>) -> Result<()> {
         let next = self.ends.len() as u64;
-        ensure!(self.ends.insert(task, delivery.map(str::to_owned)).is_none(), "task {task} has ended twice");
-        ensure!(!self.is_ordered || task == next, "task {task} has ended before task {next}");
+        ensure!(
+            self.ends
+                .insert(task, delivery.map(str::to_owned))
+                .is_none(),
+            "task {task} has ended twice"
+        );
+        ensure!(
+            !self.is_ordered || task == next,
+            "task {task} has ended before task {next}"
+        );
         Ok(())
     }
 
@@ -261,7 +347,10 @@ impl Ledger {
         outputs.sort();
         for (delivery, was_published) in &self.answers {
             let is_published = outputs.binary_search(&delivery).is_ok();
-            ensure!(is_published == *was_published, "the answer to {delivery} contradicts the outputs");
+            ensure!(
+                is_published == *was_published,
+                "the answer to {delivery} contradicts the outputs"
+            );
         }
         Ok((outputs.len() as u64, tasks - outputs.len() as u64))
     }
@@ -275,8 +364,13 @@ mod tests {
     fn only_one_end_for_each_task_in_order_and_as_answered_passes() {
         let check = |ends: &[(u64, Option<&str>)]| {
             let answers = [("a.1".to_owned(), false), ("a.2".to_owned(), true)].into();
-            let mut ledger = Ledger { is_ordered: true, answers, ..Ledger::default() };
-            ends.iter().try_for_each(|(task, delivery)| ledger.on_ended(*task, *delivery))?;
+            let mut ledger = Ledger {
+                is_ordered: true,
+                answers,
+                ..Ledger::default()
+            };
+            ends.iter()
+                .try_for_each(|(task, delivery)| ledger.on_ended(*task, *delivery))?;
             ledger.finish(2)
         };
         let output = (0, Some("a.2"));
@@ -289,7 +383,10 @@ mod tests {
             (&[(0, None), (1, None)], "contradicts"),
         ];
         for (ends, expected) in violations {
-            assert!(check(ends).unwrap_err().to_string().contains(expected), "{ends:?}");
+            assert!(
+                check(ends).unwrap_err().to_string().contains(expected),
+                "{ends:?}"
+            );
         }
     }
 }

@@ -57,7 +57,14 @@ impl Client {
         events: &mut Vec<Event>,
     ) -> Result<Self> {
         let socket = Some(dial(address, &url).await?);
-        let mut client = Self { state: State { hub, url, ..State::default() }, socket };
+        let mut client = Self {
+            state: State {
+                hub,
+                url,
+                ..State::default()
+            },
+            socket,
+        };
         while client.state.id.is_empty() {
             client.read(events).await?;
         }
@@ -65,7 +72,10 @@ impl Client {
             connection: client.state.id.clone(),
             hub: hub.to_owned(),
             reliable: true,
-            groups: is_subscriber.then(|| GROUP.to_owned()).into_iter().collect(),
+            groups: is_subscriber
+                .then(|| GROUP.to_owned())
+                .into_iter()
+                .collect(),
             ..Opened::default()
         }));
         Ok(client)
@@ -73,7 +83,10 @@ impl Client {
 
     /// Returns a client with the same session and no socket.
     pub fn fork(&self) -> Self {
-        Self { state: self.state.clone(), socket: None }
+        Self {
+            state: self.state.clone(),
+            socket: None,
+        }
     }
 
     /// Drops the socket without a close frame.
@@ -94,7 +107,8 @@ impl Client {
         events.push(resumed(id));
         // After a restart the gateway holds new messages back until the first ack. This one gives it no
         // evidence of a loss.
-        self.send(json!({ "type": "sequenceAck", "sequenceId": 0 })).await;
+        self.send(json!({ "type": "sequenceAck", "sequenceId": 0 }))
+            .await;
         // A refused resume is closed at once, so the write may fail before the close code has been read.
         self.send(json!({ "type": "ping" })).await;
         while self.read(events).await?["type"] != "pong" {}
@@ -115,14 +129,27 @@ impl Client {
         }));
         let error = self.request(GROUP, number, &data, events).await?;
         let is_executed = error.as_deref().is_none_or(|name| name == "Duplicate");
-        let acked = Acked { connection, ack_id: number, success: error.is_none(), error, definite: None };
+        let acked = Acked {
+            connection,
+            ack_id: number,
+            success: error.is_none(),
+            error,
+            definite: None,
+        };
         events.push(Event::Acked(acked));
-        if is_executed { Ok(()) } else { Err(Interrupted::Retry("a publish failed".to_owned()).into()) }
+        if is_executed {
+            Ok(())
+        } else {
+            Err(Interrupted::Retry("a publish failed".to_owned()).into())
+        }
     }
 
     /// Makes the log grow by a publish to a group without members. The checker does not see it.
     pub async fn pad_log(&mut self, ack_id: u64, bytes: usize) -> Result<()> {
-        match self.request("nobody", ack_id, &"x".repeat(bytes), &mut Vec::new()).await? {
+        match self
+            .request("nobody", ack_id, &"x".repeat(bytes), &mut Vec::new())
+            .await?
+        {
             None => Ok(()),
             Some(error) => bail!("a publish failed with {error}"),
         }
@@ -139,8 +166,12 @@ impl Client {
     /// Acknowledges everything that has arrived.
     pub async fn acknowledge(&mut self, events: &mut Vec<Event>) {
         let sequence_id = self.state.largest_id;
-        events.push(Event::SequenceAck(SequenceAck { connection: self.state.id.clone(), sequence_id }));
-        self.send(json!({ "type": "sequenceAck", "sequenceId": sequence_id })).await;
+        events.push(Event::SequenceAck(SequenceAck {
+            connection: self.state.id.clone(),
+            sequence_id,
+        }));
+        self.send(json!({ "type": "sequenceAck", "sequenceId": sequence_id }))
+            .await;
     }
 
     fn marker(&self, number: u64) -> String {
@@ -185,15 +216,23 @@ impl Client {
             }
             other => {
                 self.disconnect(events);
-                bail!(Interrupted::Retry(format!("the socket ended with {other:?}")))
+                bail!(Interrupted::Retry(format!(
+                    "the socket ended with {other:?}"
+                )))
             }
         };
         let text = |key: &str| frame[key].as_str().unwrap_or_default().to_owned();
         if frame["event"] == "connected" {
             (self.state.id, self.state.token) = (text("connectionId"), text("reconnectionToken"));
         } else if frame["type"] == "message" {
-            let sequence_id = frame["sequenceId"].as_u64().context("a message without a sequence id")?;
-            self.state.last_received = text("data").split(' ').next().unwrap_or_default().to_owned();
+            let sequence_id = frame["sequenceId"]
+                .as_u64()
+                .context("a message without a sequence id")?;
+            self.state.last_received = text("data")
+                .split(' ')
+                .next()
+                .unwrap_or_default()
+                .to_owned();
             if sequence_id > self.state.largest_id {
                 self.state.largest_id = sequence_id;
                 events.push(Event::Delivered(Message {
@@ -211,11 +250,15 @@ impl Client {
 async fn dial(address: SocketAddr, url: &str) -> Result<WebSocketStream<TcpStream>> {
     let mut request = url.into_client_request()?;
     let subprotocol = HeaderValue::from_static("json.reliable.webpubsub.azure.v1");
-    request.headers_mut().insert("Sec-WebSocket-Protocol", subprotocol);
+    request
+        .headers_mut()
+        .insert("Sec-WebSocket-Protocol", subprotocol);
     let connected = async {
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
         Ok::<_, Error>(tokio_tungstenite::client_async(request, tcp).await?.0)
     };
-    Ok(connected.await.map_err(|error| Interrupted::Retry(error.to_string()))?)
+    Ok(connected
+        .await
+        .map_err(|error| Interrupted::Retry(error.to_string()))?)
 }

@@ -27,8 +27,13 @@ pub enum Damage {
 
 impl Damage {
     /// All kinds.
-    pub const ALL: [Self; 5] =
-        [Self::Deleted, Self::Truncated, Self::Extended, Self::BitFlipped, Self::OlderCopy];
+    pub const ALL: [Self; 5] = [
+        Self::Deleted,
+        Self::Truncated,
+        Self::Extended,
+        Self::BitFlipped,
+        Self::OlderCopy,
+    ];
 
     /// Damages `file`, a path below `root`, and returns a description. `backups` are earlier copies of
     /// `root`.
@@ -42,7 +47,8 @@ impl Damage {
         random: &mut SmallRng,
     ) -> Result<Option<String>> {
         let path = root.join(file);
-        let mut bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let mut bytes =
+            fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let length = bytes.len();
         let description = match self {
             Self::Deleted => {
@@ -59,13 +65,18 @@ impl Damage {
                 format!("truncated from {length} to {} bytes", bytes.len())
             }
             Self::Extended => {
-                let count = *[1, 7, 100, 4096, 5000, 1 << 20].choose(random).unwrap_or(&1);
+                let count = *[1, 7, 100, 4096, 5000, 1 << 20]
+                    .choose(random)
+                    .unwrap_or(&1);
                 bytes.resize(length + count, 0);
                 let is_random = random.random();
                 if is_random {
                     random.fill(&mut bytes[length..]);
                 }
-                format!("extended by {count} {} bytes", if is_random { "random" } else { "zero" })
+                format!(
+                    "extended by {count} {} bytes",
+                    if is_random { "random" } else { "zero" }
+                )
             }
             Self::BitFlipped => {
                 let (at, bit) = (position(&bytes, random), random.random_range(0..8));
@@ -73,9 +84,13 @@ impl Damage {
                 format!("bit {bit} of byte {at} flipped")
             }
             Self::OlderCopy => {
-                let versions = backups.iter().filter_map(|backup| fs::read(backup.join(file)).ok());
+                let versions = backups
+                    .iter()
+                    .filter_map(|backup| fs::read(backup.join(file)).ok());
                 let versions: Vec<_> = versions.filter(|older| *older != bytes).collect();
-                let Some(older) = versions.choose(random) else { return Ok(None) };
+                let Some(older) = versions.choose(random) else {
+                    return Ok(None);
+                };
                 bytes.clone_from(older);
                 "replaced by an older copy".to_owned()
             }
@@ -92,10 +107,15 @@ fn position(bytes: &[u8], random: &mut SmallRng) -> usize {
     let preferred = match random.random_range(0..4) {
         0 => Some(random.random_range(0..bytes.len().min(512))),
         1 => memchr::memmem::rfind(bytes, MARKER_PREFIX.as_bytes()),
-        2 => memchr::memmem::find(&bytes[anywhere..], MARKER_PREFIX.as_bytes()).map(|at| anywhere + at),
+        2 => memchr::memmem::find(&bytes[anywhere..], MARKER_PREFIX.as_bytes())
+            .map(|at| anywhere + at),
         _ => None,
     };
-    let used = || (0..1000).map(|_| random.random_range(0..bytes.len())).find(|at| bytes[*at] != 0);
+    let used = || {
+        (0..1000)
+            .map(|_| random.random_range(0..bytes.len()))
+            .find(|at| bytes[*at] != 0)
+    };
     preferred.or_else(used).unwrap_or(anywhere)
 }
 

@@ -83,7 +83,11 @@ pub struct Summary {
 impl Summary {
     /// Returns the number of cases with this outcome.
     pub fn count(&self, outcome: Outcome) -> u64 {
-        self.passed.iter().filter(|((_, other), _)| *other == outcome).map(|(_, count)| count).sum()
+        self.passed
+            .iter()
+            .filter(|((_, other), _)| *other == outcome)
+            .map(|(_, count)| count)
+            .sum()
     }
 }
 
@@ -92,7 +96,12 @@ impl fmt::Display for Summary {
         for ((damage, outcome), count) in &self.passed {
             writeln!(f, "{count:>6}  {damage:?}: {outcome:?}")?;
         }
-        write!(f, "{} passed, {} failed", self.passed.values().sum::<u64>(), self.failed)
+        write!(
+            f,
+            "{} passed, {} failed",
+            self.passed.values().sum::<u64>(),
+            self.failed
+        )
     }
 }
 
@@ -109,29 +118,46 @@ pub async fn run(
     seeds: std::ops::Range<u64>,
     mut report: impl FnMut(&str),
 ) -> Result<Summary> {
-    let cases_per_scenario = if target == Target::Disk { DISK_CASES_PER_SCENARIO } else { 1 };
+    let cases_per_scenario = if target == Target::Disk {
+        DISK_CASES_PER_SCENARIO
+    } else {
+        1
+    };
     let (mut summary, mut current) = (Summary::default(), None);
     for seed in seeds {
         let number = seed / cases_per_scenario;
-        let mut scenario = match current.take().filter(|scenario: &Scenario| scenario.number == number) {
+        let mut scenario = match current
+            .take()
+            .filter(|scenario: &Scenario| scenario.number == number)
+        {
             Some(scenario) => scenario,
-            None => {
-                Scenario::prepare(binary, target, number).await.with_context(|| format!("seed {seed}"))?
-            }
+            None => Scenario::prepare(binary, target, number)
+                .await
+                .with_context(|| format!("seed {seed}"))?,
         };
         let damage = Damage::ALL[seed as usize % Damage::ALL.len()];
         let mut random = SmallRng::seed_from_u64(seed);
         let (file, description) = scenario.damage(damage, &mut random)?;
-        let case = format!("seed {seed}: {} {description} after {}", file.display(), scenario.ending);
+        let case = format!(
+            "seed {seed}: {} {description} after {}",
+            file.display(),
+            scenario.ending
+        );
         match scenario.run_case(&file, &mut random).await {
             Ok(outcome) => {
                 *summary.passed.entry((damage, outcome)).or_default() += 1;
-                let alarm = scenario.last_problem().map(|line| format!("\n    {line}")).unwrap_or_default();
+                let alarm = scenario
+                    .last_problem()
+                    .map(|line| format!("\n    {line}"))
+                    .unwrap_or_default();
                 report(&format!("{case}: {outcome:?}{alarm}"));
             }
             Err(error) => {
                 summary.failed += 1;
-                report(&format!("{case}: FAILED: {error:#}\nthe gateway's log:\n{}", scenario.log()));
+                report(&format!(
+                    "{case}: FAILED: {error:#}\nthe gateway's log:\n{}",
+                    scenario.log()
+                ));
             }
         }
         current = Some(scenario);
@@ -159,7 +185,8 @@ impl Scenario {
     async fn prepare(binary: &Path, target: Target, number: u64) -> Result<Self> {
         let mut random = SmallRng::seed_from_u64(!number);
         let mut scenario = Self::start(binary, target, number, &mut random).await?;
-        let is_long = target == Target::Disk && number % LONG_SCENARIO_INTERVAL == LONG_SCENARIO_INTERVAL - 1;
+        let is_long =
+            target == Target::Disk && number % LONG_SCENARIO_INTERVAL == LONG_SCENARIO_INTERVAL - 1;
         for run in 0..random.random_range(1..=3) {
             if run > 0 {
                 scenario.end_gateway(random.random()).await?;
@@ -171,9 +198,14 @@ impl Scenario {
             if is_long && run == 0 {
                 // A backlog would keep the log from being trimmed.
                 let hub = &mut scenario.hubs[0];
-                hub.worker.drain(scenario.gateway.address(), hub.published).await?;
+                hub.worker
+                    .drain(scenario.gateway.address(), hub.published)
+                    .await?;
                 for index in 0..PADDING_MESSAGES {
-                    scenario.hubs[0].publisher.pad_log(u64::from(u32::MAX) + index, PADDING_BYTES).await?;
+                    scenario.hubs[0]
+                        .publisher
+                        .pad_log(u64::from(u32::MAX) + index, PADDING_BYTES)
+                        .await?;
                 }
                 scenario.publish(&mut random).await?;
                 scenario.back_up()?;
@@ -185,13 +217,21 @@ impl Scenario {
         Ok(scenario)
     }
 
-    async fn start(binary: &Path, target: Target, number: u64, random: &mut SmallRng) -> Result<Self> {
+    async fn start(
+        binary: &Path,
+        target: Target,
+        number: u64,
+        random: &mut SmallRng,
+    ) -> Result<Self> {
         let directory = TempDir::with_prefix("oncewire-storage-")?;
         let mut store = directory.path().join("data");
         let mut command = GatewayCommand::on_disk(binary, &store, "sync");
         let mut nats = None;
         if target == Target::Nats {
-            let (servers, victim) = (Nats::start(NATS_SERVERS)?, random.random_range(0..NATS_SERVERS));
+            let (servers, victim) = (
+                Nats::start(NATS_SERVERS)?,
+                random.random_range(0..NATS_SERVERS),
+            );
             command.arguments = vec![
                 "--store=nats".to_owned(),
                 "--node-name=gateway".to_owned(),
@@ -203,34 +243,66 @@ impl Scenario {
         }
         // The absent subscribers must not expire on a slow machine.
         let configuration = directory.path().join("oncewire.toml");
-        fs::write(&configuration, format!("session_retention_seconds = 3600\n{}", history::configuration()))?;
-        command.arguments.push(format!("--config={}", configuration.display()));
+        fs::write(
+            &configuration,
+            format!(
+                "session_retention_seconds = 3600\n{}",
+                history::configuration()
+            ),
+        )?;
+        command
+            .arguments
+            .push(format!("--config={}", configuration.display()));
         let gateway = Gateway::start_with_log(command, Some(directory.path().join("log"))).await?;
         let (mut hubs, mut events) = (Vec::new(), Vec::new());
         for name in HUBS {
             hubs.push(Hub::open(&gateway, name, &mut events).await?);
         }
         let (backups, ending) = (Vec::new(), String::new());
-        Ok(Self { number, gateway, nats, store, backups, hubs, events, ending, directory })
+        Ok(Self {
+            number,
+            gateway,
+            nats,
+            store,
+            backups,
+            hubs,
+            events,
+            ending,
+            directory,
+        })
     }
 
     async fn publish(&mut self, random: &mut SmallRng) -> Result<()> {
         for hub in &mut self.hubs {
             let count = random.random_range(1..12);
-            let outcome = hub.exchange(&self.gateway, count, false, &mut self.events).await?;
-            ensure!(outcome == Outcome::Survived, "{outcome:?} without any damage");
+            let outcome = hub
+                .exchange(&self.gateway, count, false, &mut self.events)
+                .await?;
+            ensure!(
+                outcome == Outcome::Survived,
+                "{outcome:?} without any damage"
+            );
             if random.random() {
                 hub.reader.acknowledge(&mut self.events).await;
             }
             if random.random() {
-                hub.worker.work(self.gateway.address(), random.random_range(0..4), hub.published).await?;
+                hub.worker
+                    .work(
+                        self.gateway.address(),
+                        random.random_range(0..4),
+                        hub.published,
+                    )
+                    .await?;
             }
         }
         Ok(())
     }
 
     fn back_up(&mut self) -> Result<()> {
-        let backup = self.directory.path().join(format!("backup-{}", self.backups.len()));
+        let backup = self
+            .directory
+            .path()
+            .join(format!("backup-{}", self.backups.len()));
         copy_directory(&self.store, &backup)?;
         self.backups.push(backup);
         Ok(())
@@ -241,8 +313,15 @@ impl Scenario {
             self.gateway.kill().await?;
         }
         // A gateway that stops waits for the close frames of its clients.
-        self.hubs.iter_mut().flat_map(Hub::clients).for_each(|client| client.disconnect(&mut self.events));
-        if is_kill { Ok(()) } else { self.gateway.stop().await }
+        self.hubs
+            .iter_mut()
+            .flat_map(Hub::clients)
+            .for_each(|client| client.disconnect(&mut self.events));
+        if is_kill {
+            Ok(())
+        } else {
+            self.gateway.stop().await
+        }
     }
 
     /// Ends the process that owns the store. On NATS, half of the scenarios also end the gateway and the
@@ -256,10 +335,18 @@ impl Scenario {
         }
         if let Some((nats, victim)) = &mut self.nats {
             for index in (0..NATS_SERVERS).filter(|index| ends_all || index == victim) {
-                if is_kill { nats.kill(index) } else { nats.stop(index)? }
+                if is_kill {
+                    nats.kill(index)
+                } else {
+                    nats.stop(index)?
+                }
             }
         }
-        let scope = if ends_all { "" } else { " of that server alone" };
+        let scope = if ends_all {
+            ""
+        } else {
+            " of that server alone"
+        };
         self.ending = format!("a {}{scope}", if is_kill { "kill" } else { "stop" });
         Ok(())
     }
@@ -270,9 +357,15 @@ impl Scenario {
             copy_directory(self.backups.last().context("no backup")?, &self.store)?;
         }
         let all = files(&self.store)?;
-        let of_hubs: Vec<_> = all.iter().filter(|file| hub_of(file).is_some()).cloned().collect();
+        let of_hubs: Vec<_> = all
+            .iter()
+            .filter(|file| hub_of(file).is_some())
+            .cloned()
+            .collect();
         for _ in 0..1000 {
-            let file = if random.random() { &of_hubs } else { &all }.choose(random).context("no files")?;
+            let file = if random.random() { &of_hubs } else { &all }
+                .choose(random)
+                .context("no files")?;
             if let Some(description) = damage.apply(&self.store, file, &self.backups, random)? {
                 return Ok((file.clone(), description));
             }
@@ -301,7 +394,9 @@ impl Scenario {
     }
 
     fn restart_nats(&mut self, random: &mut SmallRng) -> Result<()> {
-        let Some((nats, victim)) = &mut self.nats else { return Ok(()) };
+        let Some((nats, victim)) = &mut self.nats else {
+            return Ok(());
+        };
         for index in 0..NATS_SERVERS {
             if nats.pid(index).is_none() {
                 nats.restart(index)?;
@@ -309,10 +404,19 @@ impl Scenario {
         }
         // A damaged follower is harmless until it leads, so most cases ask for that. NATS may refuse.
         let moves_leaders = random.random_ratio(3, 4);
-        for stream in ["OW_CLUSTER", "OW_KEYS", "OW_CHECKPOINTS", "OW_H_alpha", "OW_H_bravo"] {
+        for stream in [
+            "OW_CLUSTER",
+            "OW_KEYS",
+            "OW_CHECKPOINTS",
+            "OW_H_alpha",
+            "OW_H_bravo",
+        ] {
             if nats.leader_of(stream)? != *victim && moves_leaders {
                 let placement = format!(r#"{{"placement":{{"preferred":"n{victim}"}}}}"#);
-                nats.request(&format!("$JS.API.STREAM.LEADER.STEPDOWN.{stream}"), &placement)?;
+                nats.request(
+                    &format!("$JS.API.STREAM.LEADER.STEPDOWN.{stream}"),
+                    &placement,
+                )?;
             }
         }
         Ok(())
@@ -321,11 +425,17 @@ impl Scenario {
     async fn continue_history(&mut self, file: &Path) -> Result<Outcome> {
         let mut events = self.events.clone();
         // Forks have no sockets, so a gateway that kept running sees the originals drop theirs.
-        self.hubs.iter_mut().flat_map(Hub::clients).for_each(|client| client.disconnect(&mut events));
+        self.hubs
+            .iter_mut()
+            .flat_map(Hub::clients)
+            .for_each(|client| client.disconnect(&mut events));
         let mut hubs: Vec<_> = self.hubs.iter().map(Hub::fork).collect();
         if self.gateway.process_id().is_none() && self.gateway.restart().await.is_err() {
             let code = self.gateway.exit_code().await?;
-            ensure!(matches!(code, Some(1 | 2)), "the gateway ended with exit code {code:?}");
+            ensure!(
+                matches!(code, Some(1 | 2)),
+                "the gateway ended with exit code {code:?}"
+            );
             return Ok(Outcome::StartRefused);
         }
         let (mut worst, mut ended) = (Outcome::Survived, Vec::new());
@@ -351,9 +461,12 @@ impl Scenario {
                     _ => Ok(()),
                 }
             };
-            timeout(HUB_TIMEOUT, check).await.context("the history or the subscription is not served")??;
+            timeout(HUB_TIMEOUT, check)
+                .await
+                .context("the history or the subscription is not served")??;
             if outcome != Outcome::Survived {
-                hub.clients().for_each(|client| client.disconnect(&mut events));
+                hub.clients()
+                    .for_each(|client| client.disconnect(&mut events));
             }
             ended.extend((outcome == Outcome::SessionsEnded).then_some(index));
             worst = worst.max(outcome);
@@ -365,7 +478,10 @@ impl Scenario {
             self.gateway.restart().await?;
         }
         for index in ended {
-            let outcome = self.hubs[index].fork().exchange(&self.gateway, 1, true, &mut Vec::new()).await?;
+            let outcome = self.hubs[index]
+                .fork()
+                .exchange(&self.gateway, 1, true, &mut Vec::new())
+                .await?;
             ensure!(
                 outcome == Outcome::SessionsEnded,
                 "sessions had ended, but after a restart: {outcome:?}"
@@ -379,8 +495,16 @@ impl Scenario {
         let log = self.log();
         // Any restart of a NATS server causes that warning, so it says nothing about the damage.
         let lines = log.lines().filter(|line| !line.contains("reconnecting"));
-        let find = |sign: &str| lines.clone().rfind(|line| line.contains(sign)).map(str::to_owned);
-        ["ERROR", "WARN"].into_iter().find_map(find).or_else(|| find("oncewire: "))
+        let find = |sign: &str| {
+            lines
+                .clone()
+                .rfind(|line| line.contains(sign))
+                .map(str::to_owned)
+        };
+        ["ERROR", "WARN"]
+            .into_iter()
+            .find_map(find)
+            .or_else(|| find("oncewire: "))
     }
 
     fn log(&self) -> String {
@@ -399,13 +523,17 @@ fn validate_history(events: Vec<Event>, outcome: Outcome) -> Result<()> {
         bail!("{:?}, first {violation}", verdict.violation_counts);
     }
     ensure!(verdict.is_ok(), "{verdict}");
-    ensure!(outcome != Outcome::Survived || verdict.statistics.must_arrive > 0, "nothing had to arrive");
+    ensure!(
+        outcome != Outcome::Survived || verdict.statistics.must_arrive > 0,
+        "nothing had to arrive"
+    );
     Ok(())
 }
 
 /// Returns the hub that a stored file belongs to.
 fn hub_of(file: &Path) -> Option<&'static str> {
-    HUBS.into_iter().find(|hub| file.to_string_lossy().contains(hub))
+    HUBS.into_iter()
+        .find(|hub| file.to_string_lossy().contains(hub))
 }
 
 /// The clients of one hub.
@@ -424,7 +552,13 @@ struct Hub {
 impl Hub {
     async fn open(gateway: &Gateway, name: &'static str, events: &mut Vec<Event>) -> Result<Self> {
         let mut open = async |user, groups: &[&str]| {
-            let url = gateway.client_url(Grant { hub: name, user, groups }).await?;
+            let url = gateway
+                .client_url(Grant {
+                    hub: name,
+                    user,
+                    groups,
+                })
+                .await?;
             Client::open(gateway.address(), name, url, !groups.is_empty(), events).await
         };
         let publisher = open("publisher", &[]).await?;
@@ -433,12 +567,28 @@ impl Hub {
         absent.disconnect(events);
         let start = history::end_position(gateway.address(), name).await?;
         let worker = Worker::create(gateway.address(), name).await?;
-        Ok(Self { name, publisher, reader, absent, worker, published: 0, start })
+        Ok(Self {
+            name,
+            publisher,
+            reader,
+            absent,
+            worker,
+            published: 0,
+            start,
+        })
     }
 
     fn fork(&self) -> Self {
-        let [publisher, reader, absent] = [&self.publisher, &self.reader, &self.absent].map(Client::fork);
-        Self { publisher, reader, absent, worker: self.worker.clone(), start: self.start.clone(), ..*self }
+        let [publisher, reader, absent] =
+            [&self.publisher, &self.reader, &self.absent].map(Client::fork);
+        Self {
+            publisher,
+            reader,
+            absent,
+            worker: self.worker.clone(),
+            start: self.start.clone(),
+            ..*self
+        }
     }
 
     fn clients(&mut self) -> impl Iterator<Item = &mut Client> {
@@ -479,6 +629,8 @@ impl Hub {
                 }
             }
         };
-        timeout(HUB_TIMEOUT, retried).await.unwrap_or(Ok(Outcome::Unavailable))
+        timeout(HUB_TIMEOUT, retried)
+            .await
+            .unwrap_or(Ok(Outcome::Unavailable))
     }
 }

@@ -26,21 +26,30 @@ pub struct Worker {
 impl Worker {
     /// Creates the subscription.
     pub async fn create(address: SocketAddr, hub: &'static str) -> Result<Self> {
-        let settings = json!({"groups": [GROUP], "ackWaitSeconds": ACK_WAIT.as_secs(), "deliveriesMax": 100});
+        let settings =
+            json!({"groups": [GROUP], "ackWaitSeconds": ACK_WAIT.as_secs(), "deliveriesMax": 100});
         let request = Request::new("PUT", hub, &format!("subscriptions/{NAME}")).json(&settings);
         let (status, body) = request.send(address).await;
         ensure!([200, 201].contains(&status), "PUT got {status} {body}");
-        Ok(Self { hub, completed: BTreeSet::new(), leases: BTreeMap::new() })
+        Ok(Self {
+            hub,
+            completed: BTreeSet::new(),
+            leases: BTreeMap::new(),
+        })
     }
 
     /// Completes the leased messages, and then leases up to `count` more of the `published` ones.
     pub async fn work(&mut self, address: SocketAddr, count: u64, published: u64) -> Result<()> {
         for (number, (delivery, leased_after)) in std::mem::take(&mut self.leases) {
-            let settle = json!([{"subscription": NAME, "delivery": delivery, "outcome": "complete"}]);
+            let settle =
+                json!([{"subscription": NAME, "delivery": delivery, "outcome": "complete"}]);
             if transact(address, self.hub, &json!({"settle": settle})).await? {
                 self.completed.insert(number);
             } else {
-                ensure!(leased_after.elapsed() > ACK_WAIT, "the lease of message {number} has ended early");
+                ensure!(
+                    leased_after.elapsed() > ACK_WAIT,
+                    "the lease of message {number} has ended early"
+                );
             }
         }
         let counts = subscription_counts(address, self.hub, NAME).await?;
@@ -55,12 +64,19 @@ impl Worker {
         let before = Instant::now();
         for message in pull(address, self.hub, NAME, count).await? {
             let prefix = format!("{MARKER_PREFIX}{}-", self.hub);
-            let marker =
-                message["data"].as_str().and_then(|text| text.split(' ').next()?.strip_prefix(&prefix));
-            let parsed = marker.and_then(|text| text.parse().ok()).zip(message["delivery"]["id"].as_str());
+            let marker = message["data"]
+                .as_str()
+                .and_then(|text| text.split(' ').next()?.strip_prefix(&prefix));
+            let parsed = marker
+                .and_then(|text| text.parse().ok())
+                .zip(message["delivery"]["id"].as_str());
             let (number, delivery) = parsed.with_context(|| format!("unexpected {message}"))?;
             let is_open = (1..=published).contains(&number) && !self.completed.contains(&number);
-            ensure!(is_open, "message {number} of {published} was delivered after {:?}", self.completed);
+            ensure!(
+                is_open,
+                "message {number} of {published} was delivered after {:?}",
+                self.completed
+            );
             self.leases.insert(number, (delivery.to_owned(), before));
         }
         Ok(())
@@ -78,10 +94,13 @@ impl Worker {
     /// if it is there, nothing may be missing.
     pub async fn check_whole_or_gone(&self, address: SocketAddr, published: u64) -> Result<()> {
         let request = Request::new("GET", self.hub, &format!("subscriptions/{NAME}"));
-        let Some((200, _)) = request.attempt(address).await else { return Ok(()) };
+        let Some((200, _)) = request.attempt(address).await else {
+            return Ok(());
+        };
         let counts = subscription_counts(address, self.hub, NAME).await?;
         ensure!(
-            counts.completed == self.completed.len() as u64 && counts.completed + counts.backlog >= published,
+            counts.completed == self.completed.len() as u64
+                && counts.completed + counts.backlog >= published,
             "{counts:?} after the sessions have ended, with {published} messages"
         );
         Ok(())

@@ -7,8 +7,12 @@ use parking_lot::Mutex;
 use super::*;
 use crate::hub::{SessionHandle, SessionKey};
 use crate::log::MessageRef;
-use crate::session::{CloseRequest, MemoryBudget, Outbox, OutboxLimits, RequestLimits, SharedMessage};
-use crate::wire::{Close, Downstream, Message, Metadata, Payload, PayloadKind, Sender, Subprotocol};
+use crate::session::{
+    CloseRequest, MemoryBudget, Outbox, OutboxLimits, RequestLimits, SharedMessage,
+};
+use crate::wire::{
+    Close, Downstream, Message, Metadata, Payload, PayloadKind, Sender, Subprotocol,
+};
 
 /// A fake connection that accepts at most `bytes_per_write` bytes per write, and sometimes none.
 #[derive(Default)]
@@ -67,7 +71,11 @@ impl Connection for Pipe {
 
     fn poll_flush(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.flush_buffered();
-        if self.buffered.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if self.buffered.is_empty() {
+            Poll::Ready(Ok(()))
+        } else {
+            Poll::Pending
+        }
     }
 
     fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -89,18 +97,34 @@ struct Fixture {
 
 impl Fixture {
     fn new(bytes_per_write: usize) -> Self {
-        let limits = OutboxLimits { messages_max: 100, bytes_max: 1 << 20 };
-        let request_limits =
-            RequestLimits { requests_max: 10, request_bytes_max: 1000, reply_bytes_max: 1000 };
+        let limits = OutboxLimits {
+            messages_max: 100,
+            bytes_max: 1 << 20,
+        };
+        let request_limits = RequestLimits {
+            requests_max: 10,
+            request_bytes_max: 1000,
+            reply_bytes_max: 1000,
+        };
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
         let attach_id = outbox.attach();
         let outbox = Arc::new(Mutex::new(outbox));
-        let session = SessionHandle { key: SessionKey::default(), attach_id };
-        let attachment = Attachment { session, outbox: Arc::clone(&outbox) };
+        let session = SessionHandle {
+            key: SessionKey::default(),
+            attach_id,
+        };
+        let attachment = Attachment {
+            session,
+            outbox: Arc::clone(&outbox),
+        };
         let link = Link::new();
         Self {
             writer: SocketWriter::new(attachment, link.clone()),
-            pipe: Pipe { bytes_per_write, capacity: usize::MAX, ..Pipe::default() },
+            pipe: Pipe {
+                bytes_per_write,
+                capacity: usize::MAX,
+                ..Pipe::default()
+            },
             scratch: Scratch::default(),
             outbox,
             link,
@@ -111,16 +135,28 @@ impl Fixture {
     fn deliver(&self, text: &str) {
         let message = Message {
             sender: Sender::Server,
-            payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
+            payload: Payload {
+                kind: PayloadKind::Text,
+                bytes: Bytes::copy_from_slice(text.as_bytes()),
+            },
             metadata: Metadata::default(),
             revision: None,
             detail: None,
         };
-        self.outbox.lock().deliver(&SharedMessage::new(MessageRef::default(), message, None, &self.budget));
+        self.outbox.lock().deliver(&SharedMessage::new(
+            MessageRef::default(),
+            message,
+            None,
+            &self.budget,
+        ));
     }
 
     fn reply(&self, ack_id: u64) {
-        self.outbox.lock().reply(Downstream::Ack { ack_id, error: None, position: None });
+        self.outbox.lock().reply(Downstream::Ack {
+            ack_id,
+            error: None,
+            position: None,
+        });
     }
 
     fn close(&self, closing: CloseRequest) {
@@ -138,7 +174,8 @@ impl Fixture {
     fn poll(&mut self, waker: &Waker) -> Poll<CloseMode> {
         let mut context = Context::from_waker(waker);
         self.writer.update_waker(waker);
-        self.writer.poll(Time(0), &mut self.pipe, &mut self.scratch, &mut context)
+        self.writer
+            .poll(Time(0), &mut self.pipe, &mut self.scratch, &mut context)
     }
 
     /// Simulates the end of a ping interval.
@@ -149,9 +186,15 @@ impl Fixture {
     /// Finishes the reader, closes the socket with `close_mode`, and returns the bytes written.
     fn run_close_handshake(self, close_mode: CloseMode) -> Vec<u8> {
         drop(self.link.reader_guard());
-        let Self { writer, mut pipe, .. } = self;
+        let Self {
+            writer, mut pipe, ..
+        } = self;
         let mut handshake = writer.end(close_mode).unwrap();
-        assert!(handshake.poll(&mut pipe, &mut Context::from_waker(Waker::noop())).is_ready());
+        assert!(
+            handshake
+                .poll(&mut pipe, &mut Context::from_waker(Waker::noop()))
+                .is_ready()
+        );
         assert!(pipe.is_shut_down);
         pipe.written
     }
@@ -225,7 +268,11 @@ fn every_size_of_partial_write_gives_the_same_bytes() {
         let mut fixture = Fixture::new(bytes_per_write);
         queue_mixed_frames(&fixture);
         assert_eq!(fixture.run(), None);
-        assert_eq!(fixture.take_written(), expected, "{bytes_per_write} at a time");
+        assert_eq!(
+            fixture.take_written(),
+            expected,
+            "{bytes_per_write} at a time"
+        );
     }
 }
 
@@ -261,7 +308,11 @@ fn only_the_partial_frame_is_kept_while_the_connection_is_blocked() {
         queue_mixed_frames(&fixture);
         fixture.run();
         let end = ends.iter().copied().find(|end| *end >= capacity).unwrap();
-        assert_eq!(fixture.writer.partial.remaining(), end - capacity, "after {capacity}");
+        assert_eq!(
+            fixture.writer.partial.remaining(),
+            end - capacity,
+            "after {capacity}"
+        );
     }
 }
 
@@ -276,13 +327,23 @@ fn a_buffering_connection_is_fully_flushed() {
             fixture.pipe.capacity = capacity;
             queue_mixed_frames(&fixture);
             assert_eq!(fixture.run(), None);
-            assert!(fixture.writer.is_blocked, "capacity {capacity}, buffer {buffered_max}");
+            assert!(
+                fixture.writer.is_blocked,
+                "capacity {capacity}, buffer {buffered_max}"
+            );
             fixture.link.take_activity();
             fixture.pipe.capacity = usize::MAX;
             fixture.run_once();
-            assert!(fixture.link.take_activity(), "a read by the client counts as activity");
+            assert!(
+                fixture.link.take_activity(),
+                "a read by the client counts as activity"
+            );
             assert_eq!(fixture.run(), None);
-            assert_eq!(fixture.take_written(), expected, "capacity {capacity}, buffer {buffered_max}");
+            assert_eq!(
+                fixture.take_written(),
+                expected,
+                "capacity {capacity}, buffer {buffered_max}"
+            );
             assert!(!fixture.writer.is_blocked && !fixture.writer.is_unflushed);
         }
     }
@@ -302,7 +363,10 @@ fn a_close_does_not_wait_for_messages_queued_after_unflushed_bytes() {
     assert_eq!(fixture.run(), Some(CloseMode::Close(close.clone())));
     fixture.pipe.capacity = usize::MAX;
     let first = unblocked_output(|fixture| fixture.deliver("one"));
-    assert_eq!(fixture.run_close_handshake(CloseMode::Close(close.clone())), [&first[..], &close].concat());
+    assert_eq!(
+        fixture.run_close_handshake(CloseMode::Close(close.clone())),
+        [&first[..], &close].concat()
+    );
 }
 
 #[test]
@@ -369,7 +433,10 @@ fn closing_after_flush_writes_queued_frames_first() {
     while close_modes.is_empty() {
         close_modes.extend(fixture.run());
     }
-    assert_eq!(close_modes[0], CloseMode::Close(frames::close(&Close::GOING_AWAY)));
+    assert_eq!(
+        close_modes[0],
+        CloseMode::Close(frames::close(&Close::GOING_AWAY))
+    );
     let expected = unblocked_output(|fixture| {
         fixture.deliver("one");
         fixture.reply(1);
@@ -385,7 +452,10 @@ fn the_clients_close_is_answered_once_the_reader_is_done() {
         fixture.link.set_peer_close(PeerClose(code));
         assert_eq!(fixture.run(), None);
         drop(guard);
-        assert_eq!(fixture.run(), Some(CloseMode::Close(frames::close_echo(code))));
+        assert_eq!(
+            fixture.run(),
+            Some(CloseMode::Close(frames::close_echo(code)))
+        );
     }
 }
 
@@ -397,7 +467,10 @@ fn the_clients_close_is_answered_even_if_the_session_detaches_first() {
     fixture.link.set_peer_close(PeerClose(Some(1000)));
     let attach_id = fixture.writer.attach_id;
     assert!(fixture.outbox.lock().detach(attach_id));
-    assert_eq!(fixture.run(), Some(CloseMode::Close(frames::close_echo(Some(1000)))));
+    assert_eq!(
+        fixture.run(),
+        Some(CloseMode::Close(frames::close_echo(Some(1000))))
+    );
 }
 
 #[test]
@@ -415,7 +488,10 @@ fn each_ping_is_answered_in_order() {
     }
     fixture.deliver("x");
     fixture.run();
-    assert_eq!(frames_of(&fixture.take_written())[..3], [b"\x8a\x011", b"\x8a\x012", b"\x8a\x013"]);
+    assert_eq!(
+        frames_of(&fixture.take_written())[..3],
+        [b"\x8a\x011", b"\x8a\x012", b"\x8a\x013"]
+    );
 }
 
 #[test]
@@ -469,9 +545,17 @@ fn a_blocked_close_handshake_resumes_and_waits_for_the_client_to_close() {
     let guard = fixture.link.reader_guard();
     fixture.close(CloseRequest::Now(Close::NORMAL));
     let close_mode = fixture.run().unwrap();
-    let Fixture { writer, mut pipe, link, .. } = fixture;
+    let Fixture {
+        writer,
+        mut pipe,
+        link,
+        ..
+    } = fixture;
     let mut handshake = writer.end(close_mode).unwrap();
-    assert!(matches!(link.gateway_close_cause(), Some(GatewayCloseCause::Closed(_))));
+    assert!(matches!(
+        link.gateway_close_cause(),
+        Some(GatewayCloseCause::Closed(_))
+    ));
     let mut context = Context::from_waker(Waker::noop());
     for capacity in [3, 1] {
         assert!(!pipe.is_shut_down);
@@ -494,13 +578,19 @@ fn a_write_exceeds_the_size_limit_by_at_most_one_message() {
     let (_, full) = write_sizes.split_last().unwrap();
     assert!(full.len() >= 3, "{write_sizes:?}");
     for bytes in full {
-        assert!((WRITE_BYTES_MAX..WRITE_BYTES_MAX + MESSAGE_BYTES + 100).contains(bytes), "{write_sizes:?}");
+        assert!(
+            (WRITE_BYTES_MAX..WRITE_BYTES_MAX + MESSAGE_BYTES + 100).contains(bytes),
+            "{write_sizes:?}"
+        );
     }
 }
 
 #[test]
 fn a_scratch_buffer_is_kept_unless_one_huge_message_has_grown_it() {
-    for (bytes, is_kept) in [(SCRATCH_BYTES_MAX / 2, true), (SCRATCH_BYTES_MAX + 1, false)] {
+    for (bytes, is_kept) in [
+        (SCRATCH_BYTES_MAX / 2, true),
+        (SCRATCH_BYTES_MAX + 1, false),
+    ] {
         let mut fixture = Fixture::new(usize::MAX);
         fixture.deliver(&"x".repeat(bytes));
         assert_eq!(fixture.run(), None);
@@ -512,14 +602,20 @@ fn a_scratch_buffer_is_kept_unless_one_huge_message_has_grown_it() {
 
 #[test]
 fn the_writer_yields_after_the_maximum_writes_per_turn() {
-    for (writes, is_interrupted) in [(WRITES_PER_TURN_MAX - 1, false), (WRITES_PER_TURN_MAX + 1, true)] {
+    for (writes, is_interrupted) in [
+        (WRITES_PER_TURN_MAX - 1, false),
+        (WRITES_PER_TURN_MAX + 1, true),
+    ] {
         let frame_bytes = unblocked_output(|fixture| fixture.deliver(&"x".repeat(1000))).len();
         let mut fixture = Fixture::new(frame_bytes.div_ceil(writes));
         fixture.deliver(&"x".repeat(1000));
         let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&wakes));
         assert!(fixture.poll(&waker).is_pending());
-        assert_eq!(fixture.pipe.write_sizes.len(), writes.min(WRITES_PER_TURN_MAX));
+        assert_eq!(
+            fixture.pipe.write_sizes.len(),
+            writes.min(WRITES_PER_TURN_MAX)
+        );
         assert_eq!(
             wakes.0.load(Ordering::Relaxed) > 0,
             is_interrupted,

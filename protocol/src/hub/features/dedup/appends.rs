@@ -28,12 +28,15 @@ struct AppliedCounters {
 impl AppendDedup {
     /// Returns the state in checkpoint form.
     pub fn to_checkpoint(&self) -> Vec<AppliedAppends> {
-        let proposers = self.proposers.iter().map(|((boot, shard), applied)| AppliedAppends {
-            boot: *boot,
-            shard: *shard,
-            resolved_below: applied.resolved_below,
-            counters: applied.counters.iter().collect(),
-        });
+        let proposers = self
+            .proposers
+            .iter()
+            .map(|((boot, shard), applied)| AppliedAppends {
+                boot: *boot,
+                shard: *shard,
+                resolved_below: applied.resolved_below,
+                counters: applied.counters.iter().collect(),
+            });
         proposers.collect()
     }
 
@@ -41,9 +44,17 @@ impl AppendDedup {
     pub fn restore(stored: &[AppliedAppends]) -> Self {
         let proposers = stored.iter().map(|entry| {
             let counters = entry.counters.iter().copied().collect();
-            ((entry.boot, entry.shard), AppliedCounters { resolved_below: entry.resolved_below, counters })
+            (
+                (entry.boot, entry.shard),
+                AppliedCounters {
+                    resolved_below: entry.resolved_below,
+                    counters,
+                },
+            )
         });
-        Self { proposers: proposers.collect() }
+        Self {
+            proposers: proposers.collect(),
+        }
     }
 
     /// Remembers a key's counter, and forgets the counters that the key reports as resolved. Returns false,
@@ -72,7 +83,12 @@ mod tests {
     use super::*;
 
     fn key(counter: u64, resolved_below: u64) -> AppendKey {
-        AppendKey { boot: BootId(1), shard: 0, counter, resolved_below }
+        AppendKey {
+            boot: BootId(1),
+            shard: 0,
+            counter,
+            resolved_below,
+        }
     }
 
     #[test]
@@ -82,17 +98,29 @@ mod tests {
         assert!(!dedup.insert(&key(5, 1)));
         assert!(dedup.insert(&key(9, 9)));
         assert!(!dedup.insert(&key(5, 1)));
-        assert!(!dedup.insert(&key(8, 1)), "all counters below 9 are resolved");
+        assert!(
+            !dedup.insert(&key(8, 1)),
+            "all counters below 9 are resolved"
+        );
     }
 
     #[test]
     fn counters_are_tracked_per_shard_and_boot() {
         let mut dedup = AppendDedup::default();
         assert!(dedup.insert(&key(5, 1)));
-        assert!(dedup.insert(&AppendKey { shard: 1, ..key(5, 1) }));
-        assert!(dedup.insert(&AppendKey { boot: BootId(2), ..key(5, 1) }));
+        assert!(dedup.insert(&AppendKey {
+            shard: 1,
+            ..key(5, 1)
+        }));
+        assert!(dedup.insert(&AppendKey {
+            boot: BootId(2),
+            ..key(5, 1)
+        }));
         dedup.retain_boots(|boot| boot == BootId(2));
-        assert!(!dedup.insert(&AppendKey { boot: BootId(2), ..key(5, 1) }));
+        assert!(!dedup.insert(&AppendKey {
+            boot: BootId(2),
+            ..key(5, 1)
+        }));
         assert_eq!(dedup.proposers.len(), 1);
     }
 
@@ -102,6 +130,11 @@ mod tests {
         for counter in 1..10_000 {
             assert!(dedup.insert(&key(counter, counter.saturating_sub(3).max(1))));
         }
-        assert!(dedup.proposers.values().all(|applied| applied.counters.iter().count() <= 4));
+        assert!(
+            dedup
+                .proposers
+                .values()
+                .all(|applied| applied.counters.iter().count() <= 4)
+        );
     }
 }

@@ -32,7 +32,10 @@ impl Dedup {
     /// Restores the state from a checkpoint. Returns `None` if a page of requests is missing or too short.
     pub fn restore(stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
         let requests = RequestWindow::restore(&stored.requests, |page| pages.get(&page).cloned())?;
-        Some(Self { appends: AppendDedup::restore(&stored.proposers), requests })
+        Some(Self {
+            appends: AppendDedup::restore(&stored.proposers),
+            requests,
+        })
     }
 
     /// Returns the state in checkpoint form, without the pages of requests.
@@ -48,11 +51,18 @@ impl Dedup {
     /// Checks whether a record is a duplicate as of the fold's `time`, and returns the reason to ignore it,
     /// if any. The record's *append key* identifies the append, and this call remembers it. Its *idempotency
     /// key*, if it has one, identifies the application's request.
-    pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
+    pub fn validate(
+        &mut self,
+        record: &Record,
+        time: Time,
+        is_shared_log: bool,
+    ) -> Result<(), IgnoreReason> {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);
         }
-        let Some(request) = &record.key.request else { return Ok(()) };
+        let Some(request) = &record.key.request else {
+            return Ok(());
+        };
         match self.requests.look_up(request, time) {
             Lookup::Duplicate(refusal) => return Err(IgnoreReason::DuplicateRequest(refusal)),
             // The checks below catch a request that reuses another's id, or that is too old to be remembered.
@@ -71,7 +81,8 @@ impl Dedup {
     /// remembered, or a retry of the request would be reported as executed.
     pub fn remember_request(&mut self, record: &Record, offset: Offset, time: Time) {
         if let Some(request) = &record.key.request {
-            self.requests.insert(request, offset, time, record.body.refusal());
+            self.requests
+                .insert(request, offset, time, record.body.refusal());
         }
     }
 

@@ -65,14 +65,17 @@ impl RequestPages {
 
     /// Iterates over the remembered requests and their numbers, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &RememberedRequest)> {
-        (self.numbers.first..self.numbers.next).filter_map(|number| Some((number, self.get(number)?)))
+        (self.numbers.first..self.numbers.next)
+            .filter_map(|number| Some((number, self.get(number)?)))
     }
 
     /// Appends a request and returns its number.
     pub fn push(&mut self, request: RememberedRequest) -> u64 {
         let number = self.numbers.next;
         match self.pages.back_mut() {
-            Some(last) if !number.is_multiple_of(REQUESTS_PER_PAGE) => Arc::make_mut(last).push(request),
+            Some(last) if !number.is_multiple_of(REQUESTS_PER_PAGE) => {
+                Arc::make_mut(last).push(request)
+            }
             _ => self.pages.push_back(Arc::new(vec![request])),
         }
         self.numbers.next += 1;

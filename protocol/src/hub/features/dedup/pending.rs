@@ -32,7 +32,10 @@ impl PendingRequests {
 
     /// Makes `command` wait for the pending request that it duplicates. Returns false if there is none.
     pub fn wait_for_original(&mut self, key: &IdempotencyKey, command: Waiter) -> bool {
-        self.duplicates.get_mut(&key.digest).map(|duplicates| duplicates.push(command)).is_some()
+        self.duplicates
+            .get_mut(&key.digest)
+            .map(|duplicates| duplicates.push(command))
+            .is_some()
     }
 
     /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is the
@@ -42,7 +45,11 @@ impl PendingRequests {
     /// different request. It is refused if a different request with its id has been applied or is pending.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();
-        let is_id_pending = || entries_with_id(&self.duplicates, key.digest.id).next().is_some();
+        let is_id_pending = || {
+            entries_with_id(&self.duplicates, key.digest.id)
+                .next()
+                .is_some()
+        };
         match lookup {
             Lookup::Duplicate(None) => Some(Ok(CommandOutcome::Duplicate)),
             Lookup::Duplicate(Some(refusal)) => Some(Err(refusal.into())),

@@ -91,7 +91,11 @@ impl RequestWindow {
     /// The offset is 0 if the hub's feature level was below 3 at that time, because those levels store no
     /// offsets.
     pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
-        let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
+        let set = if key.is_repeatable() {
+            &self.repeatable
+        } else {
+            &self.plain
+        };
         Some(set.pages.get(*set.by_digest.get(&key.digest)?)?.offset)
     }
 
@@ -102,8 +106,12 @@ impl RequestWindow {
         page: impl Fn(RequestPage) -> Option<Arc<Vec<RememberedRequest>>>,
     ) -> Option<Self> {
         let restore_set = |kind, numbers| {
-            let pages = RequestPages::restore(numbers, |number| page(RequestPage { kind, number }))?;
-            let by_digest = pages.iter().map(|(number, request)| (request.digest, number)).collect();
+            let pages =
+                RequestPages::restore(numbers, |number| page(RequestPage { kind, number }))?;
+            let by_digest = pages
+                .iter()
+                .map(|(number, request)| (request.digest, number))
+                .collect();
             Some(RequestSet { by_digest, pages })
         };
         Some(Self {
@@ -117,7 +125,11 @@ impl RequestWindow {
     /// Looks up a request that arrives at `time`. A remembered plain request no longer matches once it is
     /// older than the age limit in `key`. A repeatable one matches until it is evicted.
     pub fn look_up(&self, key: &IdempotencyKey, time: Time) -> Lookup {
-        let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
+        let set = if key.is_repeatable() {
+            &self.repeatable
+        } else {
+            &self.plain
+        };
         let unexpired = |number: &u64| {
             let request = set.pages.get(*number)?;
             (key.is_repeatable() || !has_expired(request.time, key, self.without_downtime(time)))
@@ -126,10 +138,15 @@ impl RequestWindow {
         if let Some(request) = set.by_digest.get(&key.digest).and_then(unexpired) {
             return Lookup::Duplicate(request.refusal);
         }
-        if entries_with_id(&set.by_digest, key.digest.id).any(|(_, number)| unexpired(number).is_some()) {
+        if entries_with_id(&set.by_digest, key.digest.id)
+            .any(|(_, number)| unexpired(number).is_some())
+        {
             return Lookup::IdConflict;
         }
-        if key.first_sent_at.is_some_and(|first_sent| Some(first_sent) <= self.evicted_first_sent) {
+        if key
+            .first_sent_at
+            .is_some_and(|first_sent| Some(first_sent) <= self.evicted_first_sent)
+        {
             return Lookup::OutcomeUnknown;
         }
         Lookup::New
@@ -138,10 +155,21 @@ impl RequestWindow {
     /// Inserts a new request, and evicts those of its kind that are outside the age and size limits in `key`.
     /// The request's record is at `offset`, and is applied at the fold's `time`. `refusal` is `None` if the
     /// request was executed.
-    pub fn insert(&mut self, key: &IdempotencyKey, offset: Offset, time: Time, refusal: Option<Refusal>) {
+    pub fn insert(
+        &mut self,
+        key: &IdempotencyKey,
+        offset: Offset,
+        time: Time,
+        refusal: Option<Refusal>,
+    ) {
         let time = self.without_downtime(time);
-        let request =
-            RememberedRequest { digest: key.digest, time, first_sent_at: key.first_sent_at, refusal, offset };
+        let request = RememberedRequest {
+            digest: key.digest,
+            time,
+            first_sent_at: key.first_sent_at,
+            refusal,
+            offset,
+        };
         if key.is_repeatable() {
             let latest_evicted = self.repeatable.insert(key, request);
             self.evicted_first_sent = self.evicted_first_sent.max(latest_evicted);
@@ -160,7 +188,8 @@ impl RequestSet {
         self.by_digest.insert(key.digest, number);
         let mut latest_evicted = None;
         while let Some(oldest) = self.pages.get(self.pages.numbers().first).copied() {
-            let is_indexed = self.by_digest.get(&oldest.digest) == Some(&self.pages.numbers().first);
+            let is_indexed =
+                self.by_digest.get(&oldest.digest) == Some(&self.pages.numbers().first);
             let is_within_limits = !has_expired(oldest.time, key, request.time)
                 && self.by_digest.len() <= key.window_size as usize;
             if is_indexed && is_within_limits {
@@ -182,7 +211,12 @@ pub fn entries_with_id<V>(
     by_digest: &BTreeMap<RequestDigest, V>,
     id: u128,
 ) -> impl Iterator<Item = (&RequestDigest, &V)> {
-    by_digest.range(RequestDigest { id, fingerprint: 0 }..=RequestDigest { id, fingerprint: u128::MAX })
+    by_digest.range(
+        RequestDigest { id, fingerprint: 0 }..=RequestDigest {
+            id,
+            fingerprint: u128::MAX,
+        },
+    )
 }
 
 fn has_expired(executed_at: Time, key: &IdempotencyKey, time: Time) -> bool {
@@ -206,7 +240,10 @@ mod tests {
     }
 
     fn repeatable(id: u128, first_sent: u64) -> IdempotencyKey {
-        IdempotencyKey { first_sent_at: Some(first_sent), ..key(id, 1) }
+        IdempotencyKey {
+            first_sent_at: Some(first_sent),
+            ..key(id, 1)
+        }
     }
 
     #[test]
@@ -241,36 +278,73 @@ mod tests {
         assert_eq!(window.look_up(&key(1, 1), Time(4)), Lookup::New);
         assert_eq!(window.look_up(&key(2, 1), Time(4)), DUPLICATE);
         window.insert(&key(5, 1), Offset(0), Time(100_000), None);
-        assert_eq!((window.plain.by_digest.len(), window.plain.pages.iter().count()), (1, 1));
+        assert_eq!(
+            (
+                window.plain.by_digest.len(),
+                window.plain.pages.iter().count()
+            ),
+            (1, 1)
+        );
     }
 
     #[test]
     fn a_repeatable_request_that_may_have_been_evicted_is_not_treated_as_new() {
         let mut window = RequestWindow::default();
         for id in 1..=4 {
-            window.insert(&repeatable(id, 100 + id as u64), Offset(0), Time(id as u64), None);
+            window.insert(
+                &repeatable(id, 100 + id as u64),
+                Offset(0),
+                Time(id as u64),
+                None,
+            );
         }
-        let look_up =
-            |window: &RequestWindow, id, first_sent| window.look_up(&repeatable(id, first_sent), Time(9));
+        let look_up = |window: &RequestWindow, id, first_sent| {
+            window.look_up(&repeatable(id, first_sent), Time(9))
+        };
         assert_eq!(look_up(&window, 1, 101), Lookup::OutcomeUnknown);
-        assert_eq!(look_up(&window, 9, 101), Lookup::OutcomeUnknown, "it could be one of the forgotten");
-        assert_eq!((look_up(&window, 2, 102), look_up(&window, 9, 102)), (DUPLICATE, Lookup::New));
+        assert_eq!(
+            look_up(&window, 9, 101),
+            Lookup::OutcomeUnknown,
+            "it could be one of the forgotten"
+        );
+        assert_eq!(
+            (look_up(&window, 2, 102), look_up(&window, 9, 102)),
+            (DUPLICATE, Lookup::New)
+        );
         // Expired repeatable requests stay known until an insert evicts them.
-        assert_eq!(window.look_up(&repeatable(2, 102), Time(1_000_000)), DUPLICATE);
+        assert_eq!(
+            window.look_up(&repeatable(2, 102), Time(1_000_000)),
+            DUPLICATE
+        );
         window.insert(&repeatable(5, 50), Offset(0), Time(1_000_000), None);
         assert_eq!(look_up(&window, 4, 104), Lookup::OutcomeUnknown);
-        assert_eq!((look_up(&window, 5, 50), look_up(&window, 6, 105)), (DUPLICATE, Lookup::New));
+        assert_eq!(
+            (look_up(&window, 5, 50), look_up(&window, 6, 105)),
+            (DUPLICATE, Lookup::New)
+        );
     }
 
     #[test]
     fn plain_and_repeatable_requests_do_not_evict_each_other() {
         let mut window = RequestWindow::default();
-        window.insert(&repeatable(1, 7), Offset(0), Time(0), Some(Refusal::UnknownUser));
+        window.insert(
+            &repeatable(1, 7),
+            Offset(0),
+            Time(0),
+            Some(Refusal::UnknownUser),
+        );
         (2..=5).for_each(|id| window.insert(&key(id, 1), Offset(0), Time(0), None));
         (6..=7).for_each(|id| window.insert(&repeatable(id, 8), Offset(0), Time(0), None));
-        assert_eq!(window.look_up(&repeatable(1, 7), Time(0)), Lookup::Duplicate(Some(Refusal::UnknownUser)));
+        assert_eq!(
+            window.look_up(&repeatable(1, 7), Time(0)),
+            Lookup::Duplicate(Some(Refusal::UnknownUser))
+        );
         assert_eq!(window.look_up(&key(3, 1), Time(0)), DUPLICATE);
-        assert_eq!(window.look_up(&key(1, 1), Time(0)), Lookup::New, "an id of the other kind");
+        assert_eq!(
+            window.look_up(&key(1, 1), Time(0)),
+            Lookup::New,
+            "an id of the other kind"
+        );
     }
 
     #[test]
@@ -285,7 +359,11 @@ mod tests {
                 Some(Refusal::TooManyPermissionEntries),
             );
         }
-        let page = |page: RequestPage| window.pages()[page.kind as usize].page(page.number).cloned();
+        let page = |page: RequestPage| {
+            window.pages()[page.kind as usize]
+                .page(page.number)
+                .cloned()
+        };
         let restored = RequestWindow::restore(&window.to_checkpoint(), page).unwrap();
         assert_eq!(restored.to_checkpoint(), window.to_checkpoint());
         assert_eq!(restored.look_up(&key(2, 2), Time(9)), DUPLICATE);
@@ -293,6 +371,9 @@ mod tests {
             restored.look_up(&repeatable(2, 2), Time(9)),
             Lookup::Duplicate(Some(Refusal::TooManyPermissionEntries))
         );
-        assert_eq!(restored.look_up(&repeatable(1, 1), Time(9)), Lookup::OutcomeUnknown);
+        assert_eq!(
+            restored.look_up(&repeatable(1, 1), Time(9)),
+            Lookup::OutcomeUnknown
+        );
     }
 }

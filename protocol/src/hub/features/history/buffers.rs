@@ -19,7 +19,8 @@ use super::pages::{Page, Pages};
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
 use crate::log::{
-    HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Rules, Time,
+    HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Rules,
+    Time,
 };
 use crate::wire::{GroupName, Sender, unshare};
 
@@ -120,7 +121,8 @@ impl<'a> HistoryView<'a> {
     /// Iterates over the messages, oldest first. Those past their time-to-live are included.
     pub fn messages(
         &self,
-    ) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + ExactSizeIterator + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + ExactSizeIterator + use<'a>
+    {
         self.entries.clone().map(|(_, message)| message)
     }
 
@@ -134,18 +136,38 @@ impl<'a> HistoryView<'a> {
     /// before the oldest message's record, or the result of `pruned` if that is later or the view has no
     /// message.
     pub fn first(&self) -> Offset {
-        let oldest = self.messages().next().map_or(0, |oldest| oldest.message_ref.offset.0);
+        let oldest = self
+            .messages()
+            .next()
+            .map_or(0, |oldest| oldest.message_ref.offset.0);
         self.pruned().max(Offset(oldest.saturating_sub(1)))
     }
 }
 
 impl History {
     /// Restores the history from a checkpoint. Returns `None` if a page is missing or inconsistent.
-    pub fn restore(stored: &HistoryCheckpoint, pages: &StoredHistoryPages, rules: &HubRules) -> Option<Self> {
-        let HistoryCheckpoint { default_pruned_mark, last_message, evicted_through, .. } = *stored;
-        let mut history = Self { default_pruned_mark, last_message, evicted_through, ..Self::default() };
+    pub fn restore(
+        stored: &HistoryCheckpoint,
+        pages: &StoredHistoryPages,
+        rules: &HubRules,
+    ) -> Option<Self> {
+        let HistoryCheckpoint {
+            default_pruned_mark,
+            last_message,
+            evicted_through,
+            ..
+        } = *stored;
+        let mut history = Self {
+            default_pruned_mark,
+            last_message,
+            evicted_through,
+            ..Self::default()
+        };
         for (id, removed) in &stored.pages {
-            let items = pages.get(id)?.iter().map(|item| (item.clone(), item.as_ref().map_or(0, item_bytes)));
+            let items = pages
+                .get(id)?
+                .iter()
+                .map(|item| (item.clone(), item.as_ref().map_or(0, item_bytes)));
             for (number, item, bytes) in history.pages.restore(*id, removed, items)? {
                 let group = group_of(&item)?.clone();
                 let rule = rules.history_rule(group.as_str())?;
@@ -159,7 +181,9 @@ impl History {
                     HistoryItem::Message(message) => {
                         history.index_message(&group, (number, message), bytes, rule)
                     }
-                    HistoryItem::EmptyBuffer(empty) => history.index_empty(group, (number, empty.1), bytes),
+                    HistoryItem::EmptyBuffer(empty) => {
+                        history.index_empty(group, (number, empty.1), bytes)
+                    }
                 }
             }
         }
@@ -168,7 +192,12 @@ impl History {
 
     /// Returns the state in checkpoint form, without the items of the pages.
     pub fn to_checkpoint(&self) -> HistoryCheckpoint {
-        let Self { default_pruned_mark, last_message, evicted_through, .. } = *self;
+        let Self {
+            default_pruned_mark,
+            last_message,
+            evicted_through,
+            ..
+        } = *self;
         HistoryCheckpoint {
             default_pruned_mark,
             last_message,
@@ -186,10 +215,19 @@ impl History {
     /// does not depend on the division into pages, which may differ.
     pub fn digest(&self) -> u64 {
         let mut hasher = Xxh3::new();
-        self.empty.iter().for_each(|(group, (_, mark))| (group, mark).hash(&mut hasher));
+        self.empty
+            .iter()
+            .for_each(|(group, (_, mark))| (group, mark).hash(&mut hasher));
         for (group, buffer) in &self.buffers {
             for (_, kept) in &buffer.entries {
-                (group, kept.message_ref, kept.time, kept.previous, kept.expires_at).hash(&mut hasher);
+                (
+                    group,
+                    kept.message_ref,
+                    kept.time,
+                    kept.previous,
+                    kept.expires_at,
+                )
+                    .hash(&mut hasher);
                 (&kept.message.payload.bytes, kept.message.revision).hash(&mut hasher);
             }
         }
@@ -197,7 +235,11 @@ impl History {
     }
 
     pub fn size(&self) -> HistorySize {
-        HistorySize { groups: self.buffers.len(), messages: self.message_count, bytes: self.message_bytes }
+        HistorySize {
+            groups: self.buffers.len(),
+            messages: self.message_count,
+            bytes: self.message_bytes,
+        }
     }
 
     /// Returns the approximate memory of all buffers, in bytes.
@@ -230,44 +272,80 @@ impl History {
 
     /// Returns a group's history without the messages that have expired by `time`, or `None` if the group has
     /// no history rule.
-    pub fn view<'a>(&'a self, group: &GroupName, rules: &'a HubRules, time: Time) -> Option<HistoryView<'a>> {
+    pub fn view<'a>(
+        &'a self,
+        group: &GroupName,
+        rules: &'a HubRules,
+        time: Time,
+    ) -> Option<HistoryView<'a>> {
         let rule = rules.history_rule(group.as_str())?;
         let (entries, pruned) = match self.buffers.get(group) {
             Some(Buffer { entries, .. }) => {
-                let expired = entries.partition_point(|(_, message)| expiry(message.time, rule) <= time);
+                let expired =
+                    entries.partition_point(|(_, message)| expiry(message.time, rule) <= time);
                 let pruned = entries.get(expired).map(|(_, oldest)| oldest.previous);
-                (entries.range(expired..), pruned.or(entries.back().map(|(_, last)| last.mark()))?)
+                (
+                    entries.range(expired..),
+                    pruned.or(entries.back().map(|(_, last)| last.mark()))?,
+                )
             }
             None => (
                 vec_deque::Iter::default(),
-                self.empty.get(group).map_or(self.default_pruned_mark, |(_, mark)| *mark),
+                self.empty
+                    .get(group)
+                    .map_or(self.default_pruned_mark, |(_, mark)| *mark),
             ),
         };
         let has_evicted = (Offset(1)..=self.evicted_through).contains(&pruned.offset)
             && expiry(pruned.time, rule) > time
             && entries.len() < rule.messages_max as usize;
-        Some(HistoryView { entries, pruned, has_evicted, rule })
+        Some(HistoryView {
+            entries,
+            pruned,
+            has_evicted,
+            rule,
+        })
     }
 
     /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
     /// the record's offset and the fold's time, and `published_at` is the record's own timestamp.
-    pub fn insert(&mut self, source: MessageSource<'_>, mark: Mark, published_at: Time, rules: &HubRules) {
+    pub fn insert(
+        &mut self,
+        source: MessageSource<'_>,
+        mark: Mark,
+        published_at: Time,
+        rules: &HubRules,
+    ) {
         self.last_message = mark;
         if rules.current().history.is_empty() {
             return;
         }
         for (part, group) in source.group_parts() {
             self.steps_used += MESSAGE_STEPS + rules.history_rule_steps(group.as_str());
-            let Some(rule) = rules.history_rule(group.as_str()) else { continue };
-            let Some((mut message, expires_at)) = source.message(part, published_at) else { continue };
+            let Some(rule) = rules.history_rule(group.as_str()) else {
+                continue;
+            };
+            let Some((mut message, expires_at)) = source.message(part, published_at) else {
+                continue;
+            };
             message.revision = Some(mark.offset.0);
             // The payload may share a buffer of unknown size, which `history_bytes_max` does not count.
             message.payload.bytes = unshare(message.payload.bytes, usize::MAX);
-            let message_ref = MessageRef { offset: mark.offset, part };
+            let message_ref = MessageRef {
+                offset: mark.offset,
+                part,
+            };
             let (time, previous) = (mark.time, self.default_pruned_mark);
             self.push(
                 group,
-                HistoryMessage { message_ref, message, published_at, expires_at, time, previous },
+                HistoryMessage {
+                    message_ref,
+                    message,
+                    published_at,
+                    expires_at,
+                    time,
+                    previous,
+                },
                 rule,
             );
             self.last_kept = Some(mark.offset);
@@ -321,7 +399,10 @@ impl History {
     pub fn on_rules_changed(&mut self, old: &Rules, new: &Rules) {
         fn patterns(rules: &Rules) -> (Vec<&String>, Vec<&String>) {
             let history = rules.history.iter().map(|rule| &rule.groups).collect();
-            (history, rules.presence.iter().map(|rule| &rule.suffix).collect())
+            (
+                history,
+                rules.presence.iter().map(|rule| &rule.suffix).collect(),
+            )
         }
         if patterns(old) != patterns(new) {
             // A group may have just got its first history rule. A change of presence suffixes can cause that
@@ -352,16 +433,34 @@ impl History {
         self.steps_used += MESSAGE_STEPS;
         if let Some(from) = self.adapt_from.take() {
             let range = (from.as_ref(), Bound::Unbounded);
-            let with_messages = self.buffers.range::<GroupName, _>(range).next().map(|(group, _)| group);
-            let empty = self.empty.range::<GroupName, _>(range).next().map(|(group, _)| group);
-            let Some(group) = with_messages.into_iter().chain(empty).min().cloned() else { return };
+            let with_messages = self
+                .buffers
+                .range::<GroupName, _>(range)
+                .next()
+                .map(|(group, _)| group);
+            let empty = self
+                .empty
+                .range::<GroupName, _>(range)
+                .next()
+                .map(|(group, _)| group);
+            let Some(group) = with_messages.into_iter().chain(empty).min().cloned() else {
+                return;
+            };
             self.enforce_rule(&group, rules, time);
             self.adapt_from = Some(Bound::Excluded(group));
-        } else if let Some((_, group)) = self.expiry_queue.first().filter(|(due_at, _)| *due_at <= time) {
+        } else if let Some((_, group)) = self
+            .expiry_queue
+            .first()
+            .filter(|(due_at, _)| *due_at <= time)
+        {
             self.enforce_rule(&group.clone(), rules, time);
         } else if self.message_bytes as u64 > rules.current().history_bytes_max {
-            let Some(oldest) = self.pages.oldest_message() else { return };
-            let Sender::Group { group, .. } = &oldest.message.sender else { return };
+            let Some(oldest) = self.pages.oldest_message() else {
+                return;
+            };
+            let Sender::Group { group, .. } = &oldest.message.sender else {
+                return;
+            };
             let group = group.clone();
             self.evicted_through = oldest.message_ref.offset;
             self.evicted_count += 1;
@@ -401,8 +500,12 @@ impl History {
     /// Prunes a group's oldest message. Returns false if it has none. With `must_erase`, the next checkpoint
     /// also removes the message's bytes from the store.
     fn prune_oldest(&mut self, group: &GroupName, must_erase: bool) -> bool {
-        let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group) else { return false };
-        let Some((number, oldest)) = entries.pop_front() else { return false };
+        let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group) else {
+            return false;
+        };
+        let Some((number, oldest)) = entries.pop_front() else {
+            return false;
+        };
         self.steps_used += MESSAGE_STEPS;
         self.message_count -= 1;
         self.message_bytes -= self.pages.remove(number, must_erase);
@@ -429,7 +532,13 @@ impl History {
             return buffer.entries.push_back(entry);
         }
         self.expiry_queue.insert((expires_at, group.clone()));
-        self.buffers.insert(group.clone(), Buffer { entries: [entry].into(), due_at: expires_at });
+        self.buffers.insert(
+            group.clone(),
+            Buffer {
+                entries: [entry].into(),
+                due_at: expires_at,
+            },
+        );
     }
 
     /// Adds an empty buffer that is in `pages` to the indexes.

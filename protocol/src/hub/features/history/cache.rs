@@ -23,9 +23,14 @@ pub struct RewindCache {
 impl RewindCache {
     /// Returns `kept`, a message from a history buffer, in the form that outboxes hold. Reuses the cached
     /// copy if it is still alive. Otherwise creates a copy, charges it to `budget` and caches it.
-    pub fn share(&mut self, kept: &HistoryMessage, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
+    pub fn share(
+        &mut self,
+        kept: &HistoryMessage,
+        budget: &Arc<MemoryBudget>,
+    ) -> Arc<SharedMessage> {
         if self.messages.len() >= CLEANUP_ENTRIES_MIN.max(2 * self.remaining) {
-            self.messages.retain(|_, message| message.strong_count() > 0);
+            self.messages
+                .retain(|_, message| message.strong_count() > 0);
             self.remaining = self.messages.len();
         }
         let entry = self.messages.entry(kept.message_ref).or_default();

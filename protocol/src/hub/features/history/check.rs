@@ -6,7 +6,8 @@ use super::buffers::HistoryView;
 use super::selection::select;
 use crate::hub::HubState;
 use crate::log::{
-    LogEpoch, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan, RewindStart, Time,
+    LogEpoch, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan, RewindStart,
+    Time,
 };
 use crate::session::OutboxLimits;
 use crate::wire::GroupName;
@@ -55,7 +56,9 @@ impl RewindCheck<'_> {
         if views.is_empty() && asked.is_none() {
             return Ok(None);
         }
-        if views.is_empty() && (!groups.is_empty() || self.state.rules().current().history.is_empty()) {
+        if views.is_empty()
+            && (!groups.is_empty() || self.state.rules().current().history.is_empty())
+        {
             return Err(RewindError::NoHistory);
         }
         let start = asked.map(|asked| match asked {
@@ -63,12 +66,26 @@ impl RewindCheck<'_> {
             Rewind::Last(count) => Ok(RewindStart::Last(count)),
             Rewind::Since(seconds) => Ok(RewindStart::Since(seconds)),
             Rewind::After(position) => (position.offset_in(*self.epoch))
-                .filter(|after| views.iter().all(|(view, is_new)| !is_new || view.pruned() <= *after))
+                .filter(|after| {
+                    views
+                        .iter()
+                        .all(|(view, is_new)| !is_new || view.pruned() <= *after)
+                })
                 .map(RewindStart::After)
                 .ok_or_else(|| self.compacted(groups)),
         });
-        let is_wanted = asked.is_some() || views.iter().any(|(view, _)| !view.rule.rewind_on_join.is_empty());
-        let free = if is_wanted { free() } else { OutboxLimits { messages_max: 0, bytes_max: 0 } };
+        let is_wanted = asked.is_some()
+            || views
+                .iter()
+                .any(|(view, _)| !view.rule.rewind_on_join.is_empty());
+        let free = if is_wanted {
+            free()
+        } else {
+            OutboxLimits {
+                messages_max: 0,
+                bytes_max: 0,
+            }
+        };
         // A rewind may fill at most half of the outbox's free space.
         let plan = RewindPlan {
             start: start.transpose()?,
@@ -88,8 +105,15 @@ impl RewindCheck<'_> {
     /// from there has no gap in any group.
     pub(super) fn compacted(self, groups: &[GroupName]) -> RewindError {
         let time = self.now.max(self.state.time());
-        let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));
-        let first = views().map(|view| view.first()).min().max(views().map(|view| view.pruned()).max());
+        let views = || {
+            groups
+                .iter()
+                .filter_map(|group| self.state.history_view(group, time))
+        };
+        let first = views()
+            .map(|view| view.first())
+            .min()
+            .max(views().map(|view| view.pruned()).max());
         RewindError::Compacted(Position::new(*self.epoch, first.unwrap_or(Offset(0))))
     }
 }
@@ -103,6 +127,13 @@ pub(super) fn views<'a>(
     is_new: impl Fn(&GroupName) -> bool,
 ) -> Vec<(HistoryView<'a>, bool)> {
     let mut seen = BTreeSet::new();
-    let view = |group| Some((state.history_view(group, time).filter(|_| seen.insert(group))?, is_new(group)));
+    let view = |group| {
+        Some((
+            state
+                .history_view(group, time)
+                .filter(|_| seen.insert(group))?,
+            is_new(group),
+        ))
+    };
     groups.iter().filter_map(view).collect()
 }

@@ -46,7 +46,11 @@ pub struct HistoryUpkeep {
 
 impl HistoryUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { charge: ShareCharge::history(budget), reported_evictions: 0, timer: None }
+        Self {
+            charge: ShareCharge::history(budget),
+            reported_evictions: 0,
+            timer: None,
+        }
     }
 
     /// Updates the memory charge, the statistics and the timer after records have been applied. `was_live` is
@@ -61,7 +65,11 @@ impl HistoryUpkeep {
         self.charge.set(history.memory_bytes());
         if ctx.sessions.shard_id().index == 0 {
             let reported = std::mem::replace(&mut self.reported_evictions, history.evicted_count);
-            ctx.stats.history_evicted += if was_live { history.evicted_count - reported } else { 0 };
+            ctx.stats.history_evicted += if was_live {
+                history.evicted_count - reported
+            } else {
+                0
+            };
             self.set_timer(ctx);
         }
     }
@@ -82,7 +90,11 @@ impl HistoryUpkeep {
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
         if let Some(deadline) = deadline.filter(|_| ctx.role.is_live()) {
-            ctx.timers.set_earlier(&mut self.timer, deadline, Timer::Feature(FeatureTimer::History));
+            ctx.timers.set_earlier(
+                &mut self.timer,
+                deadline,
+                Timer::Feature(FeatureTimer::History),
+            );
         }
     }
 }
@@ -99,8 +111,15 @@ fn prune_time(ctx: &LiveContext) -> Option<Time> {
 /// Every `MESSAGES_PER_JOIN` rewound messages count as one extra join. Their number is known only after the
 /// join, so the charge delays later joins. `is_by_client` is false if the application added the session to
 /// the groups, in which case nothing is charged.
-pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
-    let Some(session) = ctx.sessions.get_mut(key) else { return };
+pub fn on_rewound(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    outcome: RewindOutcome,
+    is_by_client: bool,
+) {
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
     if !ctx.role.is_live() || !session.ownership.is_held_by(ctx.boot) {
         return;
     }
@@ -110,9 +129,15 @@ pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome
     let joins = outcome.rewound / MESSAGES_PER_JOIN;
     if is_by_client && joins > 0 && !ctx.rate_limits.is_unlimited() {
         let user = &session.identity.user_id;
-        let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+        let throttle = session
+            .throttle
+            .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
         let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
-        let rates = (ctx.rate_limits, &*ctx.config.sessions.user_rates, retention_ms);
+        let rates = (
+            ctx.rate_limits,
+            &*ctx.config.sessions.user_rates,
+            retention_ms,
+        );
         throttle.charge_joins(ctx.now, rates, joins.into());
     }
 }
@@ -122,7 +147,9 @@ pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome
 /// `Joined` record with a rewind.
 #[inline]
 pub fn release_rewound(ctx: &mut LiveContext, validated: &ValidatedRecord) {
-    if let Body::Joined { rewind: Some(_), .. } = validated.record.body
+    if let Body::Joined {
+        rewind: Some(_), ..
+    } = validated.record.body
         && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
     {
         ctx.wakers.extend(session.outbox.lock().release_messages());

@@ -55,8 +55,11 @@ impl Page {
 
     /// Removes the item at `index`, and returns its size in bytes.
     fn remove(&mut self, index: usize) -> usize {
-        let Some(slot) = self.slots.get_mut(index) else { return 0 };
-        self.removed.resize(self.removed.len().max(index / 8 + 1), 0);
+        let Some(slot) = self.slots.get_mut(index) else {
+            return 0;
+        };
+        self.removed
+            .resize(self.removed.len().max(index / 8 + 1), 0);
         self.removed[index / 8] |= 1 << (index % 8);
         let bytes = std::mem::take(&mut slot.bytes);
         slot.item = None;
@@ -89,7 +92,9 @@ impl Pages {
 
     /// Returns the id of each page, and the bitmap of its removed items.
     pub fn to_checkpoint(&self) -> Vec<(u64, Vec<u8>)> {
-        self.iter().map(|page| (page.id, page.removed.clone())).collect()
+        self.iter()
+            .map(|page| (page.id, page.removed.clone()))
+            .collect()
     }
 
     /// Appends a page from a checkpoint. `items` yields the item of each slot and its size in bytes. The item
@@ -104,13 +109,26 @@ impl Pages {
         removed: &[u8],
         items: impl Iterator<Item = (Option<HistoryItem>, usize)>,
     ) -> Option<Vec<(u64, HistoryItem, usize)>> {
-        let (key, mut page) = (self.next_number, Page { id, ..Page::default() });
+        let (key, mut page) = (
+            self.next_number,
+            Page {
+                id,
+                ..Page::default()
+            },
+        );
         let mut remaining = Vec::new();
         for (index, (item, bytes)) in items.enumerate() {
             let number = key + index as u64;
-            page.slots.push(Slot { number, bytes, item: item.clone() });
+            page.slots.push(Slot {
+                number,
+                bytes,
+                item: item.clone(),
+            });
             page.bytes += bytes;
-            if removed.get(index / 8).is_some_and(|bits| bits & (1 << (index % 8)) != 0) {
+            if removed
+                .get(index / 8)
+                .is_some_and(|bits| bits & (1 << (index % 8)) != 0)
+            {
                 page.remove(index);
             } else {
                 remaining.push((number, item?, bytes));
@@ -127,14 +145,22 @@ impl Pages {
         let number = self.next_number;
         self.next_number += 1;
         self.last_id = self.last_id.wrapping_add(1);
-        let page = match self.pages.last_entry().filter(|last| last.get().bytes < PAGE_BYTES) {
+        let page = match self
+            .pages
+            .last_entry()
+            .filter(|last| last.get().bytes < PAGE_BYTES)
+        {
             Some(last) => last.into_mut(),
             None => self.pages.entry(number).or_default(),
         };
         let page = Arc::make_mut(page);
         page.id = self.last_id;
         page.bytes += bytes;
-        page.slots.push(Slot { number, bytes, item: Some(item) });
+        page.slots.push(Slot {
+            number,
+            bytes,
+            item: Some(item),
+        });
         if page.bytes >= PAGE_BYTES {
             page.slots.shrink_to_fit();
         }
@@ -145,9 +171,13 @@ impl Pages {
     /// stored page until the page is compacted. With `must_erase`, the next checkpoint rewrites the page
     /// without the item.
     pub fn remove(&mut self, number: u64, must_erase: bool) -> usize {
-        let Some((&key, page)) = self.pages.range_mut(..=number).next_back() else { return 0 };
+        let Some((&key, page)) = self.pages.range_mut(..=number).next_back() else {
+            return 0;
+        };
         let page = Arc::make_mut(page);
-        let Ok(index) = page.slots.binary_search_by_key(&number, |slot| slot.number) else { return 0 };
+        let Ok(index) = page.slots.binary_search_by_key(&number, |slot| slot.number) else {
+            return 0;
+        };
         let bytes = page.remove(index);
         if page.removed_bytes >= page.bytes {
             self.compact(key);
@@ -161,9 +191,15 @@ impl Pages {
     /// Returns the oldest message of all groups, and remembers its number to shorten the next search.
     pub fn oldest_message(&mut self) -> Option<&Arc<HistoryMessage>> {
         let from = self.oldest_message_number;
-        let first_key = self.pages.range(..=from).next_back().map_or(0, |(key, _)| *key);
+        let first_key = self
+            .pages
+            .range(..=from)
+            .next_back()
+            .map_or(0, |(key, _)| *key);
         let mut slots = self.pages.range(first_key..).flat_map(|(_, page)| {
-            page.slots.iter().skip(page.slots.partition_point(|slot| slot.number < from))
+            page.slots
+                .iter()
+                .skip(page.slots.partition_point(|slot| slot.number < from))
         });
         let (number, message) = slots.find_map(|slot| match &slot.item {
             Some(HistoryItem::Message(message)) => Some((slot.number, message)),
@@ -194,7 +230,12 @@ impl Pages {
         slots.shrink_to_fit();
         if let Some(first_number) = slots.first().map(|slot| slot.number) {
             self.last_id = self.last_id.wrapping_add(1);
-            let page = Page { id: self.last_id, slots, bytes, ..Page::default() };
+            let page = Page {
+                id: self.last_id,
+                slots,
+                bytes,
+                ..Page::default()
+            };
             self.pages.insert(first_number, Arc::new(page));
         }
     }

@@ -8,7 +8,10 @@ use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 /// Returns a receipt as the fields of an ack or a `connected` message.
 pub fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
     let position = Position::new(epoch, receipt.offset).to_text();
-    Box::new(PositionFields { position, rewind: receipt.rewind })
+    Box::new(PositionFields {
+        position,
+        rewind: receipt.rewind,
+    })
 }
 
 /// Adds the receipt of the acknowledged request, if it has one, to an ack that reports success or a
@@ -24,10 +27,18 @@ pub fn add_to_ack(
     epoch: &LogEpoch,
 ) {
     if let Some(receipts) = receipts
-        && let Downstream::Ack { ack_id, error, position: position @ None } = response
-        && error.as_ref().is_none_or(|error| error.name == ErrorName::Duplicate)
+        && let Downstream::Ack {
+            ack_id,
+            error,
+            position: position @ None,
+        } = response
+        && error
+            .as_ref()
+            .is_none_or(|error| error.name == ErrorName::Duplicate)
     {
-        *position = receipts.for_ack(window, *ack_id).map(|receipt| to_fields(receipt, *epoch));
+        *position = receipts
+            .for_ack(window, *ack_id)
+            .map(|receipt| to_fields(receipt, *epoch));
     }
 }
 
@@ -36,9 +47,19 @@ pub fn add_to_ack(
 ///
 /// Returns `None` if `body` was rejected for another reason, if none of its groups has a history rule, or if
 /// the hub no longer remembers the id.
-pub fn of_original(state: &HubState, epoch: LogEpoch, body: &Body, rejection: Rejection) -> Option<Position> {
-    let (Rejection::DuplicateMessage, Body::Published(published)) = (rejection, body) else { return None };
-    published.groups.iter().find_map(|group| state.rules().history_rule(group.as_str()))?;
+pub fn of_original(
+    state: &HubState,
+    epoch: LogEpoch,
+    body: &Body,
+    rejection: Rejection,
+) -> Option<Position> {
+    let (Rejection::DuplicateMessage, Body::Published(published)) = (rejection, body) else {
+        return None;
+    };
+    published
+        .groups
+        .iter()
+        .find_map(|group| state.rules().history_rule(group.as_str()))?;
     Some(Position::new(epoch, state.offset_of_message_id(body)?))
 }
 
@@ -51,11 +72,16 @@ pub fn of_original(state: &HubState, epoch: LogEpoch, body: &Body, rejection: Re
 pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome {
     let rules = ctx.state.rules();
     let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();
-    let rewind = if let Body::Added { selection, groups, .. } = body
+    let rewind = if let Body::Added {
+        selection, groups, ..
+    } = body
         && let Audience::Connection(id) = &selection.audience
         && groups.iter().any(has_history)
     {
-        let receipts = ctx.sessions.key_of(id).and_then(|key| ctx.sessions[key].receipts.as_ref());
+        let receipts = ctx
+            .sessions
+            .key_of(id)
+            .and_then(|key| ctx.sessions[key].receipts.as_ref());
         receipts.and_then(|receipts| receipts.join_without_ack_at(offset)?.rewind)
     } else if let RecordClass::Delivery(source) = classify(body)
         && source
@@ -66,5 +92,9 @@ pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome
     } else {
         return CommandOutcome::Executed;
     };
-    CommandOutcome::Positioned { position: Position::new(*ctx.epoch, offset), rewind, is_duplicate: false }
+    CommandOutcome::Positioned {
+        position: Position::new(*ctx.epoch, offset),
+        rewind,
+        is_duplicate: false,
+    }
 }

@@ -5,7 +5,9 @@
 
 use super::check::views;
 use super::selection::select;
-use crate::hub::{ApplyContext, Change, IgnoreReason, LiveContext, SessionKey, ValidatedRecord, Verdict};
+use crate::hub::{
+    ApplyContext, Change, IgnoreReason, LiveContext, SessionKey, ValidatedRecord, Verdict,
+};
 use crate::log::{Audience, Body, Receipt, RewindError, RewindPlan};
 use crate::wire::{GroupName, RewindOutcome};
 
@@ -20,7 +22,10 @@ pub fn refusal(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<RewindE
     if validated.verdict != Verdict::Ignored(IgnoreReason::UnknownPosition) {
         return None;
     }
-    Some(ctx.rewind_check().compacted(validated.record.body.rewind()?.1))
+    Some(
+        ctx.rewind_check()
+            .compacted(validated.record.body.rewind()?.1),
+    )
 }
 
 /// Delivers the record's rewind, if it has one, to a session. Call it right before the session joins the
@@ -34,12 +39,18 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey) {
 
 fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &[GroupName]) {
     let (state, record, offset, time) = (ctx.hub_state(), ctx.record, ctx.offset, ctx.time);
-    let Some(mut session) = ctx.sessions.get(key) else { return };
+    let Some(mut session) = ctx.sessions.get(key) else {
+        return;
+    };
     let is_opened = matches!(record.body, Body::Opened(_));
-    let views = views(state, groups, time, |group| is_opened || !session.groups.contains(group));
+    let views = views(state, groups, time, |group| {
+        is_opened || !session.groups.contains(group)
+    });
     let selected = select(plan, &views, time);
-    let outcome =
-        RewindOutcome { rewound: selected.messages.len() as u32, is_complete: selected.is_complete };
+    let outcome = RewindOutcome {
+        rewound: selected.messages.len() as u32,
+        is_complete: selected.is_complete,
+    };
     // A join without an ack id has no ack to report its position and the outcome of its rewind. In two cases
     // another response reports them, and takes them from the receipt that is stored here:
     // * The application adds one session to groups. The response to its request reports them.
@@ -54,7 +65,10 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         session
             .receipts
             .get_or_insert_default()
-            .insert_join_without_ack(Receipt { offset, rewind: Some(outcome) });
+            .insert_join_without_ack(Receipt {
+                offset,
+                rewind: Some(outcome),
+            });
         session.charge_state();
     }
     if record.key.ack.is_some() && outcome.rewound > 0 {
@@ -62,9 +76,18 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         session.outbox.lock().hold_messages();
     }
     ctx.rewind_outcome = Some(outcome);
-    ctx.sessions.add_steps(SELECTION_STEPS * (groups.len() + selected.visited));
-    ctx.sessions.add_steps(groups.iter().map(|group| state.rules().history_rule_steps(group.as_str())).sum());
-    selected.messages.into_iter().for_each(|kept| ctx.deliver_from_history(kept, key));
+    ctx.sessions
+        .add_steps(SELECTION_STEPS * (groups.len() + selected.visited));
+    ctx.sessions.add_steps(
+        groups
+            .iter()
+            .map(|group| state.rules().history_rule_steps(group.as_str()))
+            .sum(),
+    );
+    selected
+        .messages
+        .into_iter()
+        .for_each(|kept| ctx.deliver_from_history(kept, key));
     if plan.is_wanted() {
         ctx.report(Change::Rewound {
             key,

@@ -35,12 +35,19 @@ pub struct Selected<'a> {
 ///   history may be the cause. Messages that the group's own rule has pruned don't count as missing.
 ///
 /// The last two cases also apply to a group that the session is already in.
-pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
+pub fn select<'a>(
+    plan: &RewindPlan,
+    views: &[(HistoryView<'a>, bool)],
+    time: Time,
+) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;
     let mut candidates = Vec::new();
     for (view, is_new) in views {
-        let Some(start) = plan.start.or_else(|| RewindStart::of_rule(&view.rule.rewind_on_join)) else {
+        let Some(start) = plan
+            .start
+            .or_else(|| RewindStart::of_rule(&view.rule.rewind_on_join))
+        else {
             continue;
         };
         let is_wanted = move |offset, kept_at: Time| match start {
@@ -52,10 +59,19 @@ pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Ti
             move |kept: &&Arc<HistoryMessage>| kept.expires_at.is_none_or(|expiry| expiry > time);
         let (count, has_gap) = match start {
             RewindStart::Last(count) => {
-                let current = view.messages().inspect(|_| visited.set(visited.get() + 1)).filter(is_current);
-                (count as usize, view.has_evicted && current.take(count as usize).count() < count as usize)
+                let current = view
+                    .messages()
+                    .inspect(|_| visited.set(visited.get() + 1))
+                    .filter(is_current);
+                (
+                    count as usize,
+                    view.has_evicted && current.take(count as usize).count() < count as usize,
+                )
             }
-            _ => (usize::MAX, view.pruned.offset.0 > 0 && is_wanted(view.pruned.offset, view.pruned.time)),
+            _ => (
+                usize::MAX,
+                view.pruned.offset.0 > 0 && is_wanted(view.pruned.offset, view.pruned.time),
+            ),
         };
         is_complete &= !has_gap;
         let newest_first = (view.messages().rev())
@@ -67,8 +83,9 @@ pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Ti
     }
     // Merge from the newest end, so that the limits bound the work, however large the buffers are.
     let groups = candidates.iter_mut().enumerate();
-    let mut heads: BinaryHeap<_> =
-        groups.filter_map(|(index, group)| Some((group.peek()?.0.message_ref, index))).collect();
+    let mut heads: BinaryHeap<_> = groups
+        .filter_map(|(index, group)| Some((group.peek()?.0.message_ref, index)))
+        .collect();
     let (mut messages, mut bytes, mut is_clipped) = (Vec::new(), 0, false);
     while let Some((_, index)) = heads.pop()
         && let Some((kept, newer_in_group)) = candidates[index].next()
@@ -83,8 +100,17 @@ pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Ti
             break;
         }
         messages.push(kept);
-        heads.extend(candidates[index].peek().map(|(kept, _)| (kept.message_ref, index)));
+        heads.extend(
+            candidates[index]
+                .peek()
+                .map(|(kept, _)| (kept.message_ref, index)),
+        );
     }
     messages.reverse();
-    Selected { messages, is_complete, is_clipped, visited: visited.get() }
+    Selected {
+        messages,
+        is_complete,
+        is_clipped,
+        visited: visited.get(),
+    }
 }

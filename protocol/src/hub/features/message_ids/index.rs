@@ -32,7 +32,10 @@ struct Entry {
 impl QueueIndex {
     /// Creates an empty index. `seed` affects only the speed of lookups.
     pub fn new(seed: u64) -> Self {
-        Self { seed, ..Self::default() }
+        Self {
+            seed,
+            ..Self::default()
+        }
     }
 
     /// Returns the positions, counted from the front, of all entries with this key, newest first. Rarely,
@@ -46,7 +49,8 @@ impl QueueIndex {
                 // Each entry of a list must be nearer to the front of the queue than the one before. A link
                 // that breaks this rule points to a removed entry, so the list ends there. This also works
                 // after the entry numbers have wrapped around.
-                end = Some(next?.wrapping_sub(self.first) as usize).filter(|position| *position < end)?;
+                end = Some(next?.wrapping_sub(self.first) as usize)
+                    .filter(|position| *position < end)?;
                 let entry = self.entries.get(end)?;
                 next = Some(entry.older);
                 if entry.hash == hash {
@@ -84,7 +88,10 @@ impl QueueIndex {
 
     /// Adds an entry to the back of the queue, and makes it the newest of its bucket.
     fn link(&mut self, hash: u32) {
-        let (bucket, number) = (self.bucket(hash), self.first.wrapping_add(self.entries.len() as u32));
+        let (bucket, number) = (
+            self.bucket(hash),
+            self.first.wrapping_add(self.entries.len() as u32),
+        );
         let older = std::mem::replace(&mut self.buckets[bucket], number);
         self.entries.push_back(Entry { hash, older });
     }

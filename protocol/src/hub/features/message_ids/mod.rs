@@ -37,7 +37,11 @@ pub struct PublishStateUpkeep {
 
 impl PublishStateUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { charge: ShareCharge::hub_state(budget), reported_evictions: 0, has_timer: false }
+        Self {
+            charge: ShareCharge::hub_state(budget),
+            reported_evictions: 0,
+            has_timer: false,
+        }
     }
 
     /// Updates the memory charge, the statistics and the sweep timer after records have been applied.
@@ -54,8 +58,8 @@ impl PublishStateUpkeep {
         }
         self.charge.set(bytes);
         if ctx.sessions.shard_id().index == 0 {
-            let evictions =
-                ids.evicted_early - std::mem::replace(&mut self.reported_evictions, ids.evicted_early);
+            let evictions = ids.evicted_early
+                - std::mem::replace(&mut self.reported_evictions, ids.evicted_early);
             ctx.stats.message_ids_evicted_early += if was_live { evictions } else { 0 };
             self.set_timer(ctx);
         }
@@ -77,8 +81,10 @@ impl PublishStateUpkeep {
             && let Some(time) = sweep_time(ctx)
         {
             self.has_timer = true;
-            ctx.timers
-                .set(time.max(ctx.now.plus_ms(SWEEP_INTERVAL_MS)), Timer::Feature(FeatureTimer::MessageIds));
+            ctx.timers.set(
+                time.max(ctx.now.plus_ms(SWEEP_INTERVAL_MS)),
+                Timer::Feature(FeatureTimer::MessageIds),
+            );
         }
     }
 }
@@ -86,5 +92,10 @@ impl PublishStateUpkeep {
 /// Returns the time at which the oldest id is overdue for removal, which is `SWEEP_DELAY_MS` after its
 /// expiry. Returns `None` if there is no id.
 fn sweep_time(ctx: &LiveContext) -> Option<Time> {
-    Some(ctx.state.message_ids().first_expiry(ctx.state.rules().message_ids()?)?.plus_ms(SWEEP_DELAY_MS))
+    Some(
+        ctx.state
+            .message_ids()
+            .first_expiry(ctx.state.rules().message_ids()?)?
+            .plus_ms(SWEEP_DELAY_MS),
+    )
 }

@@ -36,8 +36,15 @@ impl MessageIds {
     /// index's hash function. A boot id is random, so clients can't choose message ids that collide.
     pub fn restore(pages: RequestPages, downtime_ms: u64, boot: BootId) -> Self {
         let mut index = QueueIndex::new(boot.0 as u64);
-        pages.iter().for_each(|(_, entry)| index.push(entry.digest.id as u64));
-        Self { pages, index, evicted_early: 0, downtime_ms }
+        pages
+            .iter()
+            .for_each(|(_, entry)| index.push(entry.digest.id as u64));
+        Self {
+            pages,
+            index,
+            evicted_early: 0,
+            downtime_ms,
+        }
     }
 
     /// Postpones the expiry of all remembered ids by `downtime_ms`.
@@ -70,9 +77,16 @@ impl MessageIds {
 
     /// Fails if a message's id is remembered and has not expired by `time`. `digest` holds the hashes of the
     /// message's id and content. The error says whether the earlier message had the same content.
-    pub fn check(&self, digest: RequestDigest, rules: &MessageIdRules, time: Time) -> Result<(), Rejection> {
+    pub fn check(
+        &self,
+        digest: RequestDigest,
+        rules: &MessageIdRules,
+        time: Time,
+    ) -> Result<(), Rejection> {
         match self.find(digest.id) {
-            Some(entry) if entry.digest.id != digest.id || self.expiry(entry, rules) <= time => Ok(()),
+            Some(entry) if entry.digest.id != digest.id || self.expiry(entry, rules) <= time => {
+                Ok(())
+            }
             Some(entry) if entry.digest == digest => Err(Rejection::DuplicateMessage),
             Some(_) => Err(Rejection::MessageIdConflict),
             None => Ok(()),
@@ -81,7 +95,13 @@ impl MessageIds {
 
     /// Remembers the id of the message that the record at `offset` publishes at the fold's `time`. Also
     /// removes a few expired ids, and evicts the oldest ids above `rules.messages_max`.
-    pub fn insert(&mut self, digest: RequestDigest, rules: &MessageIdRules, offset: Offset, time: Time) {
+    pub fn insert(
+        &mut self,
+        digest: RequestDigest,
+        rules: &MessageIdRules,
+        offset: Offset,
+        time: Time,
+    ) {
         let published_at = Time(time.0.saturating_sub(self.downtime_ms));
         self.pages.push(RememberedRequest {
             digest,
@@ -131,6 +151,9 @@ impl MessageIds {
     }
 
     fn expiry(&self, entry: &RememberedRequest, rules: &MessageIdRules) -> Time {
-        entry.time.plus_ms(self.downtime_ms).plus_seconds(rules.window_seconds.into())
+        entry
+            .time
+            .plus_ms(self.downtime_ms)
+            .plus_seconds(rules.window_seconds.into())
     }
 }

@@ -8,7 +8,9 @@ use crate::log::Body;
 /// Delivers the record's messages from index `next_part` on, until `steps`, the work left in this batch, runs
 /// out. Updates both values. Returns true once no message is left.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
-    let Body::NotificationsSent(sent) = &ctx.record.body else { return true };
+    let Body::NotificationsSent(sent) = &ctx.record.body else {
+        return true;
+    };
     let source = MessageSource::Presence(&sent.messages);
     while let Some(message) = sent.messages.get(*next_part as usize) {
         if *steps == 0 {
@@ -24,7 +26,10 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         } else if is_current {
             let watchers = message.recipients.iter().filter_map(|id| {
                 let session = ctx.sessions.find(id)?;
-                session.groups.contains(&message.companion).then(|| session.key())
+                session
+                    .groups
+                    .contains(&message.companion)
+                    .then(|| session.key())
             });
             let watchers: Vec<_> = watchers.collect();
             ctx.deliver(source, *next_part, &watchers);

@@ -46,30 +46,46 @@ impl Directory {
     /// Creates an empty directory, and returns the handle of each shard, in index order.
     pub fn for_shards(count: usize) -> impl Iterator<Item = Self> {
         let parts = Arc::new(Mutex::new((0..count).map(|_| Part::default()).collect()));
-        (0..count).map(move |own_index| Self { parts: Arc::clone(&parts), own_index })
+        (0..count).map(move |own_index| Self {
+            parts: Arc::clone(&parts),
+            own_index,
+        })
     }
 
     pub fn lock(&self) -> DirectoryGuard<'_> {
-        DirectoryGuard { parts: self.parts.lock(), own_index: self.own_index }
+        DirectoryGuard {
+            parts: self.parts.lock(),
+            own_index: self.own_index,
+        }
     }
 }
 
 impl Default for Directory {
     fn default() -> Self {
-        Self { parts: Arc::new(Mutex::new(vec![Part::default()])), own_index: 0 }
+        Self {
+            parts: Arc::new(Mutex::new(vec![Part::default()])),
+            own_index: 0,
+        }
     }
 }
 
 impl Part {
     pub fn insert(&mut self, group: &GroupName, member: &SessionIdentity) {
-        let (members, json) = (self.groups.entry(group.clone()).or_default(), member_json(member));
+        let (members, json) = (
+            self.groups.entry(group.clone()).or_default(),
+            member_json(member),
+        );
         members.json_bytes += json.len();
-        let replaced = members.json.insert(member.connection_id.clone(), json.into());
+        let replaced = members
+            .json
+            .insert(member.connection_id.clone(), json.into());
         members.json_bytes -= replaced.map_or(0, |json| json.len());
     }
 
     pub fn remove(&mut self, group: &GroupName, member: &ConnectionId) {
-        let Some(members) = self.groups.get_mut(group) else { return };
+        let Some(members) = self.groups.get_mut(group) else {
+            return;
+        };
         members.json_bytes -= members.json.remove(member).map_or(0, |json| json.len());
         if members.json.is_empty() {
             self.groups.remove(group);
@@ -90,17 +106,24 @@ impl DirectoryGuard<'_> {
 
     /// Returns the number of a group's members.
     pub fn count(&self, group: &GroupName) -> usize {
-        self.members_of(group).map(|members| members.json.len()).sum()
+        self.members_of(group)
+            .map(|members| members.json.len())
+            .sum()
     }
 
     /// Returns an upper bound for the length of the result of `list`, in bytes.
     pub fn list_bytes(&self, group: &GroupName) -> usize {
-        self.members_of(group).map(|members| members.json_bytes + "{},".len() * members.json.len()).sum()
+        self.members_of(group)
+            .map(|members| members.json_bytes + "{},".len() * members.json.len())
+            .sum()
     }
 
     /// Returns a group's members as JSON objects, separated by commas and sorted by connection id.
     pub fn list(&self, group: &GroupName) -> String {
-        let mut members: Vec<_> = self.members_of(group).flat_map(|members| &members.json).collect();
+        let mut members: Vec<_> = self
+            .members_of(group)
+            .flat_map(|members| &members.json)
+            .collect();
         members.sort_by_key(|(id, _)| *id);
         let mut list = String::with_capacity(self.list_bytes(group));
         for (_, json) in members {
@@ -110,7 +133,9 @@ impl DirectoryGuard<'_> {
     }
 
     fn members_of(&self, group: &GroupName) -> impl Iterator<Item = &Members> {
-        self.parts.iter().filter_map(move |part| part.groups.get(group))
+        self.parts
+            .iter()
+            .filter_map(move |part| part.groups.get(group))
     }
 }
 

@@ -47,7 +47,10 @@ impl EventSender {
                 break;
             }
             self.next_number = number + 1;
-            if !self.in_flight.contains_key(&entry.notification.subject.identity.connection_id) {
+            if !self
+                .in_flight
+                .contains_key(&entry.notification.subject.identity.connection_id)
+            {
                 self.start(ctx, entry);
             }
         }
@@ -59,7 +62,10 @@ impl EventSender {
         removed_for_handlers.extend(std::iter::from_fn(|| self.done.pop_first()).take(room));
         if !removed_for_handlers.is_empty() {
             self.is_appending = true;
-            let sent = NotificationsSent { removed_for_handlers, ..NotificationsSent::default() };
+            let sent = NotificationsSent {
+                removed_for_handlers,
+                ..NotificationsSent::default()
+            };
             ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
         }
     }
@@ -70,7 +76,9 @@ impl EventSender {
             return;
         }
         self.in_flight.remove(&key.connection_id);
-        if let Some((_, next)) = queue.next_of_session(&key).filter(|(number, _)| *number < self.next_number)
+        if let Some((_, next)) = queue
+            .next_of_session(&key)
+            .filter(|(number, _)| *number < self.next_number)
         {
             self.start(ctx, next);
         }
@@ -85,7 +93,8 @@ impl EventSender {
     fn start(&mut self, ctx: &mut LiveContext, entry: &Entry) {
         let key = entry.notification.key();
         self.in_flight.insert(key.connection_id.clone(), key);
-        ctx.outputs.push_back(Output::PresenceEvent(Box::new(entry.notification.clone())));
+        ctx.outputs
+            .push_back(Output::PresenceEvent(Box::new(entry.notification.clone())));
     }
 
     /// Returns the keys of the oldest waiting notifications if there are too many or their memory is full,
@@ -96,10 +105,15 @@ impl EventSender {
         if pending > self.in_flight.len() && !ctx.budget.has_capacity_for_notification() {
             count = count.max((pending - self.in_flight.len()).div_ceil(DROP_DIVISOR));
         }
-        let keys = queue.iter_from(0).map(|(_, entry)| entry.notification.key());
-        let waiting = keys
-            .filter(|key| !self.done.contains(key) && self.in_flight.get(&key.connection_id) != Some(key));
-        let dropped: Vec<_> = waiting.take(count.min(NOTIFICATIONS_PER_RECORD_MAX)).collect();
+        let keys = queue
+            .iter_from(0)
+            .map(|(_, entry)| entry.notification.key());
+        let waiting = keys.filter(|key| {
+            !self.done.contains(key) && self.in_flight.get(&key.connection_id) != Some(key)
+        });
+        let dropped: Vec<_> = waiting
+            .take(count.min(NOTIFICATIONS_PER_RECORD_MAX))
+            .collect();
         ctx.stats.presence_events_dropped += dropped.len() as u64;
         dropped
     }

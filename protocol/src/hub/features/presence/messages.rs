@@ -55,7 +55,10 @@ pub struct MessageSender {
 
 impl MessageSender {
     pub fn new(directory: Directory) -> Self {
-        Self { directory, ..Self::default() }
+        Self {
+            directory,
+            ..Self::default()
+        }
     }
 
     /// Enters a join or leave of a watched group into the directory, and returns the group's new number of
@@ -102,7 +105,9 @@ impl MessageSender {
             let (mut part, rules) = (Part::default(), ctx.state.rules());
             for (group, members) in ctx.sessions.groups() {
                 if rules.presence_rule(group.as_str()).is_some() {
-                    members.keys().for_each(|key| part.insert(group, &ctx.sessions[*key].identity));
+                    members
+                        .keys()
+                        .for_each(|key| part.insert(group, &ctx.sessions[*key].identity));
                 }
             }
             *self.directory.lock().own_part() = part;
@@ -135,7 +140,10 @@ impl MessageSender {
             self.is_appending = true;
             ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
         } else if has_work(self) && !std::mem::replace(&mut self.has_timer, true) {
-            ctx.timers.set(ctx.now.plus_ms(CATCH_UP_POLL_MS), Timer::Feature(FeatureTimer::Presence));
+            ctx.timers.set(
+                ctx.now.plus_ms(CATCH_UP_POLL_MS),
+                Timer::Feature(FeatureTimer::Presence),
+            );
         }
     }
 
@@ -147,9 +155,21 @@ impl MessageSender {
         // Without presence rules, the other shards may have stopped updating the directory. There is no need
         // to wait for them, because the record then has no messages and only removes notifications.
         let has_rules = !ctx.state.rules().current().presence.is_empty();
-        let at = if has_rules { directory.applied().filter(|at| *at >= filled_at)? } else { self.applied };
-        let bytes_max = ctx.config.response_bytes_max.min(ctx.config.outbox.bytes_max / 2);
-        let builder = RecordBuilder { ctx, directory, at, bytes_max };
+        let at = if has_rules {
+            directory.applied().filter(|at| *at >= filled_at)?
+        } else {
+            self.applied
+        };
+        let bytes_max = ctx
+            .config
+            .response_bytes_max
+            .min(ctx.config.outbox.bytes_max / 2);
+        let builder = RecordBuilder {
+            ctx,
+            directory,
+            at,
+            bytes_max,
+        };
         while let Some(group) = self.resume_candidates.pop_first() {
             if ctx.state.suspended_groups().contains(&group)
                 && let Some(companion) = builder.companion_of(&group)
@@ -188,9 +208,20 @@ impl RecordBuilder<'_> {
     }
 
     /// Returns the record that suspends a group if `is_suspended` is true, or else resumes it.
-    fn suspension(&self, group: GroupName, companion: GroupName, is_suspended: bool) -> NotificationsSent {
+    fn suspension(
+        &self,
+        group: GroupName,
+        companion: GroupName,
+        is_suspended: bool,
+    ) -> NotificationsSent {
         let json = status_json(if is_suspended { "suspended" } else { "resumed" }).into();
-        let message = PresenceMessage { group, companion, recipients: Vec::new(), is_suspended, json };
+        let message = PresenceMessage {
+            group,
+            companion,
+            recipients: Vec::new(),
+            is_suspended,
+            json,
+        };
         NotificationsSent {
             messages: vec![message],
             changes_suspension: true,
@@ -207,10 +238,16 @@ impl RecordBuilder<'_> {
         // For each group, the index in `sent.messages` of the message that lists its members. All watchers
         // that need the list become recipients of that one message.
         let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
-        let entries = queue.iter_from(0).map(|(_, entry)| entry).take(NOTIFICATIONS_PER_RECORD_MAX);
+        let entries = queue
+            .iter_from(0)
+            .map(|(_, entry)| entry)
+            .take(NOTIFICATIONS_PER_RECORD_MAX);
         for entry in entries.take_while(|entry| entry.notification.offset <= self.at) {
-            let (key, group, kind) =
-                (entry.notification.key(), &entry.notification.group, entry.notification.kind);
+            let (key, group, kind) = (
+                entry.notification.key(),
+                &entry.notification.group,
+                entry.notification.kind,
+            );
             let is_first = sent.removed_for_watchers.is_empty();
             let is_suspended = self.ctx.state.suspended_groups().contains(group);
             // A `Suspended` notification is meant for a suspended group, and the other kinds for a group that
@@ -219,19 +256,26 @@ impl RecordBuilder<'_> {
             // is resumed.
             let is_outdated = is_suspended != (kind == PresenceKind::Suspended);
             let companion = self.companion_of(group).filter(|_| !is_outdated);
-            if let Some(companion) = companion.clone().filter(|_| !is_suspended && self.is_too_large(group)) {
+            if let Some(companion) = companion
+                .clone()
+                .filter(|_| !is_suspended && self.is_too_large(group))
+            {
                 if is_first {
                     return Some(self.suspension(group.clone(), companion, true));
                 }
                 break;
             }
-            let list = lists.get(group).copied().filter(|_| kind == PresenceKind::Present);
-            let message =
-                companion.filter(|_| list.is_none()).and_then(|companion| self.message(entry, companion));
+            let list = lists
+                .get(group)
+                .copied()
+                .filter(|_| kind == PresenceKind::Present);
+            let message = companion
+                .filter(|_| list.is_none())
+                .and_then(|companion| self.message(entry, companion));
             bytes += NOTIFICATION_OVERHEAD_BYTES + 2 * key.connection_id.as_str().len();
-            bytes += message
-                .as_ref()
-                .map_or(0, |message| message.json.len() + 2 * message.companion.as_str().len());
+            bytes += message.as_ref().map_or(0, |message| {
+                message.json.len() + 2 * message.companion.as_str().len()
+            });
             if bytes > self.bytes_max && !is_first {
                 break;
             }
@@ -258,19 +302,31 @@ impl RecordBuilder<'_> {
     /// the group. If the session were still a member, the list of members would be too large as well, and the
     /// caller would have suspended the group without calling this function.
     fn message(&self, entry: &Entry, companion: GroupName) -> Option<PresenceMessage> {
-        let Entry { notification, members } = entry;
-        let (group, identity, event) =
-            (&notification.group, &notification.subject.identity, notification.kind.name());
+        let Entry {
+            notification,
+            members,
+        } = entry;
+        let (group, identity, event) = (
+            &notification.group,
+            &notification.subject.identity,
+            notification.kind.name(),
+        );
         let own_id = || vec![identity.connection_id.clone()];
         let (json, recipients) = match notification.kind {
             PresenceKind::Joined | PresenceKind::Left => {
                 let (at, member) = (notification.offset.0, member_json(identity));
                 let members = members.unwrap_or_else(|| self.directory.count(group));
-                (format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#), Vec::new())
+                (
+                    format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#),
+                    Vec::new(),
+                )
             }
             PresenceKind::Present => {
                 let (at, list) = (self.at.0, self.directory.list(group));
-                (format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#), own_id())
+                (
+                    format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#),
+                    own_id(),
+                )
             }
             PresenceKind::Suspended => (status_json(event), own_id()),
         };

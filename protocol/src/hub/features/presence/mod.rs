@@ -109,7 +109,10 @@ impl Presence {
             };
             let Some(session) = session else { continue };
             let subject = session.event_subject();
-            session.groups.iter().for_each(|group| self.notify(ctx, &subject, group, kind));
+            session
+                .groups
+                .iter()
+                .for_each(|group| self.notify(ctx, &subject, group, kind));
         }
     }
 
@@ -120,21 +123,34 @@ impl Presence {
     ///   also entered into the directory.
     /// * If the session has joined a companion group: one for the session itself, as a new watcher. It will
     ///   get the list of the watched group's members, or be told that the watched group is suspended.
-    fn notify(&mut self, ctx: &ApplyContext, subject: &EventSubject, group: &GroupName, kind: PresenceKind) {
+    fn notify(
+        &mut self,
+        ctx: &ApplyContext,
+        subject: &EventSubject,
+        group: &GroupName,
+        kind: PresenceKind,
+    ) {
         let (rules, is_join) = (ctx.rules(), kind == PresenceKind::Joined);
         if rules.has_presence_event(group.as_str(), is_join) {
-            self.handler_queue.push(notification(ctx, subject.clone(), group, kind), None);
+            self.handler_queue
+                .push(notification(ctx, subject.clone(), group, kind), None);
             self.is_used = true;
         }
         if rules.presence_rule(group.as_str()).is_some() {
             let is_suspended = ctx.suspended_groups().contains(group);
-            let members = self.message_sender.on_membership(group, &subject.identity, is_join, is_suspended);
+            let members =
+                self.message_sender
+                    .on_membership(group, &subject.identity, is_join, is_suspended);
             if !is_suspended {
                 self.push_for_message(ctx, subject, group, kind, members);
             }
         } else if is_join && let Some(watched) = watched_by(ctx, group) {
             let is_suspended = ctx.suspended_groups().contains(&watched);
-            let kind = if is_suspended { PresenceKind::Suspended } else { PresenceKind::Present };
+            let kind = if is_suspended {
+                PresenceKind::Suspended
+            } else {
+                PresenceKind::Present
+            };
             self.push_for_message(ctx, subject, &watched, kind, None);
         }
     }
@@ -151,17 +167,27 @@ impl Presence {
         members: Option<usize>,
     ) {
         // Messages don't use the connection state, which may be large.
-        let subject = EventSubject { identity: subject.identity.clone(), state: None };
-        self.watcher_queue.push(notification(ctx, subject, group, kind), members);
+        let subject = EventSubject {
+            identity: subject.identity.clone(),
+            state: None,
+        };
+        self.watcher_queue
+            .push(notification(ctx, subject, group, kind), members);
         self.is_used = true;
     }
 
     /// Makes a notification for each of this shard's watchers in `companion`, so that the watcher gets a new
     /// list of members. Does nothing if `companion` is not a companion group.
     fn refresh_watchers(&mut self, ctx: &ApplyContext, companion: &GroupName) {
-        let Some(watched) = watched_by(ctx, companion) else { return };
+        let Some(watched) = watched_by(ctx, companion) else {
+            return;
+        };
         let watchers = ctx.sessions.keys_in(&Audience::Group(companion.clone()));
-        for subject in watchers.iter().filter_map(|key| ctx.sessions.peek(*key)).map(Session::event_subject) {
+        for subject in watchers
+            .iter()
+            .filter_map(|key| ctx.sessions.peek(*key))
+            .map(Session::event_subject)
+        {
             self.push_for_message(ctx, &subject, &watched, PresenceKind::Present, None);
         }
     }
@@ -171,7 +197,9 @@ impl Presence {
     pub fn apply_configured(&mut self, ctx: &ApplyContext) {
         self.message_sender.on_configured();
         if !ctx.rules().current().presence.is_empty() {
-            ctx.sessions.group_names().for_each(|group| self.refresh_watchers(ctx, group));
+            ctx.sessions
+                .group_names()
+                .for_each(|group| self.refresh_watchers(ctx, group));
         }
     }
 
@@ -179,13 +207,21 @@ impl Presence {
     /// in which case the notifications that it lists are removed from the queues. If the record resumes a
     /// group, that group's watchers have missed changes, so they get a new list of members.
     pub fn finish_bulk(&mut self, ctx: &ApplyContext) {
-        let Body::NotificationsSent(sent) = &ctx.record.body else { return };
-        sent.removed_for_watchers.iter().for_each(|key| self.watcher_queue.remove(key));
-        sent.removed_for_handlers.iter().for_each(|key| self.handler_queue.remove(key));
+        let Body::NotificationsSent(sent) = &ctx.record.body else {
+            return;
+        };
+        sent.removed_for_watchers
+            .iter()
+            .for_each(|key| self.watcher_queue.remove(key));
+        sent.removed_for_handlers
+            .iter()
+            .for_each(|key| self.handler_queue.remove(key));
         match sent.messages.first().filter(|_| sent.changes_suspension) {
             // The record suspends the group. Members may have left while the record was in flight, so the
             // group may already be small enough to be resumed.
-            Some(message) if message.is_suspended => self.message_sender.consider_resuming(&message.group),
+            Some(message) if message.is_suspended => {
+                self.message_sender.consider_resuming(&message.group)
+            }
             Some(message) => self.refresh_watchers(ctx, &message.companion),
             None => {}
         }
@@ -202,7 +238,8 @@ impl Presence {
 
     fn charge_and_send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
         self.is_used = true;
-        let hub_state_bytes = self.watcher_queue.bytes() + ctx.state.suspended_groups().memory_bytes();
+        let hub_state_bytes =
+            self.watcher_queue.bytes() + ctx.state.suspended_groups().memory_bytes();
         self.hub_state_charge.set(hub_state_bytes);
         self.notification_charge.set(self.handler_queue.bytes());
         if let Some(applied) = applied.filter(|_| ctx.role.leads(ctx.state)) {
@@ -223,7 +260,8 @@ impl Presence {
     /// unless this gateway is the leader.
     pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {
         if ctx.role.leads(ctx.state) {
-            keys.into_iter().for_each(|key| self.event_sender.on_done(ctx, &self.handler_queue, key));
+            keys.into_iter()
+                .for_each(|key| self.event_sender.on_done(ctx, &self.handler_queue, key));
             self.event_sender.send(ctx, &self.handler_queue);
         }
     }
@@ -233,20 +271,25 @@ impl Presence {
     /// propose its next one.
     #[inline]
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
-        let Body::NotificationsSent(sent) = &validated.record.body else { return };
+        let Body::NotificationsSent(sent) = &validated.record.body else {
+            return;
+        };
         if !sent.removed_for_handlers.is_empty() {
             return self.event_sender.on_resolved();
         }
         self.message_sender.on_resolved();
         if validated.takes_effect() {
             ctx.stats.presence_messages += sent.messages.len() as u64;
-            ctx.stats.presence_suspensions += u64::from(matches!(sent.suspension(), Some((_, true))));
+            ctx.stats.presence_suspensions +=
+                u64::from(matches!(sent.suspension(), Some((_, true))));
         }
     }
 
     /// Returns the chunks that have notifications. A chunk may be repeated.
     pub fn chunks(&self) -> impl Iterator<Item = u16> {
-        self.watcher_queue.chunks().chain(self.handler_queue.chunks())
+        self.watcher_queue
+            .chunks()
+            .chain(self.handler_queue.chunks())
     }
 
     /// Adds the notifications in `chunk` to that chunk's checkpoint.
@@ -257,8 +300,14 @@ impl Presence {
 
     /// Takes the notifications out of a chunk's checkpoint.
     pub fn restore(&mut self, checkpoint: &mut ChunkCheckpoint) {
-        checkpoint.presence_messages.drain(..).for_each(|stored| self.watcher_queue.insert(stored, None));
-        checkpoint.presence_events.drain(..).for_each(|stored| self.handler_queue.insert(stored, None));
+        checkpoint
+            .presence_messages
+            .drain(..)
+            .for_each(|stored| self.watcher_queue.insert(stored, None));
+        checkpoint
+            .presence_events
+            .drain(..)
+            .for_each(|stored| self.handler_queue.insert(stored, None));
         self.is_used |= !self.is_idle();
     }
 }
@@ -271,7 +320,14 @@ fn notification(
     group: &GroupName,
     kind: PresenceKind,
 ) -> PresenceNotification {
-    PresenceNotification { subject, offset: ctx.offset, index: 0, time: ctx.time, kind, group: group.clone() }
+    PresenceNotification {
+        subject,
+        offset: ctx.offset,
+        index: 0,
+        time: ctx.time,
+        kind,
+        group: group.clone(),
+    }
 }
 
 /// Returns the group that `companion` is the companion group of, if any.

@@ -49,8 +49,17 @@ impl Queue {
 
     /// Adds a new notification, and gives it the next free index for its session and offset.
     pub fn push(&mut self, mut notification: PresenceNotification, members: Option<usize>) {
-        let first = sort_key(NotificationKey { index: 0, ..notification.key() });
-        let last = (first.0, NotificationKey { index: u32::MAX, ..notification.key() });
+        let first = sort_key(NotificationKey {
+            index: 0,
+            ..notification.key()
+        });
+        let last = (
+            first.0,
+            NotificationKey {
+                index: u32::MAX,
+                ..notification.key()
+            },
+        );
         let previous = self.numbers.range(first..=last).next_back();
         notification.index = previous.map_or(0, |((_, key), _)| key.index.saturating_add(1));
         self.insert(notification, members);
@@ -60,9 +69,17 @@ impl Queue {
     /// notification with the same key.
     pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
         self.bytes += memory_bytes(&notification);
-        let replaced = self.numbers.insert(sort_key(notification.key()), self.next_number);
+        let replaced = self
+            .numbers
+            .insert(sort_key(notification.key()), self.next_number);
         self.remove_entry(replaced);
-        self.by_number.insert(self.next_number, Entry { notification, members });
+        self.by_number.insert(
+            self.next_number,
+            Entry {
+                notification,
+                members,
+            },
+        );
         self.next_number += 1;
     }
 
@@ -80,13 +97,19 @@ impl Queue {
 
     /// Iterates over the notifications from number `first` on, each with its number.
     pub fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &Entry)> {
-        self.by_number.range(first..).map(|(number, entry)| (*number, entry))
+        self.by_number
+            .range(first..)
+            .map(|(number, entry)| (*number, entry))
     }
 
     /// Returns the notification that follows `key` among those of the same session, with its number.
     pub fn next_of_session(&self, key: &NotificationKey) -> Option<(u64, &Entry)> {
-        let mut later = self.numbers.range((Bound::Excluded(sort_key(key.clone())), Bound::Unbounded));
-        let (_, number) = later.next().filter(|((_, next), _)| next.connection_id == key.connection_id)?;
+        let mut later = self
+            .numbers
+            .range((Bound::Excluded(sort_key(key.clone())), Bound::Unbounded));
+        let (_, number) = later
+            .next()
+            .filter(|((_, next), _)| next.connection_id == key.connection_id)?;
         Some((*number, self.by_number.get(number)?))
     }
 
@@ -97,9 +120,15 @@ impl Queue {
 
     /// Returns a chunk's notifications, sorted by connection id, then offset, then index.
     pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &PresenceNotification> {
-        let lowest = NotificationKey { connection_id: ConnectionId::new(""), offset: Offset(0), index: 0 };
-        let numbers =
-            self.numbers.range((chunk, lowest)..).take_while(move |((other, _), _)| *other == chunk);
+        let lowest = NotificationKey {
+            connection_id: ConnectionId::new(""),
+            offset: Offset(0),
+            index: 0,
+        };
+        let numbers = self
+            .numbers
+            .range((chunk, lowest)..)
+            .take_while(move |((other, _), _)| *other == chunk);
         numbers.filter_map(|(_, number)| Some(&self.by_number.get(number)?.notification))
     }
 }

@@ -38,7 +38,9 @@ impl SuspendedGroups {
             Some((group, true)) if self.groups.insert(group.clone()) => {
                 self.name_bytes += group.as_str().len()
             }
-            Some((group, false)) if self.groups.remove(group) => self.name_bytes -= group.as_str().len(),
+            Some((group, false)) if self.groups.remove(group) => {
+                self.name_bytes -= group.as_str().len()
+            }
             Some(_) => return Err(IgnoreReason::ConditionFailed),
             None => {}
         }
@@ -49,6 +51,9 @@ impl SuspendedGroups {
 impl<'a> FromIterator<&'a GroupName> for SuspendedGroups {
     fn from_iter<I: IntoIterator<Item = &'a GroupName>>(groups: I) -> Self {
         let groups: BTreeSet<_> = groups.into_iter().cloned().collect();
-        Self { name_bytes: groups.iter().map(|group| group.as_str().len()).sum(), groups }
+        Self {
+            name_bytes: groups.iter().map(|group| group.as_str().len()).sum(),
+            groups,
+        }
     }
 }

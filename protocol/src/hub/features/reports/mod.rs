@@ -71,6 +71,9 @@ fn propose(ctx: &mut LiveContext) {
 
 fn set_timer(ctx: &mut LiveContext) {
     if !std::mem::replace(&mut ctx.reports.has_timer, true) {
-        ctx.timers.set(ctx.now.plus_ms(REPORT_DELAY_MS), Timer::Feature(FeatureTimer::Report));
+        ctx.timers.set(
+            ctx.now.plus_ms(REPORT_DELAY_MS),
+            Timer::Feature(FeatureTimer::Report),
+        );
     }
 }

@@ -21,14 +21,19 @@ impl Reports {
     /// Returns the number of duplicate requests in the next report and in the reports that are being
     /// appended. `proposals` holds the shard's records that are being appended.
     pub fn unlogged_duplicates(&self, proposals: &Proposals) -> u64 {
-        self.next.suppressed + in_flight(proposals).map(|report| report.suppressed).sum::<u64>()
+        self.next.suppressed
+            + in_flight(proposals)
+                .map(|report| report.suppressed)
+                .sum::<u64>()
     }
 }
 
 /// Iterates over the reports that are being appended.
 pub(super) fn in_flight(proposals: &Proposals) -> impl Iterator<Item = &Report> {
-    proposals.values().filter_map(|proposal| match &proposal.record.body {
-        Body::Report(report) => Some(report),
-        _ => None,
-    })
+    proposals
+        .values()
+        .filter_map(|proposal| match &proposal.record.body {
+            Body::Report(report) => Some(report),
+            _ => None,
+        })
 }

@@ -46,7 +46,12 @@ pub struct RetentionUpkeep {
 
 impl RetentionUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { charge: ShareCharge::hub_state(budget), is_appending: false, checked_bytes: 0, deadline: None }
+        Self {
+            charge: ShareCharge::hub_state(budget),
+            is_appending: false,
+            checked_bytes: 0,
+            deadline: None,
+        }
     }
 
     /// Updates the memory charge after records have been applied. In the leader's shard 0, also checks
@@ -58,9 +63,11 @@ impl RetentionUpkeep {
         if log.is_none() || !may_move_start(ctx) {
             return;
         }
-        if ctx.state.subscriptions().is_some() && ctx.state.applied_bytes() < self.checked_bytes + CHECK_BYTES
+        if ctx.state.subscriptions().is_some()
+            && ctx.state.applied_bytes() < self.checked_bytes + CHECK_BYTES
         {
-            ctx.timers.set_earlier(&mut self.deadline, ctx.now.plus_ms(CHECK_DELAY_MS), TIMER);
+            ctx.timers
+                .set_earlier(&mut self.deadline, ctx.now.plus_ms(CHECK_DELAY_MS), TIMER);
         } else {
             self.raise_start_if_due(ctx);
         }
@@ -80,7 +87,11 @@ impl RetentionUpkeep {
     /// Proposes a higher log start if one is due, or else sets the timer for the expiry of the oldest span.
     /// Does nothing while a `LogStart` record is in flight, or outside the leader's shard 0.
     fn raise_start_if_due(&mut self, ctx: &mut LiveContext) {
-        let Some(log) = ctx.state.readable_log().filter(|_| may_move_start(ctx) && !self.is_appending) else {
+        let Some(log) = ctx
+            .state
+            .readable_log()
+            .filter(|_| may_move_start(ctx) && !self.is_appending)
+        else {
             return;
         };
         self.checked_bytes = ctx.state.applied_bytes();
@@ -89,13 +100,17 @@ impl RetentionUpkeep {
             log.start_within(rule.bytes_max, ctx.config.is_log_in_memory)
                 .max(log.unexpired_start(rule, ctx.now))
         });
-        let first_needed = ctx.state.subscriptions().and_then(|subscriptions| subscriptions.first_needed());
+        let first_needed = ctx
+            .state
+            .subscriptions()
+            .and_then(|subscriptions| subscriptions.first_needed());
         let start = first_needed.map_or(start, |offset| start.min(log.start_of_span_at(offset)));
         if start > log.start() {
             self.is_appending = true;
             ctx.propose(Body::LogStart(start), Purpose::Background);
-        } else if let Some(expiry) =
-            rule.and_then(|rule| log.next_expiry(rule)).filter(|time| *time > ctx.now)
+        } else if let Some(expiry) = rule
+            .and_then(|rule| log.next_expiry(rule))
+            .filter(|time| *time > ctx.now)
         {
             ctx.timers.set_earlier(&mut self.deadline, expiry, TIMER);
         }

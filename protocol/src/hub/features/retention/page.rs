@@ -83,26 +83,47 @@ struct Progress {
 impl Cursor {
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
-        let [position, part, since, left_to_find, until, now] = text.split(':').collect::<Vec<_>>()[..]
+        let [position, part, since, left_to_find, until, now] =
+            text.split(':').collect::<Vec<_>>()[..]
         else {
             return None;
         };
         let position = Position::parse(position)?;
         let progress = Progress {
-            next: MessageRef { offset: position.revision(), part: part.parse().ok()? },
-            since: if since.is_empty() { None } else { Some(Time(since.parse().ok()?)) },
+            next: MessageRef {
+                offset: position.revision(),
+                part: part.parse().ok()?,
+            },
+            since: if since.is_empty() {
+                None
+            } else {
+                Some(Time(since.parse().ok()?))
+            },
             left_to_find: left_to_find.parse().ok()?,
             until: Offset(until.parse().ok()?),
         };
-        Some(Self { position, progress, now: Time(now.parse().ok()?) })
+        Some(Self {
+            position,
+            progress,
+            now: Time(now.parse().ok()?),
+        })
     }
 }
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Progress { next, since, left_to_find, until } = self.progress;
+        let Progress {
+            next,
+            since,
+            left_to_find,
+            until,
+        } = self.progress;
         let since = since.map(|time| time.0.to_string()).unwrap_or_default();
-        write!(f, "{}:{}:{since}:{left_to_find}:{}:{}", self.position, next.part, until.0, self.now.0)
+        write!(
+            f,
+            "{}:{}:{since}:{left_to_find}:{}:{}",
+            self.position, next.part, until.0, self.now.0
+        )
     }
 }
 
@@ -177,7 +198,13 @@ struct Scan {
 
 impl PageReader {
     /// Starts a page of at most `messages_max` messages, which must be at least 1. `now` is the hub's time.
-    pub fn new(group: GroupName, start: PageStart, messages_max: usize, epoch: LogEpoch, now: Time) -> Self {
+    pub fn new(
+        group: GroupName,
+        start: PageStart,
+        messages_max: usize,
+        epoch: LogEpoch,
+        now: Time,
+    ) -> Self {
         let offset_of = |position: Position| position.offset_in(epoch).unwrap_or(Offset(u64::MAX));
         let all = Progress {
             next: MessageRef::at(Offset(0)),
@@ -188,15 +215,36 @@ impl PageReader {
         let (required_offset, progress) = match start {
             PageStart::After(position) => (
                 offset_of(position),
-                Progress { next: MessageRef::after(offset_of(position)), since: None, ..all },
+                Progress {
+                    next: MessageRef::after(offset_of(position)),
+                    since: None,
+                    ..all
+                },
             ),
-            PageStart::Since(time) => (Offset(0), Progress { since: Some(time), ..all }),
-            PageStart::Last(left_to_find) => {
-                (Offset(0), Progress { next: MessageRef::at(all.until), left_to_find, ..all })
-            }
-            PageStart::Continue(Cursor { position, progress, .. }) => (before(offset_of(position)), progress),
+            PageStart::Since(time) => (
+                Offset(0),
+                Progress {
+                    since: Some(time),
+                    ..all
+                },
+            ),
+            PageStart::Last(left_to_find) => (
+                Offset(0),
+                Progress {
+                    next: MessageRef::at(all.until),
+                    left_to_find,
+                    ..all
+                },
+            ),
+            PageStart::Continue(Cursor {
+                position, progress, ..
+            }) => (before(offset_of(position)), progress),
         };
-        let now = if let PageStart::Continue(cursor) = start { now.max(cursor.now) } else { now };
+        let now = if let PageStart::Continue(cursor) = start {
+            now.max(cursor.now)
+        } else {
+            now
+        };
         Self {
             group,
             epoch,
@@ -229,7 +277,9 @@ impl PageReader {
     ) -> Result<Option<Offset>, PageError> {
         let retained = state.retained_log();
         let log_start = retained.map(|(log, rule)| {
-            let start = log.unexpired_start(rule, self.now).max(log.start_after_deletion(&self.group));
+            let start = log
+                .unexpired_start(rule, self.now)
+                .max(log.start_after_deletion(&self.group));
             start.max(self.trimmed_before)
         });
         let log = retained.map(|(log, _)| log);
@@ -237,15 +287,21 @@ impl PageReader {
             // The buffer is complete from the record after its last pruned message on. It may start earlier,
             // within the record of that message, if only some of the record's messages were pruned.
             let oldest = buffer.messages().next().map(|message| message.message_ref);
-            MessageRef::after(buffer.pruned()).min(oldest.unwrap_or(MessageRef::after(buffer.pruned())))
+            MessageRef::after(buffer.pruned())
+                .min(oldest.unwrap_or(MessageRef::after(buffer.pruned())))
         });
-        let oldest =
-            log_start.map(MessageRef::at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
+        let oldest = log_start
+            .map(MessageRef::at)
+            .into_iter()
+            .chain(buffer_start)
+            .min()
+            .ok_or(PageError::NotKept)?;
         // `first` is the position from which the application is told that it can list all kept messages. If
         // there is a retained log, an empty buffer does not count. Its position could lie before the log
         // start, and would then be refused as soon as the buffer pruned any message, even though the log
         // still had every message after that position.
-        let counts = |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
+        let counts =
+            |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
         let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
         let firsts = log_start.map(before).into_iter().chain(buffer_first);
         let first = firsts.min().unwrap_or_default();
@@ -258,7 +314,9 @@ impl PageReader {
             return Err(compacted);
         }
         let end = *self.end.get_or_insert(applied.min(self.progress.until));
-        let buffer_start = buffer_start.unwrap_or(MessageRef::after(end)).min(MessageRef::after(end));
+        let buffer_start = buffer_start
+            .unwrap_or(MessageRef::after(end))
+            .min(MessageRef::after(end));
         let now = self.now;
         let buffered = || {
             let messages = buffer.iter().flat_map(HistoryView::messages);
@@ -271,14 +329,16 @@ impl PageReader {
             let top = progress.next;
             let older = buffered().rev().filter(|message| message.message_ref < top);
             for message in older.take(progress.left_to_find as usize) {
-                (progress.next, progress.left_to_find) = (message.message_ref, progress.left_to_find - 1);
+                (progress.next, progress.left_to_find) =
+                    (message.message_ref, progress.left_to_find - 1);
             }
         }
         if progress.left_to_find > 0 {
             let to = progress.next.min(buffer_start);
             progress.next = to;
             if let Some(log) = log.filter(|_| to > oldest) {
-                let from = MessageRef::at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
+                let from =
+                    MessageRef::at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
                 return Ok(self.start_scan(log, from, to));
             }
             progress.left_to_find = 0;
@@ -287,8 +347,13 @@ impl PageReader {
         if let Some(since) = progress.since {
             // Skip the spans of the log that are older than `since`. If no readable span is older, don't even
             // skip to `log_start`: the buffer may have wanted messages from before it.
-            let skip_to = log.map(|log| log.start_since(since)).filter(|offset| Some(*offset) > log_start);
-            progress.next = progress.next.max(oldest).max(MessageRef::at(skip_to.unwrap_or_default()));
+            let skip_to = log
+                .map(|log| log.start_since(since))
+                .filter(|offset| Some(*offset) > log_start);
+            progress.next = progress
+                .next
+                .max(oldest)
+                .max(MessageRef::at(skip_to.unwrap_or_default()));
         }
         let next = progress.next;
         if next < oldest && self.messages.is_empty() {
@@ -305,10 +370,14 @@ impl PageReader {
                 .min(buffer_start);
             return Ok(self.start_scan(log, next, to));
         }
-        for message in
-            buffered().filter(|message| (next..MessageRef::after(end)).contains(&message.message_ref))
+        for message in buffered()
+            .filter(|message| (next..MessageRef::after(end)).contains(&message.message_ref))
         {
-            if !self.push(message.message_ref, message.message.clone(), message.published_at) {
+            if !self.push(
+                message.message_ref,
+                message.message.clone(),
+                message.published_at,
+            ) {
                 return Ok(None);
             }
         }
@@ -318,9 +387,19 @@ impl PageReader {
 
     /// Prepares a scan of the messages `from..to`, and returns its first offset. Returns `None` if the page
     /// has already read `PAGE_SCAN_BYTES_MAX`.
-    fn start_scan(&mut self, log: &RetainedLog, from: MessageRef, to: MessageRef) -> Option<Offset> {
+    fn start_scan(
+        &mut self,
+        log: &RetainedLog,
+        from: MessageRef,
+        to: MessageRef,
+    ) -> Option<Offset> {
         let skipped = log.skipped_between(from.offset, to.offset);
-        self.scan = Scan { from, to, skipped, found: Vec::new() };
+        self.scan = Scan {
+            from,
+            to,
+            skipped,
+            found: Vec::new(),
+        };
         (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(from.offset)
     }
 
@@ -328,7 +407,12 @@ impl PageReader {
     /// record is already in the log, so the caller need not wait for an append.
     pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
         self.scanned_bytes += record.encoded_bytes() as u64;
-        let Scan { from, to, ref skipped, .. } = self.scan;
+        let Scan {
+            from,
+            to,
+            ref skipped,
+            ..
+        } = self.scan;
         let range = skipped.get(skipped.partition_point(|range| range.end <= offset.0));
         let takes_effect = range.is_none_or(|range| offset.0 < range.start);
         if takes_effect && let Some(source) = MessageSource::published_by(&record.body) {
@@ -338,7 +422,9 @@ impl PageReader {
                     continue;
                 }
                 let message = source.message(part, record.time);
-                let Some((message, _)) = message.filter(|(_, expiry)| !is_expired(*expiry, self.now)) else {
+                let Some((message, _)) =
+                    message.filter(|(_, expiry)| !is_expired(*expiry, self.now))
+                else {
                     continue;
                 };
                 if self.progress.left_to_find > 0 {
@@ -348,12 +434,17 @@ impl PageReader {
                 }
             }
         }
-        let Progress { next, left_to_find, .. } = &mut self.progress;
+        let Progress {
+            next, left_to_find, ..
+        } = &mut self.progress;
         if *left_to_find == 0 {
             *next = MessageRef::after(offset).min(to);
         } else if MessageRef::after(offset) >= to {
             let found = &self.scan.found;
-            *next = found.len().checked_sub(*left_to_find as usize).map_or(from, |index| found[index]);
+            *next = found
+                .len()
+                .checked_sub(*left_to_find as usize)
+                .map_or(from, |index| found[index]);
             *left_to_find = left_to_find.saturating_sub(found.len() as u32);
         }
         MessageRef::after(offset) < to
@@ -374,26 +465,49 @@ impl PageReader {
     /// * Otherwise adds it and returns true.
     fn push(&mut self, message_ref: MessageRef, message: Message, time: Time) -> bool {
         self.progress.next = message_ref;
-        self.is_full = self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
+        self.is_full =
+            self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
         if !self.is_full && self.progress.since.is_none_or(|since| time >= since) {
             // Stop filtering by time after the first message. Gateways' clocks differ, so a later message may
             // have a time before `since`, and must still be listed.
             self.progress.since = None;
             self.message_bytes += message.payload.bytes.len() + message.metadata.bytes();
-            self.messages.push((Message { revision: Some(message_ref.offset.0), ..message }, time));
+            self.messages.push((
+                Message {
+                    revision: Some(message_ref.offset.0),
+                    ..message
+                },
+                time,
+            ));
         }
         !self.is_full
     }
 
     /// Returns the page. Call it once `Shard::plan_page` has returned `None`.
     pub fn finish(self) -> HistoryPage {
-        let Self { epoch, now, progress, messages, scanned_bytes, .. } = self;
+        let Self {
+            epoch,
+            now,
+            progress,
+            messages,
+            scanned_bytes,
+            ..
+        } = self;
         let end = self.end.unwrap_or_default();
         let has_more = progress.left_to_find > 0 || progress.next < MessageRef::after(end);
-        let next =
-            has_more.then(|| Cursor { position: Position::new(epoch, progress.next.offset), progress, now });
+        let next = has_more.then(|| Cursor {
+            position: Position::new(epoch, progress.next.offset),
+            progress,
+            now,
+        });
         let (first, end) = (Position::new(epoch, self.first), Position::new(epoch, end));
-        HistoryPage { messages, first, end, next, scanned_bytes }
+        HistoryPage {
+            messages,
+            first,
+            end,
+            next,
+            scanned_bytes,
+        }
     }
 }
 
@@ -403,7 +517,11 @@ fn before(offset: Offset) -> Offset {
 
 /// Returns the highest offset whose record may have a message before `place`.
 fn last_offset(place: MessageRef) -> Offset {
-    if place.part > 0 { place.offset } else { before(place.offset) }
+    if place.part > 0 {
+        place.offset
+    } else {
+        before(place.offset)
+    }
 }
 
 fn is_expired(expires_at: Option<Time>, now: Time) -> bool {

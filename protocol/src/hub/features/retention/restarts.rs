@@ -36,22 +36,37 @@ impl Restarts {
     /// Returns the prefix of the epoch in which the record at `offset` was appended, or `None` if that is the
     /// current epoch.
     pub fn ended_epoch_of(&self, offset: Offset) -> Option<u64> {
-        self.ended_epochs.range(offset.0.saturating_add(1)..).next().map(|(_, prefix)| *prefix)
+        self.ended_epochs
+            .range(offset.0.saturating_add(1)..)
+            .next()
+            .map(|(_, prefix)| *prefix)
     }
 
     /// Notes a downtime. `offset` and `end` are the offset and the time of the first record after it.
     pub fn add_downtime(&mut self, offset: Offset, end: Time, duration_ms: u64) {
-        self.downtimes.push(Downtime { offset: offset.0, end: end.0, duration_ms });
+        self.downtimes.push(Downtime {
+            offset: offset.0,
+            end: end.0,
+            duration_ms,
+        });
         if self.downtimes.len() > DOWNTIMES_MAX {
             let oldest = self.downtimes.remove(0);
-            self.downtimes[0].duration_ms = self.downtimes[0].duration_ms.saturating_add(oldest.duration_ms);
+            self.downtimes[0].duration_ms = self.downtimes[0]
+                .duration_ms
+                .saturating_add(oldest.duration_ms);
         }
     }
 
     /// Returns the total downtime after `time`, in milliseconds.
     pub fn downtime_ms_since(&self, time: Time) -> u64 {
-        let later = self.downtimes.iter().rev().take_while(|downtime| downtime.end > time.0);
-        later.fold(0, |total, downtime| total.saturating_add(downtime.duration_ms))
+        let later = self
+            .downtimes
+            .iter()
+            .rev()
+            .take_while(|downtime| downtime.end > time.0);
+        later.fold(0, |total, downtime| {
+            total.saturating_add(downtime.duration_ms)
+        })
     }
 
     /// Forgets the restarts at or before `start`, the new log start. They affect only records that are no
@@ -68,10 +83,16 @@ mod tests {
 
     #[test]
     fn merging_downtimes_at_the_limit_never_shortens_them() {
-        let mut restarts = Restarts { ended_epochs: BTreeMap::new(), downtimes: Vec::new() };
+        let mut restarts = Restarts {
+            ended_epochs: BTreeMap::new(),
+            downtimes: Vec::new(),
+        };
         (1..=100).for_each(|number| restarts.add_downtime(Offset(number), Time(number * 10), 1));
         assert_eq!(restarts.downtimes.len(), DOWNTIMES_MAX);
-        assert_eq!([0, 15, 995, 1_000].map(|time| restarts.downtime_ms_since(Time(time))), [100, 100, 1, 0]);
+        assert_eq!(
+            [0, 15, 995, 1_000].map(|time| restarts.downtime_ms_since(Time(time))),
+            [100, 100, 1, 0]
+        );
         restarts.raise_start(99);
         assert_eq!(restarts.downtimes.len(), 1);
     }

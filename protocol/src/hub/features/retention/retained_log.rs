@@ -13,7 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::restarts::Restarts;
 use crate::hub::{RecordClass, classify};
-use crate::log::{Body, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint, Time};
+use crate::log::{
+    Body, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint, Time,
+};
 use crate::wire::GroupName;
 
 /// The number of ranges in the skip list at which the log start must rise, whatever the other limits allow.
@@ -67,7 +69,10 @@ pub struct RetainedLog {
 impl RetainedLog {
     /// Creates the state of a log that is retained from the record after `offset` on.
     pub fn starting_after(offset: Offset) -> Self {
-        Self::restore(RetainedLogCheckpoint { start: offset.0.saturating_add(1), ..Default::default() })
+        Self::restore(RetainedLogCheckpoint {
+            start: offset.0.saturating_add(1),
+            ..Default::default()
+        })
     }
 
     pub fn restore(stored: RetainedLogCheckpoint) -> Self {
@@ -83,11 +88,19 @@ impl RetainedLog {
             total_bytes: bytes,
             spans: stored.spans.into(),
             skipped: stored.skipped.into(),
-            deletion_bytes: deletion_bytes(stored.deletions.keys().chain(stored.earlier_deletions.values())),
+            deletion_bytes: deletion_bytes(
+                stored
+                    .deletions
+                    .keys()
+                    .chain(stored.earlier_deletions.values()),
+            ),
             earlier_deletions: stored.earlier_deletions,
             deletions: stored.deletions,
             last_message: Offset(stored.last_message),
-            restarts: Restarts { ended_epochs: stored.ended_epochs, downtimes: stored.downtimes },
+            restarts: Restarts {
+                ended_epochs: stored.ended_epochs,
+                downtimes: stored.downtimes,
+            },
         }
     }
 
@@ -129,7 +142,10 @@ impl RetainedLog {
     /// `is_in_memory`.
     pub fn bytes_from(&self, offset: Offset, is_in_memory: bool) -> u64 {
         let index = self.span_index(offset);
-        let bytes = self.totals.get(index).map_or(0, |before| self.total_bytes - before);
+        let bytes = self
+            .totals
+            .get(index)
+            .map_or(0, |before| self.total_bytes - before);
         let offsets = self.end().0.saturating_sub(self.start_of_span(index).0);
         bytes.saturating_add(offsets.saturating_mul(bytes_per_offset(is_in_memory)))
     }
@@ -157,7 +173,14 @@ impl RetainedLog {
     ///
     /// `time` is the fold's time. `period_ms` is about the time for which records are retained, which sets
     /// the duration of spans.
-    pub fn add(&mut self, offset: Offset, record: &Record, takes_effect: bool, time: Time, period_ms: u64) {
+    pub fn add(
+        &mut self,
+        offset: Offset,
+        record: &Record,
+        takes_effect: bool,
+        time: Time,
+        period_ms: u64,
+    ) {
         match &record.body {
             // If this record were added to a span, that span would expire and cause another `LogStart`
             // record, so an idle hub would never stop writing.
@@ -171,16 +194,26 @@ impl RetainedLog {
             _ if takes_effect => self.last_message = offset,
             _ => match self.skipped.back_mut() {
                 Some(range) if range.end == offset.0 => range.end += 1,
-                _ => self.skipped.push_back(OffsetRange { start: offset.0, end: offset.0 + 1 }),
+                _ => self.skipped.push_back(OffsetRange {
+                    start: offset.0,
+                    end: offset.0 + 1,
+                }),
             },
         }
         let span_ms = (period_ms / SPAN_DIVISOR).clamp(SPAN_MS_MIN, SPAN_MS_MAX);
         let span_bytes = (self.bytes / SPAN_DIVISOR).clamp(SPAN_BYTES_MIN, SPAN_BYTES_MAX);
-        let added = LogSpan { end: offset.0 + 1, time: time.0, bytes: record.encoded_bytes() as u64 };
+        let added = LogSpan {
+            end: offset.0 + 1,
+            time: time.0,
+            bytes: record.encoded_bytes() as u64,
+        };
         self.bytes = self.bytes.saturating_add(added.bytes);
         match self.spans.back_mut() {
             Some(last) if last.bytes < span_bytes && last.time / span_ms == time.0 / span_ms => {
-                *last = LogSpan { bytes: last.bytes + added.bytes, ..added };
+                *last = LogSpan {
+                    bytes: last.bytes + added.bytes,
+                    ..added
+                };
             }
             _ => {
                 self.spans.push_back(added);
@@ -198,11 +231,13 @@ impl RetainedLog {
             self.bytes = self.bytes.saturating_sub(span.bytes);
             self.totals.pop_front();
         }
-        self.skipped.drain(..self.skipped.partition_point(|range| range.end <= start));
+        self.skipped
+            .drain(..self.skipped.partition_point(|range| range.end <= start));
         self.restarts.raise_start(start);
         self.deletions.retain(|_, offset| *offset >= start);
         self.earlier_deletions = self.earlier_deletions.split_off(&start);
-        self.deletion_bytes = deletion_bytes(self.deletions.keys().chain(self.earlier_deletions.values()));
+        self.deletion_bytes =
+            deletion_bytes(self.deletions.keys().chain(self.earlier_deletions.values()));
     }
 
     /// Returns the time at which the oldest span expires.
@@ -213,7 +248,11 @@ impl RetainedLog {
     /// Returns the start of the oldest span that has not expired at `now`. This is past the log start if
     /// spans have expired and the leader has not raised the log start yet.
     pub fn unexpired_start(&self, rule: LogRetention, now: Time) -> Offset {
-        self.start_since(Time(now.0.saturating_add(1).saturating_sub(u64::from(rule.seconds) * 1_000)))
+        self.start_since(Time(
+            now.0
+                .saturating_add(1)
+                .saturating_sub(u64::from(rule.seconds) * 1_000),
+        ))
     }
 
     /// Returns true if a message for a group is retained and has not expired at `now`.
@@ -235,7 +274,9 @@ impl RetainedLog {
         let end = self.spans.back().map_or(0, |span| span.end);
         let (mut start, mut bytes) = (self.start.0, self.bytes);
         for span in &self.spans {
-            if bytes.saturating_add(end.saturating_sub(start).saturating_mul(bytes_per_offset)) <= bytes_max {
+            if bytes.saturating_add(end.saturating_sub(start).saturating_mul(bytes_per_offset))
+                <= bytes_max
+            {
                 break;
             }
             (start, bytes) = (span.end, bytes.saturating_sub(span.bytes));
@@ -251,7 +292,11 @@ impl RetainedLog {
 
     /// Returns the offset after the latest deletion of a group's history, or 0 if none is retained.
     pub fn start_after_deletion(&self, group: &GroupName) -> Offset {
-        Offset(self.deletions.get(group.as_str()).map_or(0, |offset| offset.saturating_add(1)))
+        Offset(
+            self.deletions
+                .get(group.as_str())
+                .map_or(0, |offset| offset.saturating_add(1)),
+        )
     }
 
     /// Copies the latest deletion of a group's history to `earlier_deletions`, so that `is_deleted_between`
@@ -268,9 +313,10 @@ impl RetainedLog {
     pub fn is_deleted_between(&self, group: &GroupName, after: Offset, before: Offset) -> bool {
         let range = after.0..before.0;
         match self.deletions.get(group.as_str()) {
-            Some(latest) if *latest >= before.0 && !range.is_empty() => {
-                self.earlier_deletions.range(range).any(|(_, deleted)| deleted == group.as_str())
-            }
+            Some(latest) if *latest >= before.0 && !range.is_empty() => self
+                .earlier_deletions
+                .range(range)
+                .any(|(_, deleted)| deleted == group.as_str()),
             latest => latest.is_some_and(|latest| range.contains(latest)),
         }
     }
@@ -291,7 +337,9 @@ impl RetainedLog {
     /// Returns the start of a backward scan of about `bytes`. Adds up whole spans, going back from the one
     /// that contains `offset`, until they have that size. Returns the log start if they never do.
     pub fn offset_before(&self, offset: Offset, bytes: u64) -> Offset {
-        let mut spans = self.spans.range(..self.spans.len().min(self.span_index(offset) + 1));
+        let mut spans = self
+            .spans
+            .range(..self.spans.len().min(self.span_index(offset) + 1));
         let mut sum = 0_u64;
         let first = spans.rposition(|span| {
             sum = sum.saturating_add(span.bytes);
@@ -302,8 +350,13 @@ impl RetainedLog {
 
     /// Returns the ranges of the skip list that overlap the offsets `first..=last`.
     pub fn skipped_between(&self, first: Offset, last: Offset) -> Vec<OffsetRange> {
-        let ranges = self.skipped.range(self.skipped.partition_point(|range| range.end <= first.0)..);
-        ranges.take_while(|range| range.start <= last.0).copied().collect()
+        let ranges = self
+            .skipped
+            .range(self.skipped.partition_point(|range| range.end <= first.0)..);
+        ranges
+            .take_while(|range| range.start <= last.0)
+            .copied()
+            .collect()
     }
 
     /// Returns the index of the span that contains `offset`, or the number of spans if `offset` is beyond the
@@ -313,7 +366,9 @@ impl RetainedLog {
     }
 
     fn start_of_span(&self, index: usize) -> Offset {
-        let previous = index.checked_sub(1).and_then(|previous| self.spans.get(previous));
+        let previous = index
+            .checked_sub(1)
+            .and_then(|previous| self.spans.get(previous));
         previous.map_or(self.start, |span| Offset(span.end))
     }
 }
@@ -321,7 +376,11 @@ impl RetainedLog {
 /// Returns the size that each offset adds to the encoded records. An in-memory log has one decoded record at
 /// each offset, and a small record takes much more memory than its encoded size.
 fn bytes_per_offset(is_in_memory: bool) -> u64 {
-    if is_in_memory { size_of::<Record>() as u64 } else { 0 }
+    if is_in_memory {
+        size_of::<Record>() as u64
+    } else {
+        0
+    }
 }
 
 fn has_group_message(body: &Body) -> bool {

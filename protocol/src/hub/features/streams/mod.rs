@@ -21,12 +21,12 @@ use std::sync::Arc;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
-    ApplyContext, EndedSession, IgnoreReason, LiveContext, Purpose, SessionHandle, SessionKey, Timer,
-    ValidatedRecord, Verdict,
+    ApplyContext, EndedSession, IgnoreReason, LiveContext, Purpose, SessionHandle, SessionKey,
+    Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Body, EndedStream, Offset, OpenStream, OpenStreamsById, SessionIdentity, StreamChange, Streamed, Time,
-    chunk_of,
+    Body, EndedStream, Offset, OpenStream, OpenStreamsById, SessionIdentity, StreamChange,
+    Streamed, Time, chunk_of,
 };
 use crate::session::{Ping, Rejection, Session, stream_closed};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
@@ -42,23 +42,37 @@ const IDLE_RECHECK_MS: u64 = 100;
 /// this batch, runs out. Updates both values. Once all messages are delivered, updates the publisher's
 /// session and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
-    let Body::Streamed(streamed) = &ctx.record.body else { return true };
+    let Body::Streamed(streamed) = &ctx.record.body else {
+        return true;
+    };
     let Streamed { stream, change, .. } = streamed;
     let excluded = ctx.session.filter(|_| stream.options.no_echo);
     while (*next_part as usize) < streamed.message_count() {
         if *steps == 0 {
             return false;
         }
-        ctx.fan_out(MessageSource::Streamed(streamed), *next_part, &stream.options.group, excluded);
+        ctx.fan_out(
+            MessageSource::Streamed(streamed),
+            *next_part,
+            &stream.options.group,
+            excluded,
+        );
         *next_part += 1;
         *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
     }
     let (time, record_time) = (ctx.time, ctx.record.time);
     ctx.update_session(|session| match change {
-        StreamChange::Start => session.streams.get_or_insert_default().apply_start(&stream.id),
+        StreamChange::Start => session
+            .streams
+            .get_or_insert_default()
+            .apply_start(&stream.id),
         StreamChange::Parts(_) => session.last_active_at = record_time,
         StreamChange::End { error, .. } => {
-            let ended = EndedStream { id: stream.id.clone(), error: error.clone(), time };
+            let ended = EndedStream {
+                id: stream.id.clone(),
+                error: error.clone(),
+                time,
+            };
             session.streams.get_or_insert_default().apply_end(ended);
         }
     });
@@ -86,33 +100,60 @@ impl StreamEnds {
     /// * If a start took effect, sends the publisher a `StreamAck`.
     /// * If an end took effect, sends a `StreamAck` if one is still owed and the stream has not failed. Then
     ///   reports the end.
-    pub fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord, streamed: &Streamed) {
-        let Streamed { stream, change, number } = streamed;
+    pub fn after_record(
+        &mut self,
+        ctx: &mut LiveContext,
+        validated: &ValidatedRecord,
+        streamed: &Streamed,
+    ) {
+        let Streamed {
+            stream,
+            change,
+            number,
+        } = streamed;
         let is_own = validated.resolves_append_of(ctx.proposer)
             && validated.verdict != Verdict::Ignored(IgnoreReason::DuplicateAppend);
         let own_end = match change {
             StreamChange::End { start_offset, .. } => start_offset.filter(|_| is_own),
             StreamChange::Start | StreamChange::Parts(_) => None,
         };
-        own_end.into_iter().for_each(|start_offset| _ = self.cancelling.remove(&start_offset));
+        own_end
+            .into_iter()
+            .for_each(|start_offset| _ = self.cancelling.remove(&start_offset));
         let Some(key) = validated.session else {
             return self.cancel_without_session(ctx, &stream.connection_id);
         };
-        if is_own && validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::Fenced)) {
-            let error = StreamError::new(ErrorName::Forbidden, "The producer has been replaced or removed.");
+        if is_own
+            && validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::Fenced))
+        {
+            let error = StreamError::new(
+                ErrorName::Forbidden,
+                "The producer has been replaced or removed.",
+            );
             return fail(ctx, key, streamed, error);
         }
         if !validated.takes_effect() {
             // An end that this gateway proposed is ignored if further parts reached the log before it. The
             // stream is then still open, and may have to be ended again.
-            let open = ctx.state.streams().of(&stream.connection_id).get(&stream.id);
+            let open = ctx
+                .state
+                .streams()
+                .of(&stream.connection_id)
+                .get(&stream.id);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
-                ctx.sessions[key].streams.get_or_insert_default().progress(&stream.id).is_ending = false;
+                ctx.sessions[key]
+                    .streams
+                    .get_or_insert_default()
+                    .progress(&stream.id)
+                    .is_ending = false;
                 run_due_work(ctx, key);
             }
             return;
         }
-        let ack = || Downstream::StreamAck { stream_id: stream.id.clone(), next_number: *number };
+        let ack = || Downstream::StreamAck {
+            stream_id: stream.id.clone(),
+            next_number: *number,
+        };
         match change {
             StreamChange::Parts(_) => {}
             StreamChange::Start => {
@@ -120,7 +161,9 @@ impl StreamEnds {
                 reply(ctx, key, ack());
             }
             StreamChange::End { .. } => {
-                let Session { streams, ownership, .. } = &mut ctx.sessions[key];
+                let Session {
+                    streams, ownership, ..
+                } = &mut ctx.sessions[key];
                 let streams = streams.get_or_insert_default();
                 let progress = streams.remove_progress(&stream.id);
                 if ownership.is_held_by(ctx.boot) {
@@ -141,8 +184,13 @@ impl StreamEnds {
         ctx: &mut LiveContext,
         EndedSession { key, session, .. }: &EndedSession,
     ) {
-        if let Some(deadline) = session.streams.as_ref().and_then(|streams| streams.deadline) {
-            ctx.timers.cancel(deadline, Timer::Feature(FeatureTimer::Streams(*key)));
+        if let Some(deadline) = session
+            .streams
+            .as_ref()
+            .and_then(|streams| streams.deadline)
+        {
+            ctx.timers
+                .cancel(deadline, Timer::Feature(FeatureTimer::Streams(*key)));
         }
         self.cancel_without_session(ctx, &session.identity.connection_id);
     }
@@ -159,11 +207,17 @@ impl StreamEnds {
         {
             return;
         }
-        for open in open.values().filter(|open| self.cancelling.insert(open.start_offset)) {
+        for open in open
+            .values()
+            .filter(|open| self.cancelling.insert(open.start_offset))
+        {
             propose_end(
                 ctx,
                 open,
-                StreamError::new(ErrorName::Cancelled, "The publisher's connection has ended."),
+                StreamError::new(
+                    ErrorName::Cancelled,
+                    "The publisher's connection has ended.",
+                ),
             );
         }
     }
@@ -181,8 +235,13 @@ impl StreamEnds {
     pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         if std::mem::replace(&mut self.is_isolated, is_isolated) && !is_isolated {
             for session in ctx.state.streams().sessions() {
-                let Some(key) = ctx.sessions.key_of(session) else { continue };
-                ctx.sessions[key].streams.get_or_insert_default().reset_idle_timeouts();
+                let Some(key) = ctx.sessions.key_of(session) else {
+                    continue;
+                };
+                ctx.sessions[key]
+                    .streams
+                    .get_or_insert_default()
+                    .reset_idle_timeouts();
                 run_due_work(ctx, key);
             }
         }
@@ -191,7 +250,9 @@ impl StreamEnds {
     /// Proposes an end for each of the session's streams whose idle timeout has passed, if this gateway is
     /// responsible for the session. Then calls `run_due_work`.
     pub fn on_timer(&self, ctx: &mut LiveContext, key: SessionKey) {
-        let Some(session) = ctx.sessions.get_mut(key) else { return };
+        let Some(session) = ctx.sessions.get_mut(key) else {
+            return;
+        };
         let oldest_pending = session.oldest_pending_arrival();
         let is_responsible = ctx.role.is_responsible_for(session);
         let streams = session.streams.get_or_insert_default();
@@ -199,14 +260,22 @@ impl StreamEnds {
         if self.is_isolated {
             streams.reset_idle_timeouts();
         }
-        for open in
-            ctx.state.streams().of(&session.identity.connection_id).values().filter(|_| is_responsible)
+        for open in ctx
+            .state
+            .streams()
+            .of(&session.identity.connection_id)
+            .values()
+            .filter(|_| is_responsible)
         {
-            let progress = ctx.sessions[key].streams.get_or_insert_default().progress(&open.stream.id);
+            let progress = ctx.sessions[key]
+                .streams
+                .get_or_insert_default()
+                .progress(&open.stream.id);
             let deadline = progress.active_at.map(|since| idle_deadline(open, since));
             // Don't end the stream while a request that arrived by the deadline is pending. It may be a part
             // that is waiting for the log or for a rate limit.
-            if deadline.is_some_and(|due| due <= ctx.now && oldest_pending.is_none_or(|time| time > due))
+            if deadline
+                .is_some_and(|due| due <= ctx.now && oldest_pending.is_none_or(|time| time > due))
                 && !std::mem::replace(&mut progress.is_ending, true)
             {
                 let message = "The stream had no part or keepalive within its idle timeout.";
@@ -222,7 +291,9 @@ impl StreamEnds {
 /// proposes the end of each failed stream. Call it when a stream has started, ended or failed, and when the
 /// session has a new socket, holder or owner.
 pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get(key) else { return };
+    let Some(session) = ctx.sessions.get(key) else {
+        return;
+    };
     let open = ctx.state.streams().of(&session.identity.connection_id);
     if open.is_empty() && session.streams.is_none() {
         return;
@@ -230,21 +301,34 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
     let is_responsible = ctx.role.is_responsible_for(session);
     let mut deadline = update_socket(ctx, key, !open.is_empty());
     for open in open.values() {
-        let progress = ctx.sessions[key].streams.get_or_insert_default().progress(&open.stream.id);
+        let progress = ctx.sessions[key]
+            .streams
+            .get_or_insert_default()
+            .progress(&open.stream.id);
         progress.active_at = is_responsible.then(|| progress.active_at.unwrap_or(ctx.now));
-        let Some(since) = progress.active_at.filter(|_| !progress.is_ending) else { continue };
+        let Some(since) = progress.active_at.filter(|_| !progress.is_ending) else {
+            continue;
+        };
         if let Some(error) = progress.failure.clone() {
             progress.is_ending = true;
             propose_end(ctx, open, error);
         } else {
             let due = idle_deadline(open, since);
-            let due = if due > ctx.now { due } else { ctx.now.plus_ms(IDLE_RECHECK_MS) };
+            let due = if due > ctx.now {
+                due
+            } else {
+                ctx.now.plus_ms(IDLE_RECHECK_MS)
+            };
             deadline = Some(deadline.map_or(due, |other| other.min(due)));
         }
     }
     let current = &mut ctx.sessions[key].streams.get_or_insert_default().deadline;
     if let Some(deadline) = deadline {
-        ctx.timers.set_earlier(current, deadline, Timer::Feature(FeatureTimer::Streams(key)));
+        ctx.timers.set_earlier(
+            current,
+            deadline,
+            Timer::Feature(FeatureTimer::Streams(key)),
+        );
     }
 }
 
@@ -253,14 +337,29 @@ pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
 /// of the next ping, if one is needed.
 fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool) -> Option<Time> {
     let is_unconfirmed = ctx.is_unconfirmed(key);
-    let Session { identity, streams, resume_token, outbox, retention_seconds, .. } = &mut ctx.sessions[key];
+    let Session {
+        identity,
+        streams,
+        resume_token,
+        outbox,
+        retention_seconds,
+        ..
+    } = &mut ctx.sessions[key];
     let (streams, mut outbox) = (streams.get_or_insert_default(), outbox.lock());
     let socket = outbox.attached_socket()?;
-    let retention_start = Time(ctx.now.0.saturating_sub(u64::from(*retention_seconds) * 1_000));
+    let retention_start = Time(
+        ctx.now
+            .0
+            .saturating_sub(u64::from(*retention_seconds) * 1_000),
+    );
     streams.confirm_old_ends(retention_start);
     let has_streams = streams.has_unconfirmed_end() || has_open_streams;
     if let Some(token) = resume_token.take_if(|_| has_streams) {
-        let SessionIdentity { connection_id, user_id, .. } = identity.clone();
+        let SessionIdentity {
+            connection_id,
+            user_id,
+            ..
+        } = identity.clone();
         let connected = Downstream::Connected {
             connection_id,
             user_id,
@@ -274,26 +373,40 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     if is_unconfirmed {
         return None;
     }
-    let reported_at =
-        streams.report_ends(socket, ctx.now, |closed| ctx.wakers.extend(outbox.reply(closed)))?;
+    let reported_at = streams.report_ends(socket, ctx.now, |closed| {
+        ctx.wakers.extend(outbox.reply(closed))
+    })?;
     if !identity.subprotocol.is_reliable() {
         // The session can't be resumed, so there will be no socket to repeat the reports on.
         streams.confirm_ends(socket, Time(u64::MAX), None);
         return None;
     }
-    if reported_at.max(streams.pinged_at).plus_ms(STREAM_PING_INTERVAL_MS) <= ctx.now {
+    if reported_at
+        .max(streams.pinged_at)
+        .plus_ms(STREAM_PING_INTERVAL_MS)
+        <= ctx.now
+    {
         streams.pinged_at = ctx.now;
         // A pong also tells the retry guard that the acks of requests up to the offset `through` have
         // arrived. This ping is not meant to confirm any acks, so it uses offset 0.
-        ctx.wakers.extend(outbox.ping(Ping { through: Offset(0), sent_at: ctx.now }));
+        ctx.wakers.extend(outbox.ping(Ping {
+            through: Offset(0),
+            sent_at: ctx.now,
+        }));
     }
-    Some(reported_at.max(streams.pinged_at).plus_ms(STREAM_PING_INTERVAL_MS))
+    Some(
+        reported_at
+            .max(streams.pinged_at)
+            .plus_ms(STREAM_PING_INTERVAL_MS),
+    )
 }
 
 /// Handles the pong for `ping`. It proves that the client has received the `StreamClosed` messages sent
 /// before that ping, so those ends are now confirmed.
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
-    let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
+    let Some(session) = ctx.sessions.get_mut(handle.key) else {
+        return;
+    };
     // A pending request may have been sent before the client learned of the ends. So a start request that has
     // arrived by now may still be a retry for an ended stream, and not a new stream with the same id.
     let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
@@ -307,10 +420,16 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
 /// JavaScript client would not resend them.
 pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     let records = ctx.sessions[key].requests.unresolved_records();
-    let failed: Vec<_> = records.filter(|record| matches!(record.body, Body::Streamed(_))).cloned().collect();
+    let failed: Vec<_> = records
+        .filter(|record| matches!(record.body, Body::Streamed(_)))
+        .cloned()
+        .collect();
     for record in failed {
         if let Body::Streamed(streamed) = &record.body {
-            let error = StreamError::new(ErrorName::InternalServerError, "The stream could not be stored.");
+            let error = StreamError::new(
+                ErrorName::InternalServerError,
+                "The stream could not be stored.",
+            );
             fail(ctx, key, streamed, error);
         }
     }
@@ -327,12 +446,18 @@ fn fail(
 ) {
     let closed = stream_closed(&stream.id, Some(&error));
     let is_unconfirmed = ctx.is_unconfirmed(key);
-    let Session { streams, outbox, .. } = &mut ctx.sessions[key];
+    let Session {
+        streams, outbox, ..
+    } = &mut ctx.sessions[key];
     let streams = streams.get_or_insert_default();
     if *change == StreamChange::Start {
         streams.remove_progress(&stream.id);
         reply(ctx, key, closed);
-    } else if ctx.state.streams().of(&stream.connection_id).contains_key(&stream.id)
+    } else if ctx
+        .state
+        .streams()
+        .of(&stream.connection_id)
+        .contains_key(&stream.id)
         && let progress = streams.progress(&stream.id)
         && progress.failure.is_none()
     {
@@ -352,15 +477,24 @@ fn fail(
 /// acknowledge parts that were never published (R3). So it is valid only if the stream is open and expects
 /// that number.
 pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
-    let Downstream::StreamNack { stream_id, next_number, .. } = response else { return true };
-    open.get(stream_id).is_some_and(|open| open.next_number == *next_number)
+    let Downstream::StreamNack {
+        stream_id,
+        next_number,
+        ..
+    } = response
+    else {
+        return true;
+    };
+    open.get(stream_id)
+        .is_some_and(|open| open.next_number == *next_number)
 }
 
 /// Sends a response to the session's socket, unless the socket's `Attached` record has not been applied yet
 /// (R6).
 fn reply(ctx: &mut LiveContext, key: SessionKey, response: Downstream) {
     if !ctx.is_unconfirmed(key) {
-        ctx.wakers.extend(ctx.sessions[key].outbox.lock().reply(response));
+        ctx.wakers
+            .extend(ctx.sessions[key].outbox.lock().reply(response));
     }
 }
 
@@ -370,7 +504,14 @@ fn idle_deadline(open: &OpenStream, active_at: Time) -> Time {
 
 /// Proposes an end that the client did not ask for. It carries no producer epoch, so it is never fenced.
 fn propose_end(ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
-    let change = StreamChange::End { error: Some(error), start_offset: Some(open.start_offset) };
-    let streamed = Streamed { stream: Arc::clone(&open.stream), number: open.next_number, change };
+    let change = StreamChange::End {
+        error: Some(error),
+        start_offset: Some(open.start_offset),
+    };
+    let streamed = Streamed {
+        stream: Arc::clone(&open.stream),
+        number: open.next_number,
+        change,
+    };
     ctx.propose(Body::Streamed(streamed), Purpose::Background);
 }

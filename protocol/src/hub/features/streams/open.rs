@@ -31,7 +31,11 @@ impl OpenStreams {
     }
 
     pub fn to_checkpoint(&self) -> Vec<OpenStream> {
-        self.by_session.values().flat_map(BTreeMap::values).cloned().collect()
+        self.by_session
+            .values()
+            .flat_map(BTreeMap::values)
+            .cloned()
+            .collect()
     }
 
     /// Returns the number of open streams in the hub.
@@ -47,7 +51,11 @@ impl OpenStreams {
     #[inline]
     pub fn of(&self, session: &ConnectionId) -> &OpenStreamsById {
         static NONE: OpenStreamsById = BTreeMap::new();
-        if self.len == 0 { &NONE } else { self.by_session.get(session).unwrap_or(&NONE) }
+        if self.len == 0 {
+            &NONE
+        } else {
+            self.by_session.get(session).unwrap_or(&NONE)
+        }
     }
 
     /// Iterates over the sessions that have open streams.
@@ -58,11 +66,22 @@ impl OpenStreams {
     /// Applies the record at `offset`. Fails if it starts a stream that is already open, or if its parts or
     /// end don't match an open stream and that stream's next number.
     pub fn apply(&mut self, offset: Offset, streamed: &Streamed) -> Result<(), Rejection> {
-        let Streamed { stream, number, change } = streamed;
-        let open = self.by_session.get_mut(&stream.connection_id).and_then(|open| open.get_mut(&stream.id));
+        let Streamed {
+            stream,
+            number,
+            change,
+        } = streamed;
+        let open = self
+            .by_session
+            .get_mut(&stream.connection_id)
+            .and_then(|open| open.get_mut(&stream.id));
         match (change, open) {
             (StreamChange::Start, None) => {
-                self.insert(OpenStream { stream: Arc::clone(stream), start_offset: offset, next_number: 1 });
+                self.insert(OpenStream {
+                    stream: Arc::clone(stream),
+                    start_offset: offset,
+                    next_number: 1,
+                });
             }
             (StreamChange::Parts(parts), Some(open)) if open.next_number == *number => {
                 open.next_number = number.saturating_add(parts.len() as u64);
@@ -74,7 +93,8 @@ impl OpenStreams {
                 self.memory_bytes -= ENTRY_BYTES + open.stream.memory_bytes();
                 self.len -= 1;
                 let session = self.by_session.get_mut(&stream.connection_id);
-                if session.is_some_and(|open| open.remove(&stream.id).is_some() && open.is_empty()) {
+                if session.is_some_and(|open| open.remove(&stream.id).is_some() && open.is_empty())
+                {
                     self.by_session.remove(&stream.connection_id);
                 }
             }
@@ -86,7 +106,10 @@ impl OpenStreams {
     fn insert(&mut self, open: OpenStream) {
         self.len += 1;
         self.memory_bytes += ENTRY_BYTES + open.stream.memory_bytes();
-        let session = self.by_session.entry(open.stream.connection_id.clone()).or_default();
+        let session = self
+            .by_session
+            .entry(open.stream.connection_id.clone())
+            .or_default();
         session.insert(open.stream.id.clone(), open);
     }
 }

@@ -67,7 +67,10 @@ impl BacklogLimit {
             Self::Messages => ErrorName::TooManyRequests,
             Self::Bytes => ErrorName::InternalServerError,
         };
-        AckError { name, message: self.explain(subscription) }
+        AckError {
+            name,
+            message: self.explain(subscription),
+        }
     }
 }
 
@@ -115,7 +118,11 @@ impl Backpressure {
         let subscriptions = state.subscriptions()?;
         self.forget_resolved(proposer);
         let oversized = self.find_oversized(state, subscriptions, is_log_in_memory);
-        Some(Admission { backpressure: self, subscriptions, oversized })
+        Some(Admission {
+            backpressure: self,
+            subscriptions,
+            oversized,
+        })
     }
 
     /// Counts the admitted messages as in flight until the last record of their append is resolved.
@@ -123,13 +130,18 @@ impl Backpressure {
     #[inline]
     pub fn on_append(&mut self, last_counter: u64) {
         if !self.admitted.is_empty() {
-            self.in_flight.extend(self.admitted.drain(..).map(|created| (last_counter, created)));
+            self.in_flight.extend(
+                self.admitted
+                    .drain(..)
+                    .map(|created| (last_counter, created)),
+            );
         }
     }
 
     fn forget_resolved(&mut self, proposer: &Proposer) {
-        while let Some((_, created)) =
-            self.in_flight.pop_front_if(|(counter, _)| proposer.is_resolved(*counter))
+        while let Some((_, created)) = self
+            .in_flight
+            .pop_front_if(|(counter, _)| proposer.is_resolved(*counter))
         {
             match self.counts.get_mut(&created) {
                 Some(count) if *count > 1 => *count -= 1,
@@ -152,8 +164,14 @@ impl Backpressure {
             settings.on_backlog_full == BacklogPolicy::Refuse
                 && state.backlog_bytes(subscription, is_log_in_memory) >= settings.backlog_bytes_max
         };
-        let previous = self.oversized.as_ref().and_then(|name| subscriptions.get(name));
-        let found = previous.into_iter().chain(subscriptions.iter()).find(is_oversized);
+        let previous = self
+            .oversized
+            .as_ref()
+            .and_then(|name| subscriptions.get(name));
+        let found = previous
+            .into_iter()
+            .chain(subscriptions.iter())
+            .find(is_oversized);
         self.oversized = found.map(|subscription| subscription.name().clone());
         self.measure_at_bytes = state.applied_bytes() + MEASURE_INTERVAL_BYTES;
         found
@@ -169,21 +187,33 @@ impl<'a> Admission<'a, '_> {
     /// * A transaction with settlements is exempt from `backlog_bytes_max`, and from the `backlog_max` of
     ///   each subscription in which it completes a delivery.
     /// * Records of streams are always admitted here, because subscriptions take no stream parts.
-    pub fn admit(&mut self, body: &Body, can_refuse: bool) -> Result<(), (&'a Subscription, BacklogLimit)> {
+    pub fn admit(
+        &mut self,
+        body: &Body,
+        can_refuse: bool,
+    ) -> Result<(), (&'a Subscription, BacklogLimit)> {
         let settlements = match body {
             Body::Published(_) | Body::Sent(_) => &[][..],
-            Body::Transaction(transaction) if !transaction.items.is_empty() => &transaction.settlements,
+            Body::Transaction(transaction) if !transaction.items.is_empty() => {
+                &transaction.settlements
+            }
             _ => return Ok(()),
         };
         if let Some(subscription) = self.oversized.filter(|_| settlements.is_empty()) {
             return Err((subscription, BacklogLimit::Bytes));
         }
-        let Backpressure { admitted, counts, .. } = &mut *self.backpressure;
+        let Backpressure {
+            admitted, counts, ..
+        } = &mut *self.backpressure;
         let earlier = admitted.len();
-        for (_, group) in MessageSource::published_by(body).into_iter().flat_map(MessageSource::queued_parts)
+        for (_, group) in MessageSource::published_by(body)
+            .into_iter()
+            .flat_map(MessageSource::queued_parts)
         {
             for subscription in self.subscriptions.matching(group) {
-                let Some(backlog_max) = subscription.settings().backlog_max else { continue };
+                let Some(backlog_max) = subscription.settings().backlog_max else {
+                    continue;
+                };
                 let in_flight = counts.get(&subscription.created()).copied().unwrap_or(0);
                 let is_full = subscription.backlog().saturating_add(in_flight) >= backlog_max;
                 if is_full && can_refuse && !completes(settlements, subscription) {
@@ -193,7 +223,9 @@ impl<'a> Admission<'a, '_> {
                 admitted.push(subscription.created());
             }
         }
-        admitted[earlier..].iter().for_each(|created| *counts.entry(*created).or_default() += 1);
+        admitted[earlier..]
+            .iter()
+            .for_each(|created| *counts.entry(*created).or_default() += 1);
         Ok(())
     }
 }

@@ -58,7 +58,11 @@ struct Messages {
 
 impl Messages {
     fn extend(&mut self, messages: impl IntoIterator<Item = QueuedMessage>) {
-        self.list.extend(messages.into_iter().inspect(|message| self.bytes += message.memory_bytes()));
+        self.list.extend(
+            messages
+                .into_iter()
+                .inspect(|message| self.bytes += message.memory_bytes()),
+        );
     }
 
     fn remove_before(&mut self, place: MessageRef) {
@@ -72,9 +76,17 @@ impl Buffer {
     /// Creates an empty buffer. Unless the subscription is caught up, the buffer has a gap from the cursor
     /// on.
     pub fn new(subscription: &Subscription) -> Self {
-        let gap = Gap { start: subscription.cursor(), published_at: None, tail: None };
+        let gap = Gap {
+            start: subscription.cursor(),
+            published_at: None,
+            tail: None,
+        };
         let gap = (!subscription.is_caught_up()).then_some(gap);
-        Self { head: Messages::default(), gap, open: Messages::default() }
+        Self {
+            head: Messages::default(),
+            gap,
+            open: Messages::default(),
+        }
     }
 
     /// Returns the approximate memory of the messages, in bytes.
@@ -95,10 +107,16 @@ impl Buffer {
         match &mut self.gap {
             None if is_kept => self.head.extend([message]),
             None => {
-                self.gap =
-                    Some(Gap { start: message.origin, published_at: Some(message.published_at), tail: None });
+                self.gap = Some(Gap {
+                    start: message.origin,
+                    published_at: Some(message.published_at),
+                    tail: None,
+                });
             }
-            Some(Gap { tail: Some((_, tail)), .. }) if is_kept => tail.extend([message]),
+            Some(Gap {
+                tail: Some((_, tail)),
+                ..
+            }) if is_kept => tail.extend([message]),
             Some(gap) => gap.tail = None,
         }
     }
@@ -120,19 +138,29 @@ impl Buffer {
 
     /// Returns the time at which the first waiting message was published, if that is known.
     pub fn first_published_at(&self) -> Option<Time> {
-        self.head.list.front().map(|message| message.published_at).or_else(|| self.gap.as_ref()?.published_at)
+        self.head
+            .list
+            .front()
+            .map(|message| message.published_at)
+            .or_else(|| self.gap.as_ref()?.published_at)
     }
 
     /// Returns the furthest place that the cursor can move to once the first `count` waiting messages are
     /// taken.
     pub fn cursor_after(&self, count: usize, subscription: &Subscription) -> MessageRef {
         let next = self.head.list.get(count).map(|message| message.origin);
-        next.or(self.gap.as_ref().map(|gap| gap.start)).unwrap_or(subscription.newest().next())
+        next.or(self.gap.as_ref().map(|gap| gap.start))
+            .unwrap_or(subscription.newest().next())
     }
 
     /// Returns an open message, if it is in memory.
     pub fn open_message(&self, origin: MessageRef) -> Option<&QueuedMessage> {
-        self.open.list.get(self.open.list.binary_search_by_key(&origin, |message| message.origin).ok()?)
+        self.open.list.get(
+            self.open
+                .list
+                .binary_search_by_key(&origin, |message| message.origin)
+                .ok()?,
+        )
     }
 
     /// Returns true if there is a gap, and the waiting messages before it use less than `bytes` bytes of
@@ -151,7 +179,10 @@ impl Buffer {
         bytes_max: usize,
     ) -> Option<LogScan> {
         let gap = self.gap.as_mut()?;
-        let last = gap.tail.as_ref().map_or(subscription.newest().offset, |(last, _)| *last);
+        let last = gap
+            .tail
+            .as_ref()
+            .map_or(subscription.newest().offset, |(last, _)| *last);
         let scan = LogScan::new(subscription, log, gap.start, last, bytes_max);
         if scan.last == last {
             gap.tail.get_or_insert((last, Messages::default()));
@@ -166,13 +197,22 @@ impl Buffer {
             self.open = Messages::default();
             return self.open.extend(scan.messages);
         }
-        let Some(Gap { tail, .. }) = self.gap.take() else { return };
+        let Some(Gap { tail, .. }) = self.gap.take() else {
+            return;
+        };
         self.head.extend(scan.messages);
-        let last = tail.as_ref().map_or(subscription.newest().offset, |(last, _)| *last);
+        let last = tail
+            .as_ref()
+            .map_or(subscription.newest().offset, |(last, _)| *last);
         if scan.next.offset > last {
-            self.head.extend(tail.into_iter().flat_map(|(_, tail)| tail.list));
+            self.head
+                .extend(tail.into_iter().flat_map(|(_, tail)| tail.list));
         } else {
-            self.gap = Some(Gap { start: scan.next, published_at: scan.next_published_at, tail });
+            self.gap = Some(Gap {
+                start: scan.next,
+                published_at: scan.next_published_at,
+                tail,
+            });
         }
     }
 }

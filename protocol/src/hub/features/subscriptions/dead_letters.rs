@@ -1,6 +1,8 @@
 //! Builds the message that is published for a dead letter.
 
-use crate::log::{Audience, DeadReason, LogEpoch, Position, QueuedMessage, Selection, Sent, TransactionItem};
+use crate::log::{
+    Audience, DeadReason, LogEpoch, Position, QueuedMessage, Selection, Sent, TransactionItem,
+};
 use crate::wire::{GroupName, Metadata, SubscriptionName};
 
 /// A message that no worker will get any more.
@@ -22,23 +24,40 @@ impl DeadLetter<'_> {
         group: &GroupName,
         epoch: LogEpoch,
     ) -> TransactionItem {
-        let Self { message, attempts, reason } = self;
+        let Self {
+            message,
+            attempts,
+            reason,
+        } = self;
         let additions = [
             ("reason", reason.as_str().to_owned()),
             ("subscription", subscription.to_string()),
             ("source-group", escape(message.group.as_str())),
-            ("position", Position::new(epoch, message.origin.offset).to_text()),
+            (
+                "position",
+                Position::new(epoch, message.origin.offset).to_text(),
+            ),
             ("attempts", attempts.to_string()),
         ];
-        let others =
-            message.metadata.iter().filter(|(key, _)| additions.iter().all(|(added, _)| added != key));
+        let others = message
+            .metadata
+            .iter()
+            .filter(|(key, _)| additions.iter().all(|(added, _)| added != key));
         let entries = others.chain(additions.iter().map(|(key, value)| (*key, value.as_str())));
         // This can't exceed the size limits: those of `Metadata::delivered` are higher than a publisher's, by
         // enough for the longest possible `additions`.
         let metadata = Metadata::delivered(entries).unwrap_or_else(|_| message.metadata.clone());
         let selection = Selection::unfiltered(Audience::Group(group.clone()));
-        let message = Sent { selection, ttl_seconds: 0, payload: message.payload.clone(), metadata };
-        TransactionItem { message, no_echo: false }
+        let message = Sent {
+            selection,
+            ttl_seconds: 0,
+            payload: message.payload.clone(),
+            metadata,
+        };
+        TransactionItem {
+            message,
+            no_echo: false,
+        }
     }
 }
 

@@ -37,10 +37,12 @@ impl Forecast {
     }
 
     pub fn total(&self) -> Capacity {
-        self.0.iter().fold(Capacity::default(), |sum, (_, added)| Capacity {
-            credit: sum.credit + added.credit,
-            openable_count: sum.openable_count + added.openable_count,
-        })
+        self.0
+            .iter()
+            .fold(Capacity::default(), |sum, (_, added)| Capacity {
+                credit: sum.credit + added.credit,
+                openable_count: sum.openable_count + added.openable_count,
+            })
     }
 }
 
@@ -48,23 +50,43 @@ impl Forecast {
 /// the capacity, for each worker that the record adds and each delivery that it completes.
 pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Capacity)) {
     match body {
-        Body::Worker(WorkerChange::Join { subscription, credit, .. }) => {
+        Body::Worker(WorkerChange::Join {
+            subscription,
+            credit,
+            ..
+        }) => {
             if let Some(subscription) = subscriptions.get(subscription) {
-                add(subscription.created(), Capacity { credit: *credit as usize, openable_count: 0 });
+                add(
+                    subscription.created(),
+                    Capacity {
+                        credit: *credit as usize,
+                        openable_count: 0,
+                    },
+                );
             }
         }
         // Only completions count. After another outcome, such as `abandon`, the same message may have to be
         // delivered again before the next waiting one.
         Body::Transaction(transaction) => {
-            for settlement in
-                transaction.settlements.iter().filter(|settlement| settlement.outcome == Outcome::Complete)
+            for settlement in transaction
+                .settlements
+                .iter()
+                .filter(|settlement| settlement.outcome == Outcome::Complete)
             {
                 if let Some(subscription) = subscriptions.get(&settlement.subscription)
                     && let Some(open) = subscription.leased(settlement.delivery)
                 {
-                    let is_subscribed =
-                        open.connection_id.as_ref().is_some_and(|id| subscription.workers.has_session(id));
-                    add(subscription.created(), Capacity { credit: is_subscribed.into(), openable_count: 1 });
+                    let is_subscribed = open
+                        .connection_id
+                        .as_ref()
+                        .is_some_and(|id| subscription.workers.has_session(id));
+                    add(
+                        subscription.created(),
+                        Capacity {
+                            credit: is_subscribed.into(),
+                            openable_count: 1,
+                        },
+                    );
                 }
             }
         }

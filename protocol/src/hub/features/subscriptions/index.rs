@@ -13,14 +13,24 @@ pub struct PrefixIndex(BTreeMap<usize, BTreeMap<Box<str>, BTreeSet<Offset>>>);
 impl PrefixIndex {
     pub fn insert(&mut self, id: Offset, patterns: &[String]) {
         for prefix in prefixes(patterns) {
-            self.0.entry(prefix.len()).or_default().entry(prefix.into()).or_default().insert(id);
+            self.0
+                .entry(prefix.len())
+                .or_default()
+                .entry(prefix.into())
+                .or_default()
+                .insert(id);
         }
     }
 
     pub fn remove(&mut self, id: Offset, patterns: &[String]) {
         for prefix in prefixes(patterns) {
-            let Some(by_prefix) = self.0.get_mut(&prefix.len()) else { continue };
-            if by_prefix.get_mut(prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+            let Some(by_prefix) = self.0.get_mut(&prefix.len()) else {
+                continue;
+            };
+            if by_prefix
+                .get_mut(prefix)
+                .is_some_and(|ids| ids.remove(&id) && ids.is_empty())
+            {
                 by_prefix.remove(prefix);
             }
             if by_prefix.is_empty() {
@@ -32,8 +42,10 @@ impl PrefixIndex {
     /// Returns the subscriptions that may match `group`, because its name begins with the prefix of one of
     /// their patterns. Their ids are sorted and have no duplicates.
     pub fn candidates(&self, group: &str) -> Vec<Offset> {
-        let found =
-            self.0.range(..=group.len()).filter_map(|(len, by_prefix)| by_prefix.get(group.get(..*len)?));
+        let found = self
+            .0
+            .range(..=group.len())
+            .filter_map(|(len, by_prefix)| by_prefix.get(group.get(..*len)?));
         let mut ids: Vec<Offset> = found.flatten().copied().collect();
         ids.sort_unstable();
         ids.dedup();
@@ -42,5 +54,7 @@ impl PrefixIndex {
 }
 
 fn prefixes(patterns: &[String]) -> impl Iterator<Item = &str> {
-    patterns.iter().map(|pattern| pattern.split(['*', '?', '\\']).next().unwrap_or_default())
+    patterns
+        .iter()
+        .map(|pattern| pattern.split(['*', '?', '\\']).next().unwrap_or_default())
 }

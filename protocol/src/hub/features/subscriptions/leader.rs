@@ -101,8 +101,10 @@ impl LeaderEntry {
 
 impl Leader {
     pub fn new(subscriptions: &Subscriptions, now: Time) -> Self {
-        let entries: BTreeMap<_, _> =
-            subscriptions.iter().map(|found| (found.created(), LeaderEntry::new(found, now))).collect();
+        let entries: BTreeMap<_, _> = subscriptions
+            .iter()
+            .map(|found| (found.created(), LeaderEntry::new(found, now)))
+            .collect();
         Self {
             changed: entries.keys().copied().collect(),
             entries,
@@ -139,22 +141,37 @@ impl Leader {
             if self.changed.insert(id)
                 && let Some(subscription) = subscriptions.by_id(id)
             {
-                self.entries.entry(id).or_insert_with(|| LeaderEntry::new(subscription, ctx.now));
+                self.entries
+                    .entry(id)
+                    .or_insert_with(|| LeaderEntry::new(subscription, ctx.now));
             }
         }
         // A lease runs from its record's timestamp. If the log stalled and more than half of the lease has
         // passed already, restart the grace period, so that the worker still has time to settle or renew.
         if let Body::Assigned(assigned) = &record.body
-            && ctx.now > record.time.plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
-            && let Some(entry) = effects.changed.first().and_then(|id| self.entries.get_mut(id))
+            && ctx.now
+                > record
+                    .time
+                    .plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
+            && let Some(entry) = effects
+                .changed
+                .first()
+                .and_then(|id| self.entries.get_mut(id))
         {
             entry.available_since = ctx.now;
         }
-        let Some(source) = MessageSource::published_by(&record.body) else { return };
+        let Some(source) = MessageSource::published_by(&record.body) else {
+            return;
+        };
         for &(id, part) in &effects.received {
-            let origin = MessageRef { offset: validated.offset, part };
-            if let Some(LeaderEntry { buffer, .. }) =
-                self.entries.get_mut(&id).filter(|entry| entry.buffer.accepts_new_messages())
+            let origin = MessageRef {
+                offset: validated.offset,
+                part,
+            };
+            if let Some(LeaderEntry { buffer, .. }) = self
+                .entries
+                .get_mut(&id)
+                .filter(|entry| entry.buffer.accepts_new_messages())
                 && let Some(subscription) = subscriptions.by_id(id)
                 && let Some(message) = source.queued_message(origin, record.time)
             {
@@ -194,7 +211,9 @@ impl Leader {
     /// Restarts the *grace period*, in which no lease expires. Call it when workers may have been unable to
     /// renew their leases.
     pub fn restart_grace(&mut self, now: Time) {
-        self.entries.values_mut().for_each(|entry| entry.available_since = now);
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.available_since = now);
         self.changed.extend(self.entries.keys());
     }
 
@@ -205,8 +224,15 @@ impl Leader {
 
     /// Updates the forecasts with the records that this shard has proposed since the last call.
     fn update_forecasts(&mut self, ctx: &LiveContext) {
-        let Some(subscriptions) = ctx.state.subscriptions() else { return };
-        let Self { entries, changed, forecast_through, .. } = self;
+        let Some(subscriptions) = ctx.state.subscriptions() else {
+            return;
+        };
+        let Self {
+            entries,
+            changed,
+            forecast_through,
+            ..
+        } = self;
         let known = *forecast_through;
         let newest_first = ctx.outputs.iter().rev().flat_map(|output| match output {
             Output::Append { records, .. } => records.iter().rev(),
@@ -216,7 +242,10 @@ impl Leader {
             let counter = record.key.append.counter;
             *forecast_through = counter.max(*forecast_through);
             forecast::predict(&record.body, subscriptions, |id, capacity| {
-                entries.get_mut(&id).into_iter().for_each(|entry| entry.forecast.add(counter, capacity));
+                entries
+                    .get_mut(&id)
+                    .into_iter()
+                    .for_each(|entry| entry.forecast.add(counter, capacity));
                 changed.insert(id);
             });
         }
@@ -228,16 +257,22 @@ impl Leader {
     pub fn on_scanned(&mut self, ctx: &LiveContext, mut scan: LogScan) {
         self.scans_in_flight = self.scans_in_flight.saturating_sub(1);
         let id = scan.subscription;
-        let subscription = ctx.state.subscriptions().and_then(|subscriptions| subscriptions.by_id(id));
-        let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else { return };
+        let subscription = ctx
+            .state
+            .subscriptions()
+            .and_then(|subscriptions| subscriptions.by_id(id));
+        let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else {
+            return;
+        };
         if !scan.is_complete() || (scan.wanted.is_some() && scan.messages.is_empty()) {
             entry.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
         }
         // A subscription may start at an offset before its own creation. Leave out the messages whose group's
         // history was deleted after they were published and before the subscription was created.
         if let Some(log) = ctx.state.readable_log().filter(|_| scan.wanted.is_none()) {
-            scan.messages
-                .retain(|message| !log.is_deleted_between(&message.group, message.origin.offset, id));
+            scan.messages.retain(|message| {
+                !log.is_deleted_between(&message.group, message.origin.offset, id)
+            });
         }
         entry.is_scanning = false;
         entry.buffer.fill(scan, subscription);
@@ -252,13 +287,21 @@ impl Leader {
             && ctx.state.applied_bytes() >= self.checked_bytes + BACKLOG_CHECK_BYTES
         {
             self.checked_bytes = ctx.state.applied_bytes();
-            let may_skip = |found: &&Subscription| found.settings().on_backlog_full == BacklogPolicy::Skip;
-            self.changed.extend(subscriptions.iter().filter(may_skip).map(Subscription::created));
+            let may_skip =
+                |found: &&Subscription| found.settings().on_backlog_full == BacklogPolicy::Skip;
+            self.changed.extend(
+                subscriptions
+                    .iter()
+                    .filter(may_skip)
+                    .map(Subscription::created),
+            );
         }
         while self.appending_bytes < APPENDING_BYTES_MAX
             && let Some(id) = self.append_queue.pop_front()
         {
-            self.entries.entry(id).and_modify(|entry| entry.is_queued = false);
+            self.entries
+                .entry(id)
+                .and_modify(|entry| entry.is_queued = false);
             self.serve(ctx, id, is_isolated);
         }
         while self.scans_in_flight < SCANS_MAX
@@ -276,11 +319,18 @@ impl Leader {
     /// and drops its entry if it has been deleted.
     fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
         let (state, timer) = (ctx.state, Timer::Feature(FeatureTimer::Subscription(id)));
-        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
         self.buffered_bytes -= entry.counted_bytes;
-        let found = state.subscriptions().and_then(|all| Some((all, all.by_id(id)?, state.readable_log()?)));
+        let found = state
+            .subscriptions()
+            .and_then(|all| Some((all, all.by_id(id)?, state.readable_log()?)));
         let Some((subscriptions, subscription, log)) = found else {
-            entry.deadline.into_iter().for_each(|deadline| ctx.timers.cancel(deadline, timer));
+            entry
+                .deadline
+                .into_iter()
+                .for_each(|deadline| ctx.timers.cancel(deadline, timer));
             self.entries.remove(&id);
             return;
         };
@@ -292,18 +342,37 @@ impl Leader {
             return;
         }
         if ctx.now < entry.paused_until {
-            return ctx.timers.set_earlier(&mut entry.deadline, entry.paused_until, timer);
+            return ctx
+                .timers
+                .set_earlier(&mut entry.deadline, entry.paused_until, timer);
         }
         if self.appending_bytes >= APPENDING_BYTES_MAX {
             entry.is_queued = true;
             return self.append_queue.push_back(id);
         }
 
-        let grace = subscription.settings().ack_wait_seconds.min(EXPIRY_GRACE_SECONDS_MAX);
-        let grace_end =
-            if is_isolated { Time(u64::MAX) } else { entry.available_since.plus_seconds(grace.into()) };
-        let Plan { record, open_to_read, needs_refill, deadline } =
-            Planner::new(ctx, subscription, &entry.buffer, entry.forecast.total(), grace_end).plan();
+        let grace = subscription
+            .settings()
+            .ack_wait_seconds
+            .min(EXPIRY_GRACE_SECONDS_MAX);
+        let grace_end = if is_isolated {
+            Time(u64::MAX)
+        } else {
+            entry.available_since.plus_seconds(grace.into())
+        };
+        let Plan {
+            record,
+            open_to_read,
+            needs_refill,
+            deadline,
+        } = Planner::new(
+            ctx,
+            subscription,
+            &entry.buffer,
+            entry.forecast.total(),
+            grace_end,
+        )
+        .plan();
         if let Some(body) = record {
             let bytes = body.encoded_bytes();
             self.appending.insert(id, bytes);
@@ -324,15 +393,23 @@ impl Leader {
             return;
         }
         if self.scans_in_flight >= SCANS_MAX {
-            return self.scan_queue.extend(Some(id).filter(|id| !self.scan_queue.contains(id)));
+            return self
+                .scan_queue
+                .extend(Some(id).filter(|id| !self.scan_queue.contains(id)));
         }
-        let scan = match open_to_read.first().copied().zip(open_to_read.last().copied()) {
+        let scan = match open_to_read
+            .first()
+            .copied()
+            .zip(open_to_read.last().copied())
+        {
             Some((first, last)) => {
                 let mut scan = LogScan::new(subscription, log, first, last.offset, bytes_max);
                 scan.wanted = Some(open_to_read);
                 Some(scan)
             }
-            None => entry.buffer.scan_gap(subscription, log, if is_refill { bytes_max } else { 0 }),
+            None => entry
+                .buffer
+                .scan_gap(subscription, log, if is_refill { bytes_max } else { 0 }),
         };
         if let Some(scan) = scan {
             entry.is_scanning = true;

@@ -50,10 +50,15 @@ use scan::LogScan;
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
 pub fn deliver(ctx: &mut ApplyContext, assigned: &Assigned) {
-    let Some(subscriptions) = ctx.hub_state().subscriptions() else { return };
+    let Some(subscriptions) = ctx.hub_state().subscriptions() else {
+        return;
+    };
     let source = MessageSource::Assigned(assigned);
     for (lessee, part) in subscriptions.last_record().lessees.iter().zip(0..) {
-        let session = lessee.connection_id.as_ref().and_then(|id| ctx.sessions.find(id));
+        let session = lessee
+            .connection_id
+            .as_ref()
+            .and_then(|id| ctx.sessions.find(id));
         if let Some(key) = session.map(|session| session.key()) {
             ctx.deliver(source, part, &[key]);
         }
@@ -90,7 +95,11 @@ impl SubscriptionUpkeep {
 
     /// Returns true if no pull or scan is in flight.
     pub fn is_idle(&self) -> bool {
-        self.pulls.is_empty() && !self.leader.as_ref().is_some_and(|leader| leader.is_scanning())
+        self.pulls.is_empty()
+            && !self
+                .leader
+                .as_ref()
+                .is_some_and(|leader| leader.is_scanning())
     }
 
     /// Passes a record that has just been validated to the pulls and to the leader's state. Creates the
@@ -128,8 +137,15 @@ impl SubscriptionUpkeep {
     }
 
     fn run(&mut self, ctx: &mut LiveContext) {
-        let mut bytes = ctx.state.subscriptions().map_or(0, table::Subscriptions::memory_bytes);
-        if let Some(leader) = self.leader.as_mut().filter(|_| self.has_epoch && ctx.role.leads(ctx.state)) {
+        let mut bytes = ctx
+            .state
+            .subscriptions()
+            .map_or(0, table::Subscriptions::memory_bytes);
+        if let Some(leader) = self
+            .leader
+            .as_mut()
+            .filter(|_| self.has_epoch && ctx.role.leads(ctx.state))
+        {
             leader.run(ctx, self.is_isolated);
             bytes += leader.memory_bytes();
         }
@@ -138,18 +154,24 @@ impl SubscriptionUpkeep {
 
     /// Notes that the leader's record for the subscription `id` has been read back.
     pub fn on_resolved(&mut self, id: Offset) {
-        self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, Time(0)));
+        self.leader
+            .iter_mut()
+            .for_each(|leader| leader.on_resolved(id, Time(0)));
     }
 
     /// Notes that the leader's record for the subscription `id` has definitely not been stored. The next one
     /// waits for `APPEND_RETRY_MS`.
     pub fn on_not_stored(&mut self, id: Offset, now: Time) {
-        self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, now.plus_ms(APPEND_RETRY_MS)));
+        self.leader
+            .iter_mut()
+            .for_each(|leader| leader.on_resolved(id, now.plus_ms(APPEND_RETRY_MS)));
     }
 
     /// Handles the timer of the subscription `id`, so that the leader plans its work again.
     pub fn on_timer(&mut self, id: Offset) {
-        self.leader.iter_mut().for_each(|leader| leader.on_timer(id));
+        self.leader
+            .iter_mut()
+            .for_each(|leader| leader.on_timer(id));
     }
 
     pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
@@ -160,7 +182,9 @@ impl SubscriptionUpkeep {
 
     /// Notes that an append of this shard has failed, whether or not it concerned a subscription.
     pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
-        let Some(leader) = &mut self.leader else { return };
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
         leader.discard_forecasts();
         // If the append's outcome is unknown, the store may be unreachable, so that workers can't renew their
         // leases. Start a grace period, in which no lease expires. Don't do so after a definite failure,
@@ -175,7 +199,9 @@ impl SubscriptionUpkeep {
     /// grace period after it.
     pub fn set_isolated(&mut self, now: Time, is_isolated: bool) {
         if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
-            self.leader.iter_mut().for_each(|leader| leader.restart_grace(now));
+            self.leader
+                .iter_mut()
+                .for_each(|leader| leader.restart_grace(now));
         }
     }
 }

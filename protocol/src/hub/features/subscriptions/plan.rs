@@ -9,8 +9,8 @@ use super::forecast::Capacity;
 use super::queue::{Subscription, lease_bytes};
 use crate::hub::LiveContext;
 use crate::log::{
-    Advanced, Assigned, BacklogPolicy, Body, DeadReason, MessageRef, Offset, OpenMessage, OpenState,
-    QueuedMessage, Time, Transaction,
+    Advanced, Assigned, BacklogPolicy, Body, DeadReason, MessageRef, Offset, OpenMessage,
+    OpenState, QueuedMessage, Time, Transaction,
 };
 use crate::wire::GroupName;
 use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
@@ -65,17 +65,29 @@ impl<'a> Planner<'a> {
         let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
             && ctx.state.backlog_bytes(subscription, is_in_memory) > skip_above_bytes(subscription);
         let log = ctx.state.readable_log().filter(|_| must_skip);
-        let skip_before =
-            log.map_or(Offset(0), |log| log.start_within(settings.backlog_bytes_max, is_in_memory));
-        Self { ctx, subscription, buffer, expected, grace_end, skip_before }
+        let skip_before = log.map_or(Offset(0), |log| {
+            log.start_within(settings.backlog_bytes_max, is_in_memory)
+        });
+        Self {
+            ctx,
+            subscription,
+            buffer,
+            expected,
+            grace_end,
+            skip_before,
+        }
     }
 
     /// Returns the plan. If several records are due, it has only the most urgent one. Records that end open
     /// messages come before deliveries, because they make room under `outstanding_max`, the subscription's
     /// limit on open messages.
     pub fn plan(&self) -> Plan {
-        let has_credit = self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
-        let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
+        let has_credit =
+            self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
+        let is_overdue = self
+            .buffer
+            .first_published_at()
+            .is_some_and(|time| self.is_past_retention(time))
             || self.subscription.cursor().offset < self.skip_before;
         let mut open_to_read = BTreeSet::new();
         let record = (self.skip_backlog())
@@ -83,10 +95,20 @@ impl<'a> Planner<'a> {
             .or_else(|| self.end_dead_messages(&mut open_to_read))
             .or_else(|| has_credit.then(|| self.assign(&mut open_to_read)).flatten())
             .or_else(|| self.move_cursor());
-        let deadline = if record.is_none() { self.next_deadline() } else { None };
+        let deadline = if record.is_none() {
+            self.next_deadline()
+        } else {
+            None
+        };
         let can_open = self.subscription.openable_count() + self.expected.openable_count > 0;
-        let needs_refill = is_overdue || (has_credit && (can_open || has_spare_memory(self.ctx.budget)));
-        Plan { record, open_to_read, needs_refill, deadline }
+        let needs_refill =
+            is_overdue || (has_credit && (can_open || has_spare_memory(self.ctx.budget)));
+        Plan {
+            record,
+            open_to_read,
+            needs_refill,
+            deadline,
+        }
     }
 
     /// Returns the time at which a message has been kept for the subscription's `retention_seconds`, and so
@@ -96,7 +118,9 @@ impl<'a> Planner<'a> {
     fn retention_end(&self, published_at: Time) -> Time {
         let log = self.ctx.state.readable_log();
         let downtime_ms = log.map_or(0, |log| log.restarts.downtime_ms_since(published_at));
-        published_at.plus_ms(downtime_ms).plus_seconds(self.subscription.settings().retention_seconds.into())
+        published_at
+            .plus_ms(downtime_ms)
+            .plus_seconds(self.subscription.settings().retention_seconds.into())
     }
 
     /// Returns the upper 64 bits of the epoch in which a message was published. They are part of its delivery
@@ -139,9 +163,18 @@ impl<'a> Planner<'a> {
     /// Builds the body of an `Advanced` record that removes the messages in `ended` from the subscription,
     /// and moves its cursor as far as possible. The record expires no leases.
     fn advanced(&self, ended: Vec<MessageRef>) -> Box<Advanced> {
-        let (subscription, previous) = (self.subscription.name().clone(), self.subscription.previous());
+        let (subscription, previous) = (
+            self.subscription.name().clone(),
+            self.subscription.previous(),
+        );
         let cursor = self.cursor_after(ended.iter().copied());
-        Box::new(Advanced { subscription, previous, expired_through: Time(0), ended, cursor })
+        Box::new(Advanced {
+            subscription,
+            previous,
+            expired_through: Time(0),
+            ended,
+            cursor,
+        })
     }
 
     /// Returns an `Advanced` record that drops as many of `messages` as fit into one record, or `None` if
@@ -166,7 +199,10 @@ impl<'a> Planner<'a> {
         let has_run_out =
             |open: &OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= now);
         (self.grace_end <= now && self.subscription.open().any(has_run_out)).then(|| {
-            Body::Advanced(Box::new(Advanced { expired_through: now, ..*self.advanced(Vec::new()) }))
+            Body::Advanced(Box::new(Advanced {
+                expired_through: now,
+                ..*self.advanced(Vec::new())
+            }))
         })
     }
 
@@ -180,8 +216,11 @@ impl<'a> Planner<'a> {
     /// * If they are to be published and the very first is not in memory, returns `None`, and adds the open
     ///   ones to `open_to_read`.
     fn end_dead_messages(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
-        let open: Vec<_> =
-            self.subscription.open().filter_map(|open| Some((open, self.dead_reason(open)?))).collect();
+        let open: Vec<_> = self
+            .subscription
+            .open()
+            .filter_map(|open| Some((open, self.dead_reason(open)?)))
+            .collect();
         let mut waiting = self
             .buffer
             .waiting()
@@ -198,12 +237,23 @@ impl<'a> Planner<'a> {
         };
         let open_letters = open.iter().map(|&(open, reason)| {
             let message = self.buffer.open_message(open.delivery.message)?;
-            Some(DeadLetter { message, attempts: open.attempts, reason })
+            Some(DeadLetter {
+                message,
+                attempts: open.attempts,
+                reason,
+            })
         });
-        let waiting_letters =
-            waiting.map(|message| DeadLetter { message, attempts: 0, reason: DeadReason::Expired });
-        let record =
-            self.publish(open_letters.chain(waiting_letters.map(Some)).map_while(|letter| letter), group);
+        let waiting_letters = waiting.map(|message| DeadLetter {
+            message,
+            attempts: 0,
+            reason: DeadReason::Expired,
+        });
+        let record = self.publish(
+            open_letters
+                .chain(waiting_letters.map(Some))
+                .map_while(|letter| letter),
+            group,
+        );
         if record.is_none() {
             open_to_read.extend(origins);
         }
@@ -212,7 +262,11 @@ impl<'a> Planner<'a> {
 
     /// Returns a transaction that publishes as many of `letters` as one record can take, and removes them
     /// from the subscription. Returns `None` if `letters` is empty.
-    fn publish(&self, letters: impl Iterator<Item = DeadLetter<'a>>, group: &GroupName) -> Option<Body> {
+    fn publish(
+        &self,
+        letters: impl Iterator<Item = DeadLetter<'a>>,
+        group: &GroupName,
+    ) -> Option<Body> {
         let mut letters = letters.take(TRANSACTION_MESSAGES_MAX).peekable();
         // All messages of a transaction have the same user.
         let user_id = letters.peek()?.message.user_id.clone();
@@ -227,7 +281,12 @@ impl<'a> Planner<'a> {
             ended.push(letter.message.origin);
         }
         let advanced = Some(self.advanced(ended));
-        Some(Body::Transaction(Transaction { user_id, items, advanced, ..Transaction::default() }))
+        Some(Body::Transaction(Transaction {
+            user_id,
+            items,
+            advanced,
+            ..Transaction::default()
+        }))
     }
 
     /// Returns an `Assigned` record with the open messages that are due for another attempt, followed by
@@ -246,12 +305,19 @@ impl<'a> Planner<'a> {
                 && self.dead_reason(open).is_none()
         };
         let due = || self.subscription.open().filter(is_due);
-        let retries =
-            due().map(|open| Some((self.buffer.open_message(open.delivery.message)?, open.attempts + 1)));
-        let waiting =
-            self.buffer.waiting().take(self.subscription.openable_count() + self.expected.openable_count);
+        let retries = due().map(|open| {
+            Some((
+                self.buffer.open_message(open.delivery.message)?,
+                open.attempts + 1,
+            ))
+        });
+        let waiting = self
+            .buffer
+            .waiting()
+            .take(self.subscription.openable_count() + self.expected.openable_count);
         let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
-        let (mut picker, mut messages, mut bytes) = (self.subscription.workers.picker(), Vec::new(), 0);
+        let (mut picker, mut messages, mut bytes) =
+            (self.subscription.workers.picker(), Vec::new(), 0);
         let (mut expected_credit, mut epoch_prefix) = (0..self.expected.credit, None);
         for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
             let Some((message, attempt)) = candidate else {
@@ -266,21 +332,28 @@ impl<'a> Planner<'a> {
             }
             bytes += message.encoded_bytes();
             let fits = bytes <= self.record_bytes_max() || messages.is_empty();
-            if !fits || (picker.pick(lease_bytes(message)).is_none() && expected_credit.next().is_none()) {
+            if !fits
+                || (picker.pick(lease_bytes(message)).is_none() && expected_credit.next().is_none())
+            {
                 break;
             }
-            messages.push(QueuedMessage { attempt, ..message.clone() });
+            messages.push(QueuedMessage {
+                attempt,
+                ..message.clone()
+            });
         }
-        epoch_prefix.filter(|_| !messages.is_empty()).map(|epoch_prefix| {
-            Body::Assigned(Box::new(Assigned {
-                subscription: self.subscription.name().clone(),
-                previous: self.subscription.previous(),
-                epoch_prefix,
-                wait_seconds: self.subscription.settings().ack_wait_seconds,
-                cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
-                messages,
-            }))
-        })
+        epoch_prefix
+            .filter(|_| !messages.is_empty())
+            .map(|epoch_prefix| {
+                Body::Assigned(Box::new(Assigned {
+                    subscription: self.subscription.name().clone(),
+                    previous: self.subscription.previous(),
+                    epoch_prefix,
+                    wait_seconds: self.subscription.settings().ack_wait_seconds,
+                    cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
+                    messages,
+                }))
+            })
     }
 
     /// Returns a record that moves the cursor over a stretch of the log that has no message for the
@@ -297,11 +370,19 @@ impl<'a> Planner<'a> {
     fn next_deadline(&self) -> Option<Time> {
         let open = self.subscription.open().flat_map(|open| match open.state {
             OpenState::Leased { until } => [Some(until.max(self.grace_end)), None],
-            OpenState::Backoff { until } => [Some(until), Some(self.retention_end(open.published_at))],
+            OpenState::Backoff { until } => {
+                [Some(until), Some(self.retention_end(open.published_at))]
+            }
             OpenState::Dead(_) => [None, None],
         });
-        let waiting = self.buffer.first_published_at().map(|time| self.retention_end(time));
-        open.chain([waiting]).flatten().filter(|time| *time > self.ctx.now).min()
+        let waiting = self
+            .buffer
+            .first_published_at()
+            .map(|time| self.retention_end(time));
+        open.chain([waiting])
+            .flatten()
+            .filter(|time| *time > self.ctx.now)
+            .min()
     }
 }
 
@@ -316,7 +397,9 @@ impl<'a> Planner<'a> {
 fn skip_above_bytes(subscription: &Subscription) -> u64 {
     let limit = subscription.settings().backlog_bytes_max;
     let leases = subscription.open().filter(|open| open.is_leased());
-    let leased_bytes = leases.map(|open| u64::from(open.bytes)).reduce(u64::saturating_add);
+    let leased_bytes = leases
+        .map(|open| u64::from(open.bytes))
+        .reduce(u64::saturating_add);
     let room = leased_bytes.map_or(0, |bytes| bytes + limit / LEASE_ROOM_DIVISOR);
     limit.saturating_add(room.min(limit))
 }

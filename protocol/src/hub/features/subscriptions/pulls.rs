@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{
-    CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest, PullResult,
-    Purpose, Timer, ValidatedRecord, Verdict,
+    CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest,
+    PullResult, Purpose, Timer, ValidatedRecord, Verdict,
 };
 use crate::log::{Body, MessageRef, Offset, SubscriptionError, Time, WorkerChange};
 use crate::session::Rejection;
@@ -51,7 +51,9 @@ fn answer(ctx: &mut LiveContext, pull: CommandId, outcome: PullResult) {
 }
 
 fn error_of(rejection: Rejection) -> CommandError {
-    CommandResult::from(rejection).err().unwrap_or(CommandError::Unavailable)
+    CommandResult::from(rejection)
+        .err()
+        .unwrap_or(CommandError::Unavailable)
 }
 
 impl Pulls {
@@ -63,7 +65,12 @@ impl Pulls {
     /// timer. Answers the pull with an error if the record is refused before the append, or if the shard is
     /// not live: this boot's start record has not taken effect yet, or the boot is gone.
     pub fn start(&mut self, ctx: &mut LiveContext, request: PullRequest) {
-        let PullRequest { id, subscription, messages_max, wait_ms } = request;
+        let PullRequest {
+            id,
+            subscription,
+            messages_max,
+            wait_ms,
+        } = request;
         if !ctx.role.is_live() {
             return answer(ctx, id, Err(CommandError::Unavailable));
         }
@@ -80,16 +87,30 @@ impl Pulls {
         }
         let deadline = ctx.now.plus_ms(wait_ms);
         ctx.timers.set(deadline, timer(id));
-        self.by_id.insert(id, Pull { subscription, worker: None, deadline: Some(deadline) });
+        self.by_id.insert(
+            id,
+            Pull {
+                subscription,
+                worker: None,
+                deadline: Some(deadline),
+            },
+        );
         ctx.propose(body, Purpose::Pull(id));
     }
 
     /// Handles a pull's `Join` record that has been read back, or whose append has definitely failed, in
     /// which case `validated` is `None`. Answers the pull with an error unless the record has taken effect.
-    pub fn on_resolved(&mut self, ctx: &mut LiveContext, id: CommandId, validated: Option<&ValidatedRecord>) {
+    pub fn on_resolved(
+        &mut self,
+        ctx: &mut LiveContext,
+        id: CommandId,
+        validated: Option<&ValidatedRecord>,
+    ) {
         match validated.map(|validated| (validated.verdict, validated.offset)) {
             Some((Verdict::TakesEffect, offset)) => {
-                let Some(pull) = self.by_id.get_mut(&id) else { return };
+                let Some(pull) = self.by_id.get_mut(&id) else {
+                    return;
+                };
                 pull.worker = Some(offset);
                 self.by_worker.insert(offset, id);
                 pull.leave_if_ended(ctx);
@@ -121,13 +142,19 @@ impl Pulls {
         let mut answers: BTreeMap<CommandId, PullResult> = BTreeMap::new();
         match &validated.record.body {
             Body::Assigned(assigned) => {
-                let lessees =
-                    ctx.state.subscriptions().into_iter().flat_map(|all| &all.last_record().lessees);
+                let lessees = ctx
+                    .state
+                    .subscriptions()
+                    .into_iter()
+                    .flat_map(|all| &all.last_record().lessees);
                 for ((lessee, queued), part) in lessees.zip(&assigned.messages).zip(0..) {
                     if let Some(id) = self.by_worker.get(&lessee.worker)
                         && let Ok(messages) = answers.entry(*id).or_insert(Ok(Vec::new()))
                     {
-                        let message = assigned.delivery(MessageRef { offset: validated.offset, part });
+                        let message = assigned.delivery(MessageRef {
+                            offset: validated.offset,
+                            part,
+                        });
                         messages.extend(message.map(|message| (message, queued.published_at)));
                     }
                 }
@@ -144,13 +171,24 @@ impl Pulls {
             }
             _ => {}
         }
-        answers.into_iter().for_each(|(id, outcome)| self.finish(ctx, id, outcome));
+        answers
+            .into_iter()
+            .for_each(|(id, outcome)| self.finish(ctx, id, outcome));
     }
 
     fn finish(&mut self, ctx: &mut LiveContext, id: CommandId, outcome: PullResult) {
-        let Some(Pull { worker, deadline, .. }) = self.by_id.remove(&id) else { return };
-        worker.into_iter().for_each(|worker| _ = self.by_worker.remove(&worker));
-        deadline.into_iter().for_each(|deadline| ctx.timers.cancel(deadline, timer(id)));
+        let Some(Pull {
+            worker, deadline, ..
+        }) = self.by_id.remove(&id)
+        else {
+            return;
+        };
+        worker
+            .into_iter()
+            .for_each(|worker| _ = self.by_worker.remove(&worker));
+        deadline
+            .into_iter()
+            .for_each(|deadline| ctx.timers.cancel(deadline, timer(id)));
         answer(ctx, id, outcome);
     }
 }
@@ -159,7 +197,10 @@ impl Pull {
     /// Proposes the pull's `Leave` record, if its wait has ended and its `Join` record has taken effect.
     fn leave_if_ended(&self, ctx: &mut LiveContext) {
         if let (Some(worker), None) = (self.worker, self.deadline) {
-            let leave = WorkerChange::Leave { subscription: self.subscription.clone(), worker };
+            let leave = WorkerChange::Leave {
+                subscription: self.subscription.clone(),
+                worker,
+            };
             ctx.propose(Body::Worker(leave), Purpose::Background);
         }
     }

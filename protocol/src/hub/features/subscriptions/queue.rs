@@ -23,8 +23,9 @@ use std::sync::Arc;
 
 use super::workers::Workers;
 use crate::log::{
-    Advanced, Assigned, DeadReason, DeliveryId, MessageRef, Offset, OpenMessage, OpenState, QueuedMessage,
-    Settlement, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionSettings, Time,
+    Advanced, Assigned, DeadReason, DeliveryId, MessageRef, Offset, OpenMessage, OpenState,
+    QueuedMessage, Settlement, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionSettings,
+    Time,
 };
 use crate::session::GroupPattern;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
@@ -43,11 +44,19 @@ pub struct Patterns(Arc<[GroupPattern]>);
 
 impl Patterns {
     pub fn new(settings: &SubscriptionSettings) -> Self {
-        Self(settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect())
+        Self(
+            settings
+                .groups
+                .iter()
+                .filter_map(|text| GroupPattern::parse(text))
+                .collect(),
+        )
     }
 
     pub fn matches(&self, group: &GroupName) -> bool {
-        self.0.iter().any(|pattern| pattern.matches_name(group.as_str()))
+        self.0
+            .iter()
+            .any(|pattern| pattern.matches_name(group.as_str()))
     }
 }
 
@@ -105,7 +114,11 @@ impl Subscription {
             settings,
             created,
             previous: created,
-            cursor: if start < created { MessageRef::at(start) } else { MessageRef::after(created) },
+            cursor: if start < created {
+                MessageRef::at(start)
+            } else {
+                MessageRef::after(created)
+            },
             newest: MessageRef::at(created),
             waiting: 0,
             counts: SubscriptionCounts::default(),
@@ -116,21 +129,58 @@ impl Subscription {
 
     pub fn restore(stored: SubscriptionCheckpoint) -> Self {
         let SubscriptionCheckpoint {
-            name, settings, created, previous, cursor, newest, waiting, counts, ..
+            name,
+            settings,
+            created,
+            previous,
+            cursor,
+            newest,
+            waiting,
+            counts,
+            ..
         } = stored;
         let mut workers = Workers::restore(&stored.workers);
         for open in stored.open.iter().filter(|open| open.is_leased()) {
-            open.connection_id.iter().for_each(|id| workers.add_lease(id, open.bytes));
+            open.connection_id
+                .iter()
+                .for_each(|id| workers.add_lease(id, open.bytes));
         }
-        let open = stored.open.into_iter().map(|open| (open.delivery.message, open)).collect();
+        let open = stored
+            .open
+            .into_iter()
+            .map(|open| (open.delivery.message, open))
+            .collect();
         let patterns = Patterns::new(&settings);
-        Self { name, settings, patterns, created, previous, cursor, newest, waiting, counts, open, workers }
+        Self {
+            name,
+            settings,
+            patterns,
+            created,
+            previous,
+            cursor,
+            newest,
+            waiting,
+            counts,
+            open,
+            workers,
+        }
     }
 
     pub fn to_checkpoint(&self) -> SubscriptionCheckpoint {
-        let Self { created, previous, cursor, newest, waiting, counts, .. } = *self;
+        let Self {
+            created,
+            previous,
+            cursor,
+            newest,
+            waiting,
+            counts,
+            ..
+        } = *self;
         let (name, settings) = (self.name.clone(), self.settings.clone());
-        let (open, workers) = (self.open().cloned().collect(), self.workers.iter().cloned().collect());
+        let (open, workers) = (
+            self.open().cloned().collect(),
+            self.workers.iter().cloned().collect(),
+        );
         SubscriptionCheckpoint {
             name,
             settings,
@@ -263,7 +313,12 @@ impl Subscription {
     /// Applies the `Assigned` record at `offset`, and returns the worker of each message that is leased.
     /// Leasing stops at the first message that can't be leased, so the result corresponds to a prefix of the
     /// record's messages.
-    pub(super) fn assign(&mut self, offset: Offset, assigned: &Assigned, time: Time) -> Vec<Lessee> {
+    pub(super) fn assign(
+        &mut self,
+        offset: Offset,
+        assigned: &Assigned,
+        time: Time,
+    ) -> Vec<Lessee> {
         let lessees = self.choose_workers(&assigned.messages);
         let until = time.plus_seconds(assigned.wait_seconds.into());
         for (message, Lessee { connection_id, .. }) in assigned.messages.iter().zip(&lessees) {
@@ -275,14 +330,17 @@ impl Subscription {
                 connection_id: connection_id.clone(),
                 state: OpenState::Leased { until },
             };
-            connection_id.iter().for_each(|id| self.workers.add_lease(id, open.bytes));
+            connection_id
+                .iter()
+                .for_each(|id| self.workers.add_lease(id, open.bytes));
             self.counts.delivered += 1;
             match self.open.insert(message.origin, open) {
                 Some(_) => self.counts.redelivered += 1,
                 None => self.take_waiting(message.origin),
             }
         }
-        self.workers.mark_served(lessees.iter().map(|lessee| lessee.worker));
+        self.workers
+            .mark_served(lessees.iter().map(|lessee| lessee.worker));
         if lessees.len() == assigned.messages.len() {
             self.cursor = self.cursor.max(assigned.cursor);
         }
@@ -292,7 +350,8 @@ impl Subscription {
 
     /// Chooses a worker for each message, up to the first that can't be leased.
     fn choose_workers(&self, messages: &[QueuedMessage]) -> Vec<Lessee> {
-        let (mut picker, mut openable_count, mut last) = (self.workers.picker(), self.openable_count(), None);
+        let (mut picker, mut openable_count, mut last) =
+            (self.workers.picker(), self.openable_count(), None);
         let choose = |message: &QueuedMessage| {
             let is_available = match self.open.get(&message.origin) {
                 Some(open) => matches!(open.state, OpenState::Backoff { .. }),
@@ -302,8 +361,13 @@ impl Subscription {
                 }
             };
             let is_in_order = last.replace(message.origin) < Some(message.origin);
-            let worker = picker.pick(lease_bytes(message)).filter(|_| is_available && is_in_order)?;
-            Some(Lessee { worker: worker.joined, connection_id: worker.connection_id.clone() })
+            let worker = picker
+                .pick(lease_bytes(message))
+                .filter(|_| is_available && is_in_order)?;
+            Some(Lessee {
+                worker: worker.joined,
+                connection_id: worker.connection_id.clone(),
+            })
         };
         messages.iter().map_while(choose).collect()
     }
@@ -333,10 +397,15 @@ impl Subscription {
         time: Time,
     ) {
         let has_run_out = |open: &&OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= advanced.expired_through);
-        let expired: Vec<MessageRef> =
-            self.open().filter(has_run_out).map(|open| open.delivery.message).collect();
+        let expired: Vec<MessageRef> = self
+            .open()
+            .filter(has_run_out)
+            .map(|open| open.delivery.message)
+            .collect();
         self.counts.expired_leases += expired.len() as u64;
-        expired.into_iter().for_each(|message| self.abandon(message, None, time));
+        expired
+            .into_iter()
+            .for_each(|message| self.abandon(message, None, time));
         for &message in &advanced.ended {
             if message >= self.cursor {
                 self.take_waiting(message);
@@ -345,7 +414,11 @@ impl Subscription {
                 // flight.
                 continue;
             }
-            *if is_dead_lettered { &mut self.counts.dead_lettered } else { &mut self.counts.skipped } += 1;
+            *if is_dead_lettered {
+                &mut self.counts.dead_lettered
+            } else {
+                &mut self.counts.skipped
+            } += 1;
         }
         self.cursor = self.cursor.max(advanced.cursor);
         self.previous = offset;
@@ -355,12 +428,16 @@ impl Subscription {
     /// Otherwise its next attempt is due `delay_seconds` after `time`, or, if that is `None`, after the
     /// subscription's backoff.
     fn abandon(&mut self, message: MessageRef, delay_seconds: Option<u32>, time: Time) {
-        let Some(&OpenMessage { attempts, .. }) = self.open.get(&message) else { return };
+        let Some(&OpenMessage { attempts, .. }) = self.open.get(&message) else {
+            return;
+        };
         let state = if attempts >= self.settings.deliveries_max {
             OpenState::Dead(DeadReason::DeliveriesExceeded)
         } else {
             let delay = delay_seconds.unwrap_or_else(|| self.settings.backoff_after(attempts));
-            OpenState::Backoff { until: time.plus_seconds(delay.into()) }
+            OpenState::Backoff {
+                until: time.plus_seconds(delay.into()),
+            }
         };
         self.set_state(message, state);
     }
@@ -368,7 +445,9 @@ impl Subscription {
     /// Sets an open message's state. If that ends a lease, the lease no longer counts against its session's
     /// credit.
     fn set_state(&mut self, message: MessageRef, state: OpenState) {
-        let Some(open) = self.open.get_mut(&message) else { return };
+        let Some(open) = self.open.get_mut(&message) else {
+            return;
+        };
         if !matches!(state, OpenState::Leased { .. }) {
             return_credit(&mut self.workers, open);
         }
@@ -377,7 +456,10 @@ impl Subscription {
 
     /// Removes an open message. Returns false if it is not open.
     fn close(&mut self, message: MessageRef) -> bool {
-        self.open.remove(&message).inspect(|open| return_credit(&mut self.workers, open)).is_some()
+        self.open
+            .remove(&message)
+            .inspect(|open| return_credit(&mut self.workers, open))
+            .is_some()
     }
 }
 

@@ -71,12 +71,17 @@ impl LogScan {
         if self.is_complete() {
             return false;
         }
-        let range = self.skipped.get(self.skipped.partition_point(|range| range.end <= offset.0));
+        let range = self
+            .skipped
+            .get(self.skipped.partition_point(|range| range.end <= offset.0));
         let takes_effect = offset <= self.last && range.is_none_or(|range| range.start > offset.0);
         if let Some(source) = MessageSource::published_by(&record.body).filter(|_| takes_effect) {
             for (part, group) in source.queued_parts() {
                 let origin = MessageRef { offset, part };
-                let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&origin));
+                let is_wanted = self
+                    .wanted
+                    .as_ref()
+                    .is_none_or(|wanted| wanted.contains(&origin));
                 if origin < self.next || !is_wanted || !self.patterns.matches(group) {
                     continue;
                 }

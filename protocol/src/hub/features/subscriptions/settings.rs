@@ -21,7 +21,9 @@ pub enum SettingsError {
     #[error("'groups' must have 1 to {SUBSCRIPTION_PATTERNS_MAX} patterns.")]
     PatternCount,
     /// The pattern at this index is invalid.
-    #[error("'groups[{0}]' is empty or too long, has too many asterisks, or has an invalid escape.")]
+    #[error(
+        "'groups[{0}]' is empty or too long, has too many asterisks, or has an invalid escape."
+    )]
     Pattern(usize),
     /// A number is out of its range.
     #[error("'{name}' must be between {} and {}.", range.start(), range.end())]
@@ -53,7 +55,11 @@ impl SubscriptionSettings {
         }
         for (index, text) in self.groups.iter().enumerate() {
             let pattern = GroupPattern::parse(text).ok_or(SettingsError::Pattern(index))?;
-            if self.dead_letter_group.as_ref().is_some_and(|group| pattern.matches_name(group.as_str())) {
+            if self
+                .dead_letter_group
+                .as_ref()
+                .is_some_and(|group| pattern.matches_name(group.as_str()))
+            {
                 return Err(SettingsError::DeadLetterLoop);
             }
         }
@@ -65,14 +71,26 @@ impl SubscriptionSettings {
         }
         let longest_backoff = self.backoff_seconds.iter().copied().max().unwrap_or(0);
         let numbers = [
-            ("ackWaitSeconds", self.ack_wait_seconds, 1..=DELAY_SECONDS_MAX),
+            (
+                "ackWaitSeconds",
+                self.ack_wait_seconds,
+                1..=DELAY_SECONDS_MAX,
+            ),
             ("deliveriesMax", self.deliveries_max, 1..=DELIVERIES_MAX),
             ("backoffSeconds", longest_backoff, 0..=DELAY_SECONDS_MAX),
             ("outstandingMax", self.outstanding_max, 1..=OUTSTANDING_MAX),
-            ("retentionSeconds", self.retention_seconds, RETENTION_SECONDS),
+            (
+                "retentionSeconds",
+                self.retention_seconds,
+                RETENTION_SECONDS,
+            ),
         ];
-        let fault = numbers.into_iter().find(|(_, value, range)| !range.contains(value));
-        fault.map_or(Ok(()), |(name, _, range)| Err(SettingsError::Range { name, range }))
+        let fault = numbers
+            .into_iter()
+            .find(|(_, value, range)| !range.contains(value));
+        fault.map_or(Ok(()), |(name, _, range)| {
+            Err(SettingsError::Range { name, range })
+        })
     }
 
     /// Returns the delay after a message's attempt number `attempt` has failed, in seconds. Attempts are

@@ -19,17 +19,26 @@ use crate::wire::{ConnectionId, SubscriptionName};
 /// subscribed.
 #[inline]
 pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
-    let Body::Worker(WorkerChange::Join { subscription, connection_id: Some(id), .. }) =
-        &validated.record.body
+    let Body::Worker(WorkerChange::Join {
+        subscription,
+        connection_id: Some(id),
+        ..
+    }) = &validated.record.body
     else {
         return;
     };
-    let found = ctx.state.subscriptions().and_then(|all| all.get(subscription)?.workers.of_session(id));
+    let found = ctx
+        .state
+        .subscriptions()
+        .and_then(|all| all.get(subscription)?.workers.of_session(id));
     if found.is_none_or(|worker| worker.joined != validated.offset) {
         return;
     }
     if let Some(session) = validated.session.and_then(|key| ctx.sessions.get_mut(key))
-        && session.requests.oldest_arrival().is_some_and(|arrival| session.is_attached_to(arrival.socket))
+        && session
+            .requests
+            .oldest_arrival()
+            .is_some_and(|arrival| session.is_attached_to(arrival.socket))
     {
         session.has_workers = true;
     } else {
@@ -48,7 +57,9 @@ pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Proposes a `Leave` record for each of a session's workers that this boot has added.
 pub fn remove_workers(ctx: &mut LiveContext, id: &ConnectionId) {
-    let Some(subscriptions) = ctx.state.subscriptions() else { return };
+    let Some(subscriptions) = ctx.state.subscriptions() else {
+        return;
+    };
     for (subscription, worker) in subscriptions.workers_of(id) {
         if worker.boot == ctx.boot {
             propose_leave(ctx, subscription.clone(), worker.joined);
@@ -57,5 +68,11 @@ pub fn remove_workers(ctx: &mut LiveContext, id: &ConnectionId) {
 }
 
 fn propose_leave(ctx: &mut LiveContext, subscription: SubscriptionName, worker: Offset) {
-    ctx.propose(Body::Worker(WorkerChange::Leave { subscription, worker }), Purpose::Background);
+    ctx.propose(
+        Body::Worker(WorkerChange::Leave {
+            subscription,
+            worker,
+        }),
+        Purpose::Background,
+    );
 }

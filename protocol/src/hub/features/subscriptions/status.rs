@@ -2,7 +2,9 @@
 
 use super::queue::Subscription;
 use crate::hub::HubState;
-use crate::log::{LogEpoch, Offset, OpenMessage, Position, SubscriptionCounts, SubscriptionSettings, Worker};
+use crate::log::{
+    LogEpoch, Offset, OpenMessage, Position, SubscriptionCounts, SubscriptionSettings, Worker,
+};
 use crate::wire::SubscriptionName;
 
 /// A subscription's settings and counts, as one gateway has folded them.
@@ -53,7 +55,9 @@ impl SubscriptionStatus {
         epoch: LogEpoch,
         is_log_in_memory: bool,
     ) -> Self {
-        let ended_through = subscription.first_needed().map(|offset| Offset(offset.0.saturating_sub(1)));
+        let ended_through = subscription
+            .first_needed()
+            .map(|offset| Offset(offset.0.saturating_sub(1)));
         Self {
             name: subscription.name().clone(),
             settings: subscription.settings().clone(),
@@ -73,7 +77,13 @@ impl SubscriptionStatus {
     /// subscription has received is in exactly one of these states: waiting, open, completed, dead-lettered
     /// or skipped.
     pub fn imbalance(&self) -> u64 {
-        let SubscriptionCounts { received, completed, dead_lettered, skipped, .. } = self.counts;
+        let SubscriptionCounts {
+            received,
+            completed,
+            dead_lettered,
+            skipped,
+            ..
+        } = self.counts;
         received.abs_diff(self.waiting + self.outstanding + completed + dead_lettered + skipped)
     }
 }
@@ -81,6 +91,10 @@ impl SubscriptionStatus {
 impl SubscriptionDetails {
     pub(in crate::hub) fn new(subscription: &Subscription, status: SubscriptionStatus) -> Self {
         let workers = subscription.workers.iter().cloned().collect();
-        Self { status, open: subscription.open().cloned().collect(), workers }
+        Self {
+            status,
+            open: subscription.open().cloned().collect(),
+            workers,
+        }
     }
 }

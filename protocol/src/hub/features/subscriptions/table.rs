@@ -10,8 +10,8 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
 use crate::log::{
     Advanced, Assigned, Body, BootId, MessageRef, Offset, Record, Settlement, SubscriptionChange,
-    SubscriptionCheckpoint, SubscriptionError, SubscriptionSettings, SubscriptionStart, Time, Transaction,
-    Worker, WorkerChange,
+    SubscriptionCheckpoint, SubscriptionError, SubscriptionSettings, SubscriptionStart, Time,
+    Transaction, Worker, WorkerChange,
 };
 use crate::session::Rejection;
 use crate::wire::{ConnectionId, GroupName, SubscriptionName};
@@ -62,7 +62,9 @@ impl Subscriptions {
     /// Restores the state from a checkpoint. Returns `None` if there are no subscriptions.
     pub fn restore(stored: &[SubscriptionCheckpoint]) -> Option<Box<Self>> {
         let mut subscriptions = Box::<Self>::default();
-        stored.iter().for_each(|stored| subscriptions.insert(Subscription::restore(stored.clone())));
+        stored
+            .iter()
+            .for_each(|stored| subscriptions.insert(Subscription::restore(stored.clone())));
         (!stored.is_empty()).then_some(subscriptions)
     }
 
@@ -81,9 +83,14 @@ impl Subscriptions {
 
     /// Returns the subscriptions whose names follow `after`, in the order of their names. Returns all of them
     /// if `after` is `None`.
-    pub fn named_after(&self, after: Option<&SubscriptionName>) -> impl Iterator<Item = &Subscription> {
+    pub fn named_after(
+        &self,
+        after: Option<&SubscriptionName>,
+    ) -> impl Iterator<Item = &Subscription> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.ids.range::<SubscriptionName, _>((start, Bound::Unbounded)).filter_map(|(_, id)| self.by_id(*id))
+        self.ids
+            .range::<SubscriptionName, _>((start, Bound::Unbounded))
+            .filter_map(|(_, id)| self.by_id(*id))
     }
 
     pub fn get(&self, name: &SubscriptionName) -> Option<&Subscription> {
@@ -96,14 +103,22 @@ impl Subscriptions {
 
     /// Returns the subscriptions that take a group's messages.
     pub fn matching(&self, group: &GroupName) -> impl Iterator<Item = &Subscription> {
-        let candidates = self.index.candidates(group.as_str()).into_iter().filter_map(|id| self.by_id(id));
+        let candidates = self
+            .index
+            .candidates(group.as_str())
+            .into_iter()
+            .filter_map(|id| self.by_id(id));
         candidates.filter(move |subscription| subscription.patterns().matches(group))
     }
 
     /// Returns a session's workers, each with its subscription.
-    pub fn workers_of(&self, id: &ConnectionId) -> impl Iterator<Item = (&SubscriptionName, &Worker)> {
-        self.iter()
-            .filter_map(move |subscription| Some((subscription.name(), subscription.workers.of_session(id)?)))
+    pub fn workers_of(
+        &self,
+        id: &ConnectionId,
+    ) -> impl Iterator<Item = (&SubscriptionName, &Worker)> {
+        self.iter().filter_map(move |subscription| {
+            Some((subscription.name(), subscription.workers.of_session(id)?))
+        })
     }
 
     /// Returns true if a group's messages are kept, because a subscription takes them or the group has a
@@ -129,7 +144,11 @@ impl Subscriptions {
 
     /// Forgets the changes of the last record. Call it before each record.
     pub fn begin_record(&mut self) {
-        let RecordEffects { changed, received, lessees } = &mut self.last_record;
+        let RecordEffects {
+            changed,
+            received,
+            lessees,
+        } = &mut self.last_record;
         changed.clear();
         received.clear();
         lessees.clear();
@@ -153,7 +172,9 @@ impl Subscriptions {
     ) -> Result<(), IgnoreReason> {
         match &record.body {
             Body::Subscription(change) => Ok(self.change(offset, change, log_start, rules)?),
-            Body::Worker(change) => Ok(self.change_worker(offset, record.key.append.boot, change)?),
+            Body::Worker(change) => {
+                Ok(self.change_worker(offset, record.key.append.boot, change)?)
+            }
             Body::Assigned(assigned) => self.assign(offset, assigned, time),
             Body::Advanced(advanced) => self.advance(offset, advanced, time),
             _ => Ok(()),
@@ -167,7 +188,9 @@ impl Subscriptions {
         if let Body::Transaction(transaction) = body {
             self.apply_transaction(offset, transaction, time);
         }
-        MessageSource::published_by(body).into_iter().for_each(|source| self.receive(offset, source));
+        MessageSource::published_by(body)
+            .into_iter()
+            .for_each(|source| self.receive(offset, source));
     }
 
     /// Applies the `Subscription` record at `offset`, which creates a subscription, replaces its settings or
@@ -187,7 +210,11 @@ impl Subscriptions {
         if existing.is_some_and(|existing| !has_same_groups(existing.settings(), settings)) {
             return Err(SubscriptionError::GroupsChanged);
         }
-        if settings.dead_letter_group.as_ref().is_some_and(|group| !self.is_stored(group, rules)) {
+        if settings
+            .dead_letter_group
+            .as_ref()
+            .is_some_and(|group| !self.is_stored(group, rules))
+        {
             return Err(SubscriptionError::DeadLettersNotKept);
         }
         if self.has_dead_letter_cycle(settings) {
@@ -209,7 +236,12 @@ impl Subscriptions {
         if !(log_start..=offset).contains(&start) {
             return Err(SubscriptionError::Compacted);
         }
-        self.insert(Subscription::new(change.name.clone(), settings.clone(), offset, start));
+        self.insert(Subscription::new(
+            change.name.clone(),
+            settings.clone(),
+            offset,
+            start,
+        ));
         Ok(())
     }
 
@@ -224,7 +256,9 @@ impl Subscriptions {
             if patterns.matches(group) {
                 return true;
             }
-            let next = self.matching(group).filter_map(|other| other.settings().dead_letter_group.as_ref());
+            let next = self
+                .matching(group)
+                .filter_map(|other| other.settings().dead_letter_group.as_ref());
             groups.extend(next.filter(|group| seen.insert(*group)));
         }
         false
@@ -274,17 +308,34 @@ impl Subscriptions {
         change: &WorkerChange,
     ) -> Result<(), SubscriptionError> {
         match change {
-            &WorkerChange::Join { ref subscription, ref connection_id, credit, bytes_max } => {
-                let worker =
-                    Worker { joined: offset, boot, connection_id: connection_id.clone(), credit, bytes_max };
+            &WorkerChange::Join {
+                ref subscription,
+                ref connection_id,
+                credit,
+                bytes_max,
+            } => {
+                let worker = Worker {
+                    joined: offset,
+                    boot,
+                    connection_id: connection_id.clone(),
+                    credit,
+                    bytes_max,
+                };
                 self.update(subscription, |found| found.workers.add(worker))
                     .ok_or(SubscriptionError::NotFound)??;
             }
-            WorkerChange::Unsubscribe { subscription, connection_id } => {
-                let is_removed = |worker: &Worker| worker.connection_id.as_ref() == Some(connection_id);
+            WorkerChange::Unsubscribe {
+                subscription,
+                connection_id,
+            } => {
+                let is_removed =
+                    |worker: &Worker| worker.connection_id.as_ref() == Some(connection_id);
                 self.update(subscription, |found| found.workers.remove_where(is_removed));
             }
-            WorkerChange::Leave { subscription, worker } => {
+            WorkerChange::Leave {
+                subscription,
+                worker,
+            } => {
                 self.update(subscription, |found| {
                     found.workers.remove_where(|other| other.joined == *worker)
                 });
@@ -295,37 +346,68 @@ impl Subscriptions {
 
     /// Removes the workers that were added by boots which are gone. The workers' leases stay valid.
     pub fn remove_workers(&mut self, is_gone: impl Fn(BootId) -> bool) {
-        self.by_id.values_mut().for_each(|found| found.workers.remove_where(|worker| is_gone(worker.boot)));
-        self.worker_count = self.iter().map(|subscription| subscription.workers.len()).sum();
+        self.by_id
+            .values_mut()
+            .for_each(|found| found.workers.remove_where(|worker| is_gone(worker.boot)));
+        self.worker_count = self
+            .iter()
+            .map(|subscription| subscription.workers.len())
+            .sum();
     }
 
     /// Makes all current leases last longer.
     pub fn extend_leases(&mut self, extra_ms: u64) {
-        self.by_id.values_mut().for_each(|found| found.extend_leases(extra_ms));
+        self.by_id
+            .values_mut()
+            .for_each(|found| found.extend_leases(extra_ms));
     }
 
     /// Checks that a record of the leader is not outdated. Each such record names, as `previous`, the offset
     /// of the leader's last record for the subscription, or of the subscription's creation if there was none.
     /// Fails if the subscription does not exist, or if another record of the leader has taken effect for it
     /// since `previous`. The record was then planned from an old state, and must be ignored (R14).
-    fn check_previous(&self, name: &SubscriptionName, previous: Offset) -> Result<(), IgnoreReason> {
-        let is_current = self.get(name).is_some_and(|subscription| subscription.previous() == previous);
-        if is_current { Ok(()) } else { Err(IgnoreReason::ConditionFailed) }
+    fn check_previous(
+        &self,
+        name: &SubscriptionName,
+        previous: Offset,
+    ) -> Result<(), IgnoreReason> {
+        let is_current = self
+            .get(name)
+            .is_some_and(|subscription| subscription.previous() == previous);
+        if is_current {
+            Ok(())
+        } else {
+            Err(IgnoreReason::ConditionFailed)
+        }
     }
 
     /// Applies the `Assigned` record at `offset`, with which the leader leases messages to workers.
-    fn assign(&mut self, offset: Offset, assigned: &Assigned, time: Time) -> Result<(), IgnoreReason> {
+    fn assign(
+        &mut self,
+        offset: Offset,
+        assigned: &Assigned,
+        time: Time,
+    ) -> Result<(), IgnoreReason> {
         self.check_previous(&assigned.subscription, assigned.previous)?;
-        let lessees = self.update(&assigned.subscription, |found| found.assign(offset, assigned, time));
+        let lessees = self.update(&assigned.subscription, |found| {
+            found.assign(offset, assigned, time)
+        });
         self.last_record.lessees = lessees.unwrap_or_default();
         Ok(())
     }
 
     /// Applies the `Advanced` record at `offset`, with which the leader ends leases that have run out, drops
     /// messages and moves the cursor.
-    fn advance(&mut self, offset: Offset, advanced: &Advanced, time: Time) -> Result<(), IgnoreReason> {
+    fn advance(
+        &mut self,
+        offset: Offset,
+        advanced: &Advanced,
+        time: Time,
+    ) -> Result<(), IgnoreReason> {
         self.check_previous(&advanced.subscription, advanced.previous)?;
-        self.update(&advanced.subscription, |found| found.advance(offset, advanced, false, time));
+        self.update(&advanced.subscription, |found| {
+            found.advance(offset, advanced, false, time)
+        });
         Ok(())
     }
 
@@ -337,9 +419,18 @@ impl Subscriptions {
     ///
     /// This changes nothing, because another of the transaction's conditions may still fail.
     pub fn check_transaction(&self, transaction: &Transaction) -> Result<(), IgnoreReason> {
-        let Transaction { settlements, advanced, .. } = transaction;
-        let is_current = |Settlement { subscription, delivery, .. }: &Settlement| {
-            self.get(subscription).is_some_and(|subscription| subscription.leased(*delivery).is_some())
+        let Transaction {
+            settlements,
+            advanced,
+            ..
+        } = transaction;
+        let is_current = |Settlement {
+                              subscription,
+                              delivery,
+                              ..
+                          }: &Settlement| {
+            self.get(subscription)
+                .is_some_and(|subscription| subscription.leased(*delivery).is_some())
         };
         if !settlements.iter().all(is_current) || Settlement::validate_all(settlements).is_err() {
             return Err(SubscriptionError::Stale.into());
@@ -353,10 +444,14 @@ impl Subscriptions {
     /// also removes those messages from the subscription in which they died.
     fn apply_transaction(&mut self, offset: Offset, transaction: &Transaction, time: Time) {
         for settlement in &transaction.settlements {
-            self.update(&settlement.subscription, |found| found.settle(settlement, time));
+            self.update(&settlement.subscription, |found| {
+                found.settle(settlement, time)
+            });
         }
         if let Some(advanced) = &transaction.advanced {
-            self.update(&advanced.subscription, |found| found.advance(offset, advanced, true, time));
+            self.update(&advanced.subscription, |found| {
+                found.advance(offset, advanced, true, time)
+            });
         }
     }
 
@@ -364,7 +459,9 @@ impl Subscriptions {
     fn receive(&mut self, offset: Offset, source: MessageSource<'_>) {
         for (part, group) in source.queued_parts() {
             for id in self.index.candidates(group.as_str()) {
-                let Some(subscription) = self.by_id.get_mut(&id) else { continue };
+                let Some(subscription) = self.by_id.get_mut(&id) else {
+                    continue;
+                };
                 self.steps += subscription.settings().groups.len() * group.as_str().len();
                 if subscription.patterns().matches(group) {
                     subscription.receive(MessageRef { offset, part });

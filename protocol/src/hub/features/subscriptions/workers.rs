@@ -30,7 +30,10 @@ struct Load {
 
 impl Load {
     fn plus(self, bytes: u32) -> Self {
-        Self { leases: self.leases + 1, bytes: self.bytes + u64::from(bytes) }
+        Self {
+            leases: self.leases + 1,
+            bytes: self.bytes + u64::from(bytes),
+        }
     }
 
     /// Returns true if the number of these leases is within the worker's `credit`, and the total size of
@@ -43,8 +46,15 @@ impl Load {
 impl Workers {
     /// Restores the workers without their leases. The caller must add those with `add_lease`.
     pub fn restore(queue: &[Worker]) -> Self {
-        let sessions = queue.iter().filter_map(|worker| worker.connection_id.clone()).collect();
-        Self { queue: queue.iter().cloned().collect(), sessions, loads: BTreeMap::new() }
+        let sessions = queue
+            .iter()
+            .filter_map(|worker| worker.connection_id.clone())
+            .collect();
+        Self {
+            queue: queue.iter().cloned().collect(),
+            sessions,
+            loads: BTreeMap::new(),
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -61,13 +71,19 @@ impl Workers {
 
     pub fn of_session(&self, id: &ConnectionId) -> Option<&Worker> {
         self.sessions.get(id)?;
-        self.queue.iter().find(|worker| worker.connection_id.as_ref() == Some(id))
+        self.queue
+            .iter()
+            .find(|worker| worker.connection_id.as_ref() == Some(id))
     }
 
     /// Adds a worker at the back of the queue. If its session is a worker already, the new worker replaces
     /// the old one. Otherwise this fails if the subscription already has `WORKERS_MAX` workers.
     pub fn add(&mut self, worker: Worker) -> Result<(), SubscriptionError> {
-        if worker.connection_id.as_ref().is_some_and(|id| self.sessions.contains(id)) {
+        if worker
+            .connection_id
+            .as_ref()
+            .is_some_and(|id| self.sessions.contains(id))
+        {
             self.remove_where(|other| other.connection_id == worker.connection_id);
         } else if self.queue.len() >= WORKERS_MAX {
             return Err(SubscriptionError::TooManyWorkers);
@@ -78,7 +94,9 @@ impl Workers {
     }
 
     pub fn remove_where(&mut self, is_removed: impl Fn(&Worker) -> bool) {
-        let Self { queue, sessions, .. } = self;
+        let Self {
+            queue, sessions, ..
+        } = self;
         queue.retain(|worker| {
             let is_removed = is_removed(worker);
             if is_removed && let Some(id) = &worker.connection_id {
@@ -94,7 +112,8 @@ impl Workers {
         for joined in served {
             let index = self.queue.iter().position(|worker| worker.joined == joined);
             let worker = index.and_then(|index| self.queue.remove(index));
-            self.queue.extend(worker.filter(|worker| worker.connection_id.is_some()));
+            self.queue
+                .extend(worker.filter(|worker| worker.connection_id.is_some()));
         }
     }
 
@@ -108,7 +127,10 @@ impl Workers {
     pub fn remove_lease(&mut self, id: &ConnectionId, bytes: u32) {
         match self.loads.get_mut(id) {
             Some(load) if load.leases > 1 => {
-                *load = Load { leases: load.leases - 1, bytes: load.bytes.saturating_sub(bytes.into()) };
+                *load = Load {
+                    leases: load.leases - 1,
+                    bytes: load.bytes.saturating_sub(bytes.into()),
+                };
             }
             _ => _ = self.loads.remove(id),
         }
@@ -116,7 +138,11 @@ impl Workers {
 
     /// Starts choosing the workers for one record's messages.
     pub fn picker(&self) -> Picker<'_> {
-        Picker { loads: &self.loads, unserved: self.queue.iter(), served: VecDeque::new() }
+        Picker {
+            loads: &self.loads,
+            unserved: self.queue.iter(),
+            served: VecDeque::new(),
+        }
     }
 }
 
@@ -140,7 +166,10 @@ impl<'a> Picker<'a> {
         loop {
             let (worker, load) = match self.unserved.next() {
                 Some(worker) => {
-                    let load = worker.connection_id.as_ref().and_then(|id| self.loads.get(id));
+                    let load = worker
+                        .connection_id
+                        .as_ref()
+                        .and_then(|id| self.loads.get(id));
                     (worker, load.copied().unwrap_or_default())
                 }
                 None => self.served.pop_front()?,

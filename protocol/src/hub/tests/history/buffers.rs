@@ -25,8 +25,14 @@ enum Step {
 fn any_rules() -> impl Strategy<Value = Rules> {
     (1..8_u32, 1..20_u32, 600..6_000_u64, any::<bool>()).prop_map(
         |(count, seconds, history_bytes_max, has_h)| {
-            let history = [rule("g1", 12, 8), rule(if has_h { "??" } else { "g?" }, count, seconds)];
-            Rules { history_bytes_max, ..rules(history) }
+            let history = [
+                rule("g1", 12, 8),
+                rule(if has_h { "??" } else { "g?" }, count, seconds),
+            ];
+            Rules {
+                history_bytes_max,
+                ..rules(history)
+            }
         },
     )
 }
@@ -55,10 +61,14 @@ struct Sent {
 fn prune(list: &mut [Sent], world: &World) {
     let rules = world.shard.state.rules();
     for name in GROUPS {
-        let newest_first = list.iter_mut().rev().filter(|sent| sent.group == name && sent.is_kept);
+        let newest_first = list
+            .iter_mut()
+            .rev()
+            .filter(|sent| sent.group == name && sent.is_kept);
         for (sent, newer) in newest_first.zip(0..) {
             sent.is_kept = rules.history_rule(name).is_some_and(|rule| {
-                newer < rule.messages_max && sent.time.plus_seconds(rule.seconds.into()) > world.shard.time()
+                newer < rule.messages_max
+                    && sent.time.plus_seconds(rule.seconds.into()) > world.shard.time()
             });
         }
     }
@@ -121,10 +131,16 @@ proptest! {
 
 #[test]
 fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
-    let mut world = hub(Rules { history_bytes_max: 4 * 301, ..keep(2) });
+    let mut world = hub(Rules {
+        history_bytes_max: 4 * 301,
+        ..keep(2)
+    });
     world.say("g1", "a b");
     world.say("g2", "c d e");
-    assert_eq!((world.rewind_outcome("g1", 5), world.rewind_outcome("g2", 5)), ("2".into(), "2".into()));
+    assert_eq!(
+        (world.rewind_outcome("g1", 5), world.rewind_outcome("g2", 5)),
+        ("2".into(), "2".into())
+    );
     world.say("g3", "f");
     assert_eq!(world.kept("g1"), "b");
     assert_eq!(world.shard.take_stats().history_evicted, 1);
@@ -134,22 +150,37 @@ fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
     assert_eq!(world.rewind_outcome("g2", 5), "2");
     assert_eq!(world.rewind_outcome("g-new", 5), "0");
     world.wait_ms(30_000);
-    assert_eq!(world.rewind_outcome("g1", 2), "0", "the message would have expired by now");
+    assert_eq!(
+        world.rewind_outcome("g1", 2),
+        "0",
+        "the message would have expired by now"
+    );
 }
 
 #[test]
 fn the_bytes_counted_for_a_message_cover_its_own_allocation() {
     assert!(
-        crate::wire::allocation_bytes(size_of::<crate::log::HistoryMessage>()) <= HISTORY_MESSAGE_BYTES - 64
+        crate::wire::allocation_bytes(size_of::<crate::log::HistoryMessage>())
+            <= HISTORY_MESSAGE_BYTES - 64
     );
 }
 
 #[test]
 fn a_message_past_its_time_to_live_does_not_hide_that_the_byte_limit_took_one() {
-    let mut world = hub(Rules { history_bytes_max: 2 * 301, ..keep(10) });
+    let mut world = hub(Rules {
+        history_bytes_max: 2 * 301,
+        ..keep(10)
+    });
     world.say("g", "a b");
-    let Action::Send(sent) = send_action(to_group("g"), "c") else { unreachable!() };
-    world.execute(Action::Send(crate::log::Sent { ttl_seconds: 1, ..sent })).unwrap();
+    let Action::Send(sent) = send_action(to_group("g"), "c") else {
+        unreachable!()
+    };
+    world
+        .execute(Action::Send(crate::log::Sent {
+            ttl_seconds: 1,
+            ..sent
+        }))
+        .unwrap();
     assert_eq!(world.rewind_outcome("g", 2), "2");
     world.wait_ms(1_000);
     assert_eq!(world.rewind_outcome("g", 2), "1 incomplete");
@@ -160,7 +191,14 @@ fn long_names_count_against_the_byte_limit() {
     let mut world = hub(keep(10));
     world.say(&"g".repeat(128), "a");
     world.say(&"g".repeat(1_000), "a");
-    assert_eq!(world.shard.history_size(), HistorySize { groups: 2, messages: 2, bytes: 2 * 301 + 872 });
+    assert_eq!(
+        world.shard.history_size(),
+        HistorySize {
+            groups: 2,
+            messages: 2,
+            bytes: 2 * 301 + 872
+        }
+    );
 }
 
 #[test]
@@ -168,10 +206,13 @@ fn the_oldest_empty_buffers_merge_into_one_mark() {
     let mut world = hub(keep(10));
     for number in 0..8 {
         world.say(&format!("g{number}"), "a");
-        world.execute(Action::DeleteHistory(group(&format!("g{number}")))).unwrap();
+        world
+            .execute(Action::DeleteHistory(group(&format!("g{number}"))))
+            .unwrap();
     }
     let pruned = |world: &World| {
-        ["g0", "g1", "g-new"].map(|name| world.shard.history(&group(name), START).unwrap().pruned().0)
+        ["g0", "g1", "g-new"]
+            .map(|name| world.shard.history(&group(name), START).unwrap().pruned().0)
     };
     assert_eq!(pruned(&world), [4, 6, 0]);
     world.say("g8", "a");
@@ -198,16 +239,32 @@ fn a_group_that_gets_a_rule_late_is_pruned_up_to_the_last_message_of_the_hub() {
 fn a_group_that_becomes_a_companion_loses_its_buffer() {
     let mut world = hub(keep(10));
     world.say("g!", "a");
-    let presence = vec![PresenceRule { groups: "x".to_owned(), suffix: "!".to_owned(), members_max: 10 }];
-    world.configure(Rules { presence, ..keep(10) });
-    assert_eq!((world.shard.history_size().messages, world.budget.history_bytes()), (0, 0));
+    let presence = vec![PresenceRule {
+        groups: "x".to_owned(),
+        suffix: "!".to_owned(),
+        members_max: 10,
+    }];
+    world.configure(Rules {
+        presence,
+        ..keep(10)
+    });
+    assert_eq!(
+        (
+            world.shard.history_size().messages,
+            world.budget.history_bytes()
+        ),
+        (0, 0)
+    );
     world.configure(keep(10));
     assert_eq!(world.try_rewind("g!", at(3)), ["ack 1 Compacted @4"]);
 }
 
 #[test]
 fn ignored_records_leave_no_message() {
-    let mut world = hub(Rules { message_ids: id_rules(300, 100).message_ids, ..keep(10) });
+    let mut world = hub(Rules {
+        message_ids: id_rules(300, 100).message_ids,
+        ..keep(10)
+    });
     let (alice, bob) = (world.open("alice"), world.open("bob"));
     world.send(&alice, [publish_with_id(1, "id", "a")]);
     world.send(&bob, [publish_with_id(1, "id", "a")]);
@@ -237,9 +294,15 @@ fn an_idle_hub_prunes_and_frees_its_history() {
 
 #[test]
 fn much_pruning_takes_several_batches_before_the_next_record() {
-    for rules in
-        [keep(1), Rules::default(), Rules { history_bytes_max: 0, ..keep(10) }, rules([rule("g**", 10, 1)])]
-    {
+    for rules in [
+        keep(1),
+        Rules::default(),
+        Rules {
+            history_bytes_max: 0,
+            ..keep(10)
+        },
+        rules([rule("g**", 10, 1)]),
+    ] {
         let mut world = hub(keep(10));
         (0..40).for_each(|number| world.say(&format!("g{number}"), "a b c"));
         world.now = world.now.plus_seconds(2);
@@ -247,12 +310,21 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
         world.command(send_action(to_group("other"), "next"));
         let records = [world.store(), world.store()].map(|(_, records)| Arc::clone(&records[0]));
         world.shard.set_fold_steps_max(200);
-        world
-            .shard
-            .handle(world.now, Input::Records([Offset(124), Offset(125)].into_iter().zip(records).collect()));
+        world.shard.handle(
+            world.now,
+            Input::Records(
+                [Offset(124), Offset(125)]
+                    .into_iter()
+                    .zip(records)
+                    .collect(),
+            ),
+        );
         assert!(world.shard.history_size().messages >= 110);
         assert_eq!(world.shard.applied_offset(), Some(Offset(124)));
-        assert!(world.shard.has_pending_records() && world.shard.comparable_state(world.shard_id).is_none());
+        assert!(
+            world.shard.has_pending_records()
+                && world.shard.comparable_state(world.shard_id).is_none()
+        );
         world.handle(Input::Continue);
         assert!(world.shard.history_size().messages <= 40);
         assert_eq!(world.shard.applied_offset(), Some(Offset(125)));
@@ -262,19 +334,35 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
 #[test]
 fn a_kept_payload_does_not_share_a_larger_buffer() {
     let (mut world, buffer) = (hub(keep(10)), Bytes::from(vec![b'x'; 10_000]));
-    let (payload, metadata) = (Payload::text(buffer.slice(..5_000)).unwrap(), Metadata::default());
-    let sent = log::Sent { selection: to_group("g"), ttl_seconds: 0, payload, metadata };
+    let (payload, metadata) = (
+        Payload::text(buffer.slice(..5_000)).unwrap(),
+        Metadata::default(),
+    );
+    let sent = log::Sent {
+        selection: to_group("g"),
+        ttl_seconds: 0,
+        payload,
+        metadata,
+    };
     world.command(Action::Send(sent));
     let (_, records) = world.store();
     world.handle(Input::Records(vec![(Offset(4), Arc::clone(&records[0]))]));
-    let kept = world.shard.history(&group("g"), world.now).unwrap().messages().next().unwrap();
+    let kept = world
+        .shard
+        .history(&group("g"), world.now)
+        .unwrap()
+        .messages()
+        .next()
+        .unwrap();
     assert_eq!(kept.message.payload.bytes, buffer[..5_000]);
     assert_ne!(kept.message.payload.bytes.as_ptr(), buffer.as_ptr());
 }
 
 #[test]
 fn matching_a_long_name_against_many_rules_ends_a_batch() {
-    let mut world = hub(rules((0..10).map(|number| rule(&format!("**{number}"), 10, 30))));
+    let mut world = hub(rules(
+        (0..10).map(|number| rule(&format!("**{number}"), 10, 30)),
+    ));
     let records = (4..6).map(|offset| {
         world.command(send_action(to_group(&"x".repeat(1_000)), "a"));
         (Offset(offset), Arc::clone(&world.store().1[0]))

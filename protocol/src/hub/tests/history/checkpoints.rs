@@ -42,7 +42,13 @@ struct Stored {
 impl Stored {
     fn new(rules: Rules) -> Self {
         let checkpointer = Checkpointer::new(1, config(), None, Inventory::default());
-        Self { world: hub(rules), checkpointer, parts: BTreeMap::new(), first: 0, history_bytes_written: 0 }
+        Self {
+            world: hub(rules),
+            checkpointer,
+            parts: BTreeMap::new(),
+            first: 0,
+            history_bytes_written: 0,
+        }
     }
 
     /// Performs the next write. It reaches the store if `is_stored`, and is reported as done if `is_ok`.
@@ -54,19 +60,34 @@ impl Stored {
                 break changes;
             }
         };
-        let is_hub = matches!(changes[..], [CheckpointChange::Save { key: CheckpointKey::Hub, .. }]);
+        let is_hub = matches!(
+            changes[..],
+            [CheckpointChange::Save {
+                key: CheckpointKey::Hub,
+                ..
+            }]
+        );
         for change in changes.into_iter().filter(|_| is_stored) {
             match change {
-                CheckpointChange::Save { key, covered_offset, bytes } => {
-                    self.history_bytes_written +=
-                        if matches!(key, CheckpointKey::History(_)) { bytes.len() } else { 0 };
+                CheckpointChange::Save {
+                    key,
+                    covered_offset,
+                    bytes,
+                } => {
+                    self.history_bytes_written += if matches!(key, CheckpointKey::History(_)) {
+                        bytes.len()
+                    } else {
+                        0
+                    };
                     self.parts.insert(key, (covered_offset, bytes))
                 }
                 CheckpointChange::Delete { key } => self.parts.remove(&key),
             };
         }
-        self.first =
-            self.checkpointer.on_write_done(now, 0, is_ok).map_or(self.first, |first| first.0 as usize);
+        self.first = self
+            .checkpointer
+            .on_write_done(now, 0, is_ok)
+            .map_or(self.first, |first| first.0 as usize);
         is_hub
     }
 
@@ -89,9 +110,14 @@ impl Stored {
         }
         let (log, budget) = (&self.world.log, Arc::new(MemoryBudget::new(usize::MAX)));
         let records = || (0..).map(Offset).zip(log.iter().cloned()).skip(self.first);
-        let mut resolver = loader.into_resolver(&settings(), 1, boot, &budget, Offset(log.len() as u64))?;
+        let mut resolver =
+            loader.into_resolver(&settings(), 1, boot, &budget, Offset(log.len() as u64))?;
         records().for_each(|(offset, record)| resolver.read(offset, &record));
-        let RestoredHub { mut shards, checkpointer, .. } = resolver.finish(config())?;
+        let RestoredHub {
+            mut shards,
+            checkpointer,
+            ..
+        } = resolver.finish(config())?;
         shards[0].handle(Time(0), Input::Records(records().collect()));
         Ok((shards.remove(0), checkpointer))
     }
@@ -102,16 +128,25 @@ impl Stored {
             let outboxes = shard.sessions.by_connection_id().values().map(|key| {
                 let session = &shard.sessions[*key];
                 let outbox = session.outbox.lock();
-                let messages: Vec<(u64, Message)> =
-                    outbox.unacknowledged().map(|(id, shared)| (id, shared.message().clone())).collect();
+                let messages: Vec<(u64, Message)> = outbox
+                    .unacknowledged()
+                    .map(|(id, shared)| (id, shared.message().clone()))
+                    .collect();
                 (
                     messages,
-                    session.receipts.as_ref().map(|receipts| receipts.to_checkpoint(&session.ack_window)),
+                    session
+                        .receipts
+                        .as_ref()
+                        .map(|receipts| receipts.to_checkpoint(&session.ack_window)),
                 )
             });
             let mut history = shard.state.history().to_checkpoint();
             history.pages.clear();
-            (history, shard.state.history().digest(), outboxes.collect::<Vec<_>>())
+            (
+                history,
+                shard.state.history().digest(),
+                outboxes.collect::<Vec<_>>(),
+            )
         };
         assert_eq!(state(&restored), state(&self.world.shard));
     }
@@ -208,7 +243,10 @@ fn a_rewound_message_behind_a_newer_one_is_copied() {
     stored.finish_rounds(2);
     stored.world.say("other", "new");
     stored.world.round_trip(&alice, rewind(1, "g", 1));
-    stored.world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    stored
+        .world
+        .execute(Action::DeleteHistory(group("g")))
+        .unwrap();
     stored.finish_rounds(3);
     stored.crash();
     assert_eq!(stored.world.outbox_of("alice"), ["new", "old"]);
@@ -253,7 +291,13 @@ fn a_restored_message_has_a_revision_only_if_it_was_delivered_with_one() {
     for _ in 0..2 {
         stored.finish_rounds(1);
         stored.crash();
-        assert_eq!(stored.first > 6, stored.parts.keys().any(|key| matches!(key, CheckpointKey::Message(_))));
+        assert_eq!(
+            stored.first > 6,
+            stored
+                .parts
+                .keys()
+                .any(|key| matches!(key, CheckpointKey::Message(_)))
+        );
         let alice = stored.world.resume_after_wait(&alice);
         assert_eq!(stored.world.read_frames(&alice), ["1 a@5", "2 b"]);
     }
@@ -267,12 +311,20 @@ fn a_round_writes_only_new_pages_and_sparse_ones_are_merged() {
         stored.world.say("hot", "a b c d e f g h");
     }
     while !stored.write_with(true, true) {}
-    assert!(stored.history_pages().count() <= 220 / 2, "{} pages", stored.history_pages().count());
+    assert!(
+        stored.history_pages().count() <= 220 / 2,
+        "{} pages",
+        stored.history_pages().count()
+    );
     let whole = std::mem::take(&mut stored.history_bytes_written);
     stored.crash();
     stored.world.say("g0", "new");
     stored.finish_rounds(2);
-    assert!(stored.history_bytes_written * 20 < whole, "{} of {whole} bytes", stored.history_bytes_written);
+    assert!(
+        stored.history_bytes_written * 20 < whole,
+        "{} of {whole} bytes",
+        stored.history_bytes_written
+    );
 }
 
 #[test]
@@ -282,10 +334,16 @@ fn deleted_messages_leave_the_store() {
     stored.world.say("g2", "secret");
     stored.world.say("g1", "e f g h i");
     stored.finish_rounds(1);
-    let has_secret =
-        |stored: &Stored| stored.history_pages().any(|page| page.windows(6).any(|bytes| bytes == b"secret"));
+    let has_secret = |stored: &Stored| {
+        stored
+            .history_pages()
+            .any(|page| page.windows(6).any(|bytes| bytes == b"secret"))
+    };
     assert!(has_secret(&stored));
-    stored.world.execute(Action::DeleteHistory(group("g2"))).unwrap();
+    stored
+        .world
+        .execute(Action::DeleteHistory(group("g2")))
+        .unwrap();
     stored.finish_rounds(2);
     assert!(!has_secret(&stored));
 }
@@ -295,6 +353,11 @@ fn a_missing_page_fails_the_restore() {
     let mut stored = Stored::new(keep(10));
     stored.world.say("g", "a");
     stored.finish_rounds(1);
-    stored.parts.retain(|key, _| !matches!(key, CheckpointKey::History(_)));
-    assert!(matches!(stored.restore(BootId(9)), Err(CheckpointError::Invalid(_))));
+    stored
+        .parts
+        .retain(|key, _| !matches!(key, CheckpointKey::History(_)));
+    assert!(matches!(
+        stored.restore(BootId(9)),
+        Err(CheckpointError::Invalid(_))
+    ));
 }

@@ -10,7 +10,10 @@ fn cluster(rules: Rules) -> Cluster {
     for action in [
         Action::RaiseLevel(LEVEL_EXACTLY_ONCE),
         Action::RaiseLevel(LEVEL_HISTORY),
-        Action::Configure { rules, previous: None },
+        Action::Configure {
+            rules,
+            previous: None,
+        },
     ] {
         cluster.execute(A, action).unwrap();
     }
@@ -28,7 +31,13 @@ fn a_position_ahead_of_a_lagging_gateway_is_not_compacted() {
     cluster[B].send(&alice, [rewind(1, "g", at(6))]);
     cluster.commit_all();
     assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @8 +1", "1 b@7"]);
-    assert_eq!((cluster[A].shard.take_stats().rewinds, cluster[B].shard.take_stats().rewinds), (0, 1));
+    assert_eq!(
+        (
+            cluster[A].shard.take_stats().rewinds,
+            cluster[B].shard.take_stats().rewinds
+        ),
+        (0, 1)
+    );
 }
 
 #[test]
@@ -43,7 +52,10 @@ fn the_new_holder_acks_a_join_that_was_in_flight_before_its_messages() {
     let alice = cluster.take_resumed_client(B, &alice, open);
     cluster.commit_all();
     assert_eq!(cluster[B].read_frames(&alice), ["ack 1 @8 +1", "1 a@5"]);
-    assert_eq!(cluster[B].round_trip(&alice, rewind(1, "g", 5)), ["ack 1 Duplicate @8 +1"]);
+    assert_eq!(
+        cluster[B].round_trip(&alice, rewind(1, "g", 5)),
+        ["ack 1 Duplicate @8 +1"]
+    );
 }
 
 #[test]
@@ -51,15 +63,28 @@ fn the_fold_ignores_how_full_an_outbox_is_on_this_gateway() {
     let mut settings = settings();
     settings.outbox.messages_max = 8;
     let mut cluster = Cluster::with_config(2, settings).with_rules(Rules::default());
-    cluster.execute(A, Action::RaiseLevel(LEVEL_HISTORY)).unwrap();
-    let configure = cluster[A].shard.rules_status().configure(keep_and_rewind(10, "4"));
+    cluster
+        .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
+        .unwrap();
+    let configure = cluster[A]
+        .shard
+        .rules_status()
+        .configure(keep_and_rewind(10, "4"));
     cluster.execute(A, configure).unwrap();
     let alice = cluster.open(A, "alice");
     for name in ["g", "g2"].repeat(4) {
-        cluster.execute(A, send_action(to_group(name), "x")).unwrap();
+        cluster
+            .execute(A, send_action(to_group(name), "x"))
+            .unwrap();
     }
     cluster[A].command(add("alice", "g2", None));
     cluster[A].send(&alice, [acknowledge(4)]);
     cluster.commit_all();
-    assert_eq!((cluster[A].outbox_of("alice").len(), cluster[B].outbox_of("alice").len()), (2, 6));
+    assert_eq!(
+        (
+            cluster[A].outbox_of("alice").len(),
+            cluster[B].outbox_of("alice").len()
+        ),
+        (2, 6)
+    );
 }

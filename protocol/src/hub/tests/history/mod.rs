@@ -6,16 +6,27 @@ mod gateways;
 mod rewind;
 
 use super::harness::*;
-use crate::hub::{Action, CommandOutcome, LEVEL_HISTORY, NewSession, OpenError, OpenId, OpenRequest};
+use crate::hub::{
+    Action, CommandOutcome, LEVEL_HISTORY, NewSession, OpenError, OpenId, OpenRequest,
+};
 use crate::log::{Audience, HistoryRule, LogEpoch, Offset, Position, Rewind, Rules, Selection};
 use crate::wire::{ConnectionId, Upstream};
 
 fn rule(groups: &str, messages_max: u32, seconds: u32) -> HistoryRule {
-    HistoryRule { groups: groups.to_owned(), messages_max, seconds, rewind_on_join: String::new() }
+    HistoryRule {
+        groups: groups.to_owned(),
+        messages_max,
+        seconds,
+        rewind_on_join: String::new(),
+    }
 }
 
 fn rules(history: impl IntoIterator<Item = HistoryRule>) -> Rules {
-    Rules { history: history.into_iter().collect(), history_bytes_max: 1 << 30, ..Rules::default() }
+    Rules {
+        history: history.into_iter().collect(),
+        history_bytes_max: 1 << 30,
+        ..Rules::default()
+    }
 }
 
 /// Returns rules under which each group whose name starts with `g` keeps messages for 30 seconds.
@@ -24,7 +35,10 @@ fn keep(messages_max: u32) -> Rules {
 }
 
 fn keep_and_rewind(messages_max: u32, rewind_on_join: &str) -> Rules {
-    rules([HistoryRule { rewind_on_join: rewind_on_join.to_owned(), ..rule("g**", messages_max, 30) }])
+    rules([HistoryRule {
+        rewind_on_join: rewind_on_join.to_owned(),
+        ..rule("g**", messages_max, 30)
+    }])
 }
 
 fn hub(rules: Rules) -> World {
@@ -37,31 +51,46 @@ fn at(offset: u64) -> Position {
 }
 
 fn rewind(ack_id: u64, name: &str, rewind: impl ToString) -> Upstream {
-    Upstream::JoinGroup { group: group(name), ack_id: Some(ack_id), rewind: Some(rewind.to_string().into()) }
+    Upstream::JoinGroup {
+        group: group(name),
+        ack_id: Some(ack_id),
+        rewind: Some(rewind.to_string().into()),
+    }
 }
 
 fn add(id: &str, name: &str, rewind: Option<Rewind>) -> Action {
     let selection = Selection::unfiltered(Audience::Connection(ConnectionId::new(id)));
-    Action::Add { selection, groups: vec![group(name)], rewind }
+    Action::Add {
+        selection,
+        groups: vec![group(name)],
+        rewind,
+    }
 }
 
 impl World {
     fn with_history(mut self, rules: Rules) -> Self {
         self.raise_level();
-        assert_eq!(self.execute(Action::RaiseLevel(LEVEL_HISTORY)), Ok(CommandOutcome::Executed));
+        assert_eq!(
+            self.execute(Action::RaiseLevel(LEVEL_HISTORY)),
+            Ok(CommandOutcome::Executed)
+        );
         self.configure(rules);
         self
     }
 
     /// Sends each word of `texts` to a group, from the application.
     fn say(&mut self, name: &str, texts: &str) {
-        texts.split(' ').for_each(|text| _ = self.execute(send_action(to_group(name), text)).unwrap());
+        texts
+            .split(' ')
+            .for_each(|text| _ = self.execute(send_action(to_group(name), text)).unwrap());
     }
 
     /// Returns the payloads that a group keeps, separated by spaces.
     fn kept(&self, name: &str) -> String {
         let view = self.shard.history(&group(name), self.now).unwrap();
-        let texts = view.messages().map(|kept| String::from_utf8_lossy(&kept.message.payload.bytes));
+        let texts = view
+            .messages()
+            .map(|kept| String::from_utf8_lossy(&kept.message.payload.bytes));
         texts.collect::<Vec<_>>().join(" ")
     }
 
@@ -73,10 +102,23 @@ impl World {
         rewind: &str,
     ) -> Result<Client, OpenError> {
         let (id, open_id) = (session.identity.connection_id.clone(), OpenId(u64::MAX));
-        let session = NewSession { groups: groups.iter().map(|name| group(name)).collect(), ..session };
-        self.handle(OpenRequest { open_id, session, rewind: Some(Rewind::parse(rewind).unwrap()) }.into());
+        let session = NewSession {
+            groups: groups.iter().map(|name| group(name)).collect(),
+            ..session
+        };
+        self.handle(
+            OpenRequest {
+                open_id,
+                session,
+                rewind: Some(Rewind::parse(rewind).unwrap()),
+            }
+            .into(),
+        );
         self.commit_all();
-        Ok(Client { id, attachment: self.open_results.remove(&open_id).unwrap()? })
+        Ok(Client {
+            id,
+            attachment: self.open_results.remove(&open_id).unwrap()?,
+        })
     }
 
     /// Returns the frames that a new session gets for joining a group with this rewind.
@@ -88,6 +130,7 @@ impl World {
     /// Like `try_rewind`, but returns only the end of the ack, from the number of rewound messages on.
     fn rewind_outcome(&mut self, name: &str, text: impl ToString) -> String {
         let ack = self.try_rewind(name, text).remove(0);
-        ack.split_once('+').map_or(ack.clone(), |(_, outcome)| outcome.to_owned())
+        ack.split_once('+')
+            .map_or(ack.clone(), |(_, outcome)| outcome.to_owned())
     }
 }

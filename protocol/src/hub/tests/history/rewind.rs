@@ -10,13 +10,30 @@ use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
 use crate::wire::{Metadata, RewindOutcome, Subprotocol};
 
 fn with_outbox(messages_max: usize, bytes_max: usize, rules: Rules) -> World {
-    let config = ShardConfig { outbox: OutboxLimits { messages_max, bytes_max }, ..settings() };
+    let config = ShardConfig {
+        outbox: OutboxLimits {
+            messages_max,
+            bytes_max,
+        },
+        ..settings()
+    };
     World::with_config(config, usize::MAX).with_history(rules)
 }
 
-fn positioned(offset: u64, rewound: Option<u32>, is_duplicate: bool) -> Result<CommandOutcome, CommandError> {
-    let rewind = rewound.map(|rewound| RewindOutcome { rewound, is_complete: true });
-    Ok(CommandOutcome::Positioned { position: at(offset), rewind, is_duplicate })
+fn positioned(
+    offset: u64,
+    rewound: Option<u32>,
+    is_duplicate: bool,
+) -> Result<CommandOutcome, CommandError> {
+    let rewind = rewound.map(|rewound| RewindOutcome {
+        rewound,
+        is_complete: true,
+    });
+    Ok(CommandOutcome::Positioned {
+        position: at(offset),
+        rewind,
+        is_duplicate,
+    })
 }
 
 #[test]
@@ -26,10 +43,20 @@ fn the_ack_comes_first_then_the_last_messages_then_live_ones() {
     let alice = world.open("alice");
     world.send(&alice, [rewind(1, "g", 2), publish(2, "g", "d")]);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 1 @8 +2", "1 b@5", "2 c@6", "3 d@9", "ack 2 @9"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 1 @8 +2", "1 b@5", "2 c@6", "3 d@9", "ack 2 @9"]
+    );
     assert_eq!(audit_of([&world.shard]).imbalance, 0);
     let stats = world.shard.take_stats();
-    assert_eq!((stats.rewinds, stats.rewound_messages, stats.rewinds_incomplete), (1, 2, 0));
+    assert_eq!(
+        (
+            stats.rewinds,
+            stats.rewound_messages,
+            stats.rewinds_incomplete
+        ),
+        (1, 2, 0)
+    );
 }
 
 #[test]
@@ -41,7 +68,10 @@ fn a_writer_that_runs_during_the_join_sends_nothing_before_the_ack() {
     world.say("other", "held");
     assert_eq!(world.read_frames(&alice), ["1 before"]);
     assert_eq!(world.round_trip(&alice, leave(1, "x")), ["ack 1"]);
-    assert!(alice.attachment.outbox.lock().release_messages().is_some(), "the writer is woken");
+    assert!(
+        alice.attachment.outbox.lock().release_messages().is_some(),
+        "the writer is woken"
+    );
     assert_eq!(world.read_frames(&alice), ["2 held"]);
 }
 
@@ -55,7 +85,11 @@ fn a_time_counts_back_from_the_join() {
     assert_eq!(world.rewind_outcome("g", "11s"), "2");
     world.wait_ms(20_000);
     assert_eq!(world.rewind_outcome("g", "30s"), "1");
-    assert_eq!(world.rewind_outcome("g", "1m"), "1 incomplete", "the rule has pruned a wanted message");
+    assert_eq!(
+        world.rewind_outcome("g", "1m"),
+        "1 incomplete",
+        "the rule has pruned a wanted message"
+    );
     assert_eq!(world.rewind_outcome("g", 10), "1");
 }
 
@@ -65,13 +99,23 @@ fn a_position_is_exclusive_and_is_compacted_once_a_later_message_is_pruned() {
     world.say("g", "a");
     world.say("other", "x");
     world.say("g", "b c");
-    assert_eq!(world.try_rewind("g", at(4)), ["ack 1 @9 +2", "1 b@6", "2 c@7"]);
+    assert_eq!(
+        world.try_rewind("g", at(4)),
+        ["ack 1 @9 +2", "1 b@6", "2 c@7"]
+    );
     assert_eq!(world.rewind_outcome("g", at(6)), "1");
     assert_eq!(world.rewind_outcome("g", at(7)), "0");
     let alice = world.open("alice");
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", at(3))), ["ack 1 Compacted @5"]);
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", at(3))),
+        ["ack 1 Compacted @5"]
+    );
     world.say("g", "d");
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", at(6))).len(), 3, "not joined, and the id is free");
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", at(6))).len(),
+        3,
+        "not joined, and the id is free"
+    );
     assert_eq!(world.shard.take_stats().rewinds_compacted, 1);
 }
 
@@ -81,8 +125,14 @@ fn a_position_is_compacted_by_the_clock_even_if_no_record_has_pruned_it() {
     let alice = world.open("alice");
     world.say("g", "a b");
     world.now = world.now.plus_seconds(30);
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", at(5))), ["ack 1 Compacted @6"]);
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", at(6))), ["ack 1 @7 +0"]);
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", at(5))),
+        ["ack 1 Compacted @6"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", at(6))),
+        ["ack 1 @7 +0"]
+    );
 }
 
 #[test]
@@ -92,19 +142,31 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted_everywhere() {
     let alice = world.open("alice");
     let compacted = RewindError::Compacted(at(3));
     for position in [Position::new(LogEpoch(1 << 64), Offset(4)), at(1_000)] {
-        assert_eq!(world.round_trip(&alice, rewind(1, "g", position)), ["ack 1 Compacted @3"]);
+        assert_eq!(
+            world.round_trip(&alice, rewind(1, "g", position)),
+            ["ack 1 Compacted @3"]
+        );
         let opened = world.open_rewound(new_session("bob"), &["g"], &position.to_string());
         assert_eq!(opened.err(), Some(OpenError::Rewind(compacted)));
-        let added =
-            world.execute_with(add("alice", "g", Some(Rewind::After(position))), request_key(1), None);
+        let added = world.execute_with(
+            add("alice", "g", Some(Rewind::After(position))),
+            request_key(1),
+            None,
+        );
         assert_eq!(added, Err(CommandError::Rewind(compacted)));
     }
     assert_eq!(world.shard.session_count(), 1);
     assert!(!world.shard.has_session_in(&Audience::Group(group("g"))));
     let own_offset = world.log.len() as u64;
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", at(own_offset))), ["ack 1 Compacted @3"]);
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", at(own_offset))),
+        ["ack 1 Compacted @3"]
+    );
     world.handle(Input::SetEpoch(LogEpoch(1 << 64)));
-    assert_eq!(world.rewind_outcome("g", Position::new(LogEpoch(1 << 64), Offset(3))), "1");
+    assert_eq!(
+        world.rewind_outcome("g", Position::new(LogEpoch(1 << 64), Offset(3))),
+        "1"
+    );
 }
 
 #[test]
@@ -115,7 +177,10 @@ fn a_position_that_is_pruned_during_the_append_gives_an_incomplete_join() {
     world.command(send_action(to_group("g"), "b"));
     world.send(&alice, [rewind(1, "g", at(4))]);
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 1 @7 +1 incomplete", "1 b@6"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 1 @7 +1 incomplete", "1 b@6"]
+    );
 }
 
 #[test]
@@ -133,12 +198,24 @@ fn a_rule_that_goes_during_the_append_gives_an_incomplete_join() {
 fn bad_rewinds_are_refused_without_a_record_and_leave_the_session_alive() {
     let mut world = hub(keep(10));
     let alice = world.open("alice");
-    for (name, text) in
-        [("g", ""), ("g", "soon"), ("g", "7.7"), ("g", "1001"), ("other", "1"), ("other", "0")]
-    {
-        assert_eq!(world.round_trip(&alice, rewind(1, name, text)), ["ack 1 BadRequest"], "{name} {text}");
+    for (name, text) in [
+        ("g", ""),
+        ("g", "soon"),
+        ("g", "7.7"),
+        ("g", "1001"),
+        ("other", "1"),
+        ("other", "0"),
+    ] {
+        assert_eq!(
+            world.round_trip(&alice, rewind(1, name, text)),
+            ["ack 1 BadRequest"],
+            "{name} {text}"
+        );
     }
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", 1_000)), ["ack 1 @5 +0"]);
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", 1_000)),
+        ["ack 1 @5 +0"]
+    );
     assert_eq!(world.round_trip(&alice, join(2, "other")), ["ack 2"]);
 }
 
@@ -147,10 +224,19 @@ fn history_needs_its_feature_level() {
     let mut world = World::with_rules(Rules::default());
     assert_eq!(world.try_rewind("g", 1), ["ack 1 BadRequest"]);
     let opened = world.open_rewound(new_session("bob"), &[], "1");
-    assert_eq!(opened.err(), Some(OpenError::Rewind(RewindError::NoHistory)));
-    assert_eq!(world.execute(Action::DeleteHistory(group("g"))), Err(CommandError::BelowLevel));
+    assert_eq!(
+        opened.err(),
+        Some(OpenError::Rewind(RewindError::NoHistory))
+    );
+    assert_eq!(
+        world.execute(Action::DeleteHistory(group("g"))),
+        Err(CommandError::BelowLevel)
+    );
     world.say("g", "a");
-    assert_eq!(world.shard.state.to_checkpoint().history, Default::default());
+    assert_eq!(
+        world.shard.state.to_checkpoint().history,
+        Default::default()
+    );
 }
 
 #[test]
@@ -161,14 +247,19 @@ fn at_most_a_thousand_messages_are_delivered() {
     assert_eq!(world.rewind_outcome("g", at(4)), "1000");
     assert_eq!(world.rewind_outcome("g", "1h"), "1000 incomplete");
     let frames = world.try_rewind("g", at(3));
-    assert!(frames[0].ends_with("+1000 incomplete") && frames[1] == "1 x@5", "{:?}", &frames[..2]);
+    assert!(
+        frames[0].ends_with("+1000 incomplete") && frames[1] == "1 x@5",
+        "{:?}",
+        &frames[..2]
+    );
 }
 
 #[test]
 fn a_rewind_takes_at_most_half_of_the_free_outbox_and_a_default_is_clipped() {
-    for mut world in
-        [with_outbox(6, 1_000, keep_and_rewind(10, "5")), with_outbox(100, 6, keep_and_rewind(10, "5"))]
-    {
+    for mut world in [
+        with_outbox(6, 1_000, keep_and_rewind(10, "5")),
+        with_outbox(100, 6, keep_and_rewind(10, "5")),
+    ] {
         world.say("g", "a b c d");
         assert_eq!(world.rewind_outcome("g", 4), "ack 1 BadRequest");
         assert_eq!(world.rewind_outcome("g", 3), "3");
@@ -186,13 +277,27 @@ fn pipelined_joins_share_the_outbox() {
     let names = ["g1", "g2", "g3", "g4"];
     names.iter().for_each(|name| world.say(name, "a b c d"));
     let alice = world.open("alice");
-    world.send(&alice, names.iter().zip(1..).map(|(name, ack_id)| join(ack_id, name)));
+    world.send(
+        &alice,
+        names
+            .iter()
+            .zip(1..)
+            .map(|(name, ack_id)| join(ack_id, name)),
+    );
     world.commit_all();
-    let acks: Vec<_> =
-        world.read_frames(&alice).into_iter().filter(|frame| frame.starts_with("ack")).collect();
+    let acks: Vec<_> = world
+        .read_frames(&alice)
+        .into_iter()
+        .filter(|frame| frame.starts_with("ack"))
+        .collect();
     assert_eq!(
         acks,
-        ["ack 1 @21 +4", "ack 2 @22 +2 incomplete", "ack 3 @23 +1 incomplete", "ack 4 @24 +0 incomplete"]
+        [
+            "ack 1 @21 +4",
+            "ack 2 @22 +2 incomplete",
+            "ack 3 @23 +1 incomplete",
+            "ack 4 @24 +0 incomplete"
+        ]
     );
     assert!(world.ended.is_empty());
 }
@@ -201,14 +306,23 @@ fn pipelined_joins_share_the_outbox() {
 fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
     let mut world = hub(keep_and_rewind(10, "1"));
     world.say("g", "a b");
-    let by_token = world.open_with(NewSession { groups: vec![group("g")], ..new_session("token") });
+    let by_token = world.open_with(NewSession {
+        groups: vec![group("g")],
+        ..new_session("token")
+    });
     assert_eq!(world.read_frames(&by_token), ["connected @6 +1", "1 b@5"]);
     assert_eq!(world.shard.take_stats().redelivered, 0);
     assert_eq!(world.rewind_outcome("g", 0), "0");
     let (alice, bob) = (world.open("alice"), world.open("bob"));
     assert_eq!(world.round_trip(&alice, join(None, "g")), ["1 b@5"]);
     let selection = Selection::unfiltered(Audience::All);
-    world.execute(Action::Add { selection, groups: vec![group("g"), group("g")], rewind: None }).unwrap();
+    world
+        .execute(Action::Add {
+            selection,
+            groups: vec![group("g"), group("g")],
+            rewind: None,
+        })
+        .unwrap();
     assert_eq!(world.read_frames(&bob), ["1 b@5"]);
     assert_eq!(world.read_frames(&alice), NOTHING);
     assert_eq!(audit_of([&world.shard]).imbalance, 0);
@@ -220,28 +334,61 @@ fn a_member_gets_nothing_again() {
     world.say("g", "a");
     let alice = world.open_in("alice", &["g"]);
     assert_eq!(world.round_trip(&alice, rewind(1, "g", 5)), ["ack 1 @6 +0"]);
-    world.send(&alice, [leave(2, "g"), rewind(3, "g", 5), rewind(4, "g", 5)]);
+    world.send(
+        &alice,
+        [leave(2, "g"), rewind(3, "g", 5), rewind(4, "g", 5)],
+    );
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 2", "ack 3 @8 +1", "1 a@4", "ack 4 @9 +0"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 2", "ack 3 @8 +1", "1 a@4", "ack 4 @9 +0"]
+    );
 }
 
 #[test]
 fn the_groups_of_a_token_are_merged_by_offset() {
     let mut world = hub(keep(2));
-    for (name, text) in [("g1", "a"), ("g2", "b"), ("g1", "c"), ("other", "x"), ("g2", "d"), ("g1", "e")] {
+    for (name, text) in [
+        ("g1", "a"),
+        ("g2", "b"),
+        ("g1", "c"),
+        ("other", "x"),
+        ("g2", "d"),
+        ("g1", "e"),
+    ] {
         world.say(name, text);
     }
     let groups = ["g2", "other", "g1"];
-    let alice = world.open_rewound(new_session("alice"), &groups, "1h").unwrap();
+    let alice = world
+        .open_rewound(new_session("alice"), &groups, "1h")
+        .unwrap();
     assert_eq!(
         world.read_frames(&alice),
-        ["connected @10 +4 incomplete", "1 b@5", "2 c@6", "3 d@8", "4 e@9"]
+        [
+            "connected @10 +4 incomplete",
+            "1 b@5",
+            "2 c@6",
+            "3 d@8",
+            "4 e@9"
+        ]
     );
-    let raw = world.open_rewound(new_session_with_user("raw", Subprotocol::Raw, "u"), &groups, "1").unwrap();
+    let raw = world
+        .open_rewound(
+            new_session_with_user("raw", Subprotocol::Raw, "u"),
+            &groups,
+            "1",
+        )
+        .unwrap();
     assert_eq!(world.read_frames(&raw), ["d", "e"]);
     let mut error = |groups, text: &str| world.open_rewound(new_session("bob"), groups, text).err();
-    assert_eq!(error(&groups, &at(3).to_string()), Some(OpenError::Rewind(RewindError::Compacted(at(4)))));
-    assert_eq!(error(&groups[1..2], "1"), Some(OpenError::Rewind(RewindError::NoHistory)));
+    assert_eq!(
+        error(&groups, &at(3).to_string()),
+        Some(OpenError::Rewind(RewindError::Compacted(at(4))))
+    );
+    assert_eq!(
+        error(&groups[1..2], "1"),
+        Some(OpenError::Rewind(RewindError::NoHistory))
+    );
     assert_eq!(error(&[], "1"), None);
 }
 
@@ -259,8 +406,14 @@ fn expired_and_filtered_messages_are_not_rewound() {
         })
     };
     world.execute(sent(to_group("g"), 1)).unwrap();
-    let for_some = Selection { excluded: vec![ConnectionId::new("nobody")], ..to_group("g") };
-    assert_eq!(world.execute(sent(for_some, 0)), Ok(CommandOutcome::Executed));
+    let for_some = Selection {
+        excluded: vec![ConnectionId::new("nobody")],
+        ..to_group("g")
+    };
+    assert_eq!(
+        world.execute(sent(for_some, 0)),
+        Ok(CommandOutcome::Executed)
+    );
     assert_eq!(world.read_frames(&member), ["1 a@5", "2 x@6", "3 x@7"]);
     assert_eq!(world.rewind_outcome("g", 10), "2");
     world.wait_ms(1_000);
@@ -271,10 +424,19 @@ fn expired_and_filtered_messages_are_not_rewound() {
 fn a_record_counts_as_pruned_once_one_of_its_parts_is() {
     let mut world = hub(keep(2));
     let alice = world.open("alice");
-    let frames = world.round_trip(&alice, transaction(1, &[("g", "a"), ("other", "x"), ("g", "b")], None));
+    let frames = world.round_trip(
+        &alice,
+        transaction(1, &[("g", "a"), ("other", "x"), ("g", "b")], None),
+    );
     assert_eq!(frames, ["ack 1 @5"]);
-    assert_eq!(world.round_trip(&alice, transaction(2, &[("other", "x")], None)), ["ack 2"]);
-    assert_eq!(world.try_rewind("g", at(4)), ["ack 1 @8 +2", "1 a@5", "2 b@5"]);
+    assert_eq!(
+        world.round_trip(&alice, transaction(2, &[("other", "x")], None)),
+        ["ack 2"]
+    );
+    assert_eq!(
+        world.try_rewind("g", at(4)),
+        ["ack 1 @8 +2", "1 a@5", "2 b@5"]
+    );
     world.say("g", "c");
     assert_eq!(world.try_rewind("g", at(4)), ["ack 1 Compacted @5"]);
     assert_eq!(world.rewind_outcome("g", 2), "2");
@@ -285,39 +447,81 @@ fn duplicates_get_the_first_outcome_also_after_a_restore() {
     let mut world = hub(keep(10));
     world.say("g", "a");
     let alice = world.open("alice");
-    let requests = || [publish(9, "g2", "b"), publish(9, "g2", "b"), join(2, "other"), rewind(1, "g", 5)];
+    let requests = || {
+        [
+            publish(9, "g2", "b"),
+            publish(9, "g2", "b"),
+            join(2, "other"),
+            rewind(1, "g", 5),
+        ]
+    };
     world.send(&alice, requests());
     world.commit_all();
     assert_eq!(
         world.read_frames(&alice),
-        ["ack 9 @6", "ack 9 Duplicate @6", "ack 2", "ack 1 @8 +1", "1 a@4"]
+        [
+            "ack 9 @6",
+            "ack 9 Duplicate @6",
+            "ack 2",
+            "ack 1 @8 +1",
+            "1 a@4"
+        ]
     );
-    assert_eq!(world.round_trip(&alice, rewind(1, "g", 6)), ["ack 1 PayloadMismatch"]);
-    assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1 PayloadMismatch"]);
+    assert_eq!(
+        world.round_trip(&alice, rewind(1, "g", 6)),
+        ["ack 1 PayloadMismatch"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, join(1, "g")),
+        ["ack 1 PayloadMismatch"]
+    );
     world.restart_from_checkpoint();
     let alice = world.resume(&alice);
     world.send(&alice, requests());
-    let duplicates =
-        ["1 a@4", "ack 9 Duplicate @6", "ack 9 Duplicate @6", "ack 2 Duplicate", "ack 1 Duplicate @8 +1"];
+    let duplicates = [
+        "1 a@4",
+        "ack 9 Duplicate @6",
+        "ack 9 Duplicate @6",
+        "ack 2 Duplicate",
+        "ack 1 Duplicate @8 +1",
+    ];
     assert_eq!(world.read_frames(&alice), duplicates);
 }
 
 #[test]
 fn a_duplicate_by_message_id_gets_the_position_of_the_original() {
-    let mut world = hub(Rules { message_ids: id_rules(300, 100).message_ids, ..keep(10) });
+    let mut world = hub(Rules {
+        message_ids: id_rules(300, 100).message_ids,
+        ..keep(10)
+    });
     let alice = world.open("alice");
-    world.send(&alice, [1, 2, 2].map(|ack_id| publish_with_id(ack_id, "m", "a")));
+    world.send(
+        &alice,
+        [1, 2, 2].map(|ack_id| publish_with_id(ack_id, "m", "a")),
+    );
     world.commit_all();
-    assert_eq!(world.read_frames(&alice), ["ack 1 @5", "ack 2 Duplicate @5", "ack 2 Duplicate @5"]);
+    assert_eq!(
+        world.read_frames(&alice),
+        ["ack 1 @5", "ack 2 Duplicate @5", "ack 2 Duplicate @5"]
+    );
     world.restart_from_checkpoint();
     let alice = world.resume(&alice);
-    assert_eq!(world.round_trip(&alice, publish_with_id(3, "m", "a")), ["ack 3 Duplicate @5"]);
-    assert_eq!(world.round_trip(&alice, publish_with_id(4, "m", "b")), ["ack 4 PayloadMismatch"]);
+    assert_eq!(
+        world.round_trip(&alice, publish_with_id(3, "m", "a")),
+        ["ack 3 Duplicate @5"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, publish_with_id(4, "m", "b")),
+        ["ack 4 PayloadMismatch"]
+    );
 }
 
 #[test]
 fn receipts_leave_with_their_ack_ids() {
-    let config = ShardConfig { ack_window_ids: 2, ..settings() };
+    let config = ShardConfig {
+        ack_window_ids: 2,
+        ..settings()
+    };
     let mut world = World::with_config(config, usize::MAX).with_history(keep(10));
     let alice = world.open("alice");
     for (ack_id, name) in [(1, "g"), (2, "g"), (3, "g"), (4, "other")] {
@@ -325,9 +529,18 @@ fn receipts_leave_with_their_ack_ids() {
     }
     world.restart_from_checkpoint();
     let alice = world.resume(&alice);
-    assert_eq!(world.round_trip(&alice, publish(3, "g", "x")), ["ack 3 Duplicate @7"]);
-    assert_eq!(world.round_trip(&alice, publish(4, "other", "x")), ["ack 4 Duplicate"]);
-    assert_eq!(world.round_trip(&alice, publish(2, "g", "x")), ["ack 2 @10"]);
+    assert_eq!(
+        world.round_trip(&alice, publish(3, "g", "x")),
+        ["ack 3 Duplicate @7"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, publish(4, "other", "x")),
+        ["ack 4 Duplicate"]
+    );
+    assert_eq!(
+        world.round_trip(&alice, publish(2, "g", "x")),
+        ["ack 2 @10"]
+    );
 }
 
 #[test]
@@ -360,41 +573,83 @@ fn an_ack_floor_on_an_ignored_join_is_logged_again() {
 
 #[test]
 fn the_application_gets_positions_also_for_duplicates() {
-    let mut world = hub(Rules { message_ids: id_rules(300, 100).message_ids, ..keep(10) });
+    let mut world = hub(Rules {
+        message_ids: id_rules(300, 100).message_ids,
+        ..keep(10)
+    });
     let (payload, metadata) = (text_payload("a"), Metadata::new([("id", "1")]).unwrap());
-    let send = Action::Send(Sent { selection: to_group("g"), ttl_seconds: 0, payload, metadata });
+    let send = Action::Send(Sent {
+        selection: to_group("g"),
+        ttl_seconds: 0,
+        payload,
+        metadata,
+    });
     let alice = world.open("alice");
     let add = add("alice", "g", Some(Rewind::Last(5)));
-    assert_eq!(world.execute_with(send.clone(), request_key(1), None), positioned(5, None, false));
-    assert_eq!(world.execute_with(add.clone(), request_key(2), None), positioned(6, Some(1), false));
+    assert_eq!(
+        world.execute_with(send.clone(), request_key(1), None),
+        positioned(5, None, false)
+    );
+    assert_eq!(
+        world.execute_with(add.clone(), request_key(2), None),
+        positioned(6, Some(1), false)
+    );
     assert_eq!(world.read_frames(&alice), ["1 a@5"]);
     world.restart_from_checkpoint();
-    assert_eq!(world.execute_with(send.clone(), request_key(1), None), positioned(5, None, true));
-    assert_eq!(world.execute(send), positioned(5, None, true), "by its message id");
-    assert_eq!(world.execute_with(add.clone(), request_key(2), None), positioned(6, Some(1), true));
+    assert_eq!(
+        world.execute_with(send.clone(), request_key(1), None),
+        positioned(5, None, true)
+    );
+    assert_eq!(
+        world.execute(send),
+        positioned(5, None, true),
+        "by its message id"
+    );
+    assert_eq!(
+        world.execute_with(add.clone(), request_key(2), None),
+        positioned(6, Some(1), true)
+    );
     (0..63).for_each(|_| _ = world.execute(add.clone()));
-    assert_eq!(world.execute_with(add.clone(), request_key(2), None), positioned(6, Some(1), true));
+    assert_eq!(
+        world.execute_with(add.clone(), request_key(2), None),
+        positioned(6, Some(1), true)
+    );
     world.execute(add.clone()).unwrap();
-    assert_eq!(world.execute_with(add, request_key(2), None), positioned(6, None, true));
+    assert_eq!(
+        world.execute_with(add, request_key(2), None),
+        positioned(6, None, true)
+    );
 }
 
 #[test]
 fn a_send_has_a_position_only_if_it_can_be_read_again() {
     let mut world = hub(keep(10));
-    assert_eq!(world.execute(send_action(to_group("other"), "x")), Ok(CommandOutcome::Executed));
+    assert_eq!(
+        world.execute(send_action(to_group("other"), "x")),
+        Ok(CommandOutcome::Executed)
+    );
     world.configure(Rules {
-        log_retention: Some(LogRetention { seconds: 60, bytes_max: 1 << 30 }),
+        log_retention: Some(LogRetention {
+            seconds: 60,
+            bytes_max: 1 << 30,
+        }),
         ..keep(10)
     });
     let offset = world.log.len() as u64;
-    assert_eq!(world.execute(send_action(to_group("other"), "x")), positioned(offset, None, false));
+    assert_eq!(
+        world.execute(send_action(to_group("other"), "x")),
+        positioned(offset, None, false)
+    );
 }
 
 #[test]
 fn each_hundred_rewound_messages_count_as_a_join() {
     let mut world = hub(keep(1_000));
     world.say("g", &["x"; 299].join(" "));
-    let session = RatesPerSecond { joins: 1, ..RatesPerSecond::default() };
+    let session = RatesPerSecond {
+        joins: 1,
+        ..RatesPerSecond::default()
+    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
         session,
         burst_seconds: 4,
@@ -414,12 +669,24 @@ fn sessions_share_a_rewound_message_only_while_an_outbox_holds_it() {
     let mut world = hub(keep(10));
     world.say("g", "a");
     assert_eq!(world.budget.used_bytes(), 0);
-    let clients = ["alice", "bob"].map(|id| world.open_rewound(new_session(id), &["g"], "1").unwrap());
-    let first =
-        |client: &Client| Arc::downgrade(client.attachment.outbox.lock().first_unacknowledged().unwrap().1);
+    let clients =
+        ["alice", "bob"].map(|id| world.open_rewound(new_session(id), &["g"], "1").unwrap());
+    let first = |client: &Client| {
+        Arc::downgrade(
+            client
+                .attachment
+                .outbox
+                .lock()
+                .first_unacknowledged()
+                .unwrap()
+                .1,
+        )
+    };
     let message = first(&clients[0]);
     assert!(message.ptr_eq(&first(&clients[1])));
-    clients.iter().for_each(|client| world.send(client, [acknowledge(1)]));
+    clients
+        .iter()
+        .for_each(|client| world.send(client, [acknowledge(1)]));
     assert_eq!(message.strong_count(), 0);
 }
 
@@ -427,7 +694,9 @@ fn sessions_share_a_rewound_message_only_while_an_outbox_holds_it() {
 fn adding_many_sessions_with_a_rewind_takes_several_batches() {
     let mut world = hub(keep_and_rewind(100, "100"));
     world.say("g", &["x"; 100].join(" "));
-    let clients: Vec<_> = (0..20).map(|number| world.open(&number.to_string())).collect();
+    let clients: Vec<_> = (0..20)
+        .map(|number| world.open(&number.to_string()))
+        .collect();
     world.command(Action::Add {
         selection: Selection::unfiltered(Audience::All),
         groups: vec![group("g")],
@@ -435,9 +704,15 @@ fn adding_many_sessions_with_a_rewind_takes_several_batches() {
     });
     let (_, records) = world.store();
     world.shard.set_fold_steps_max(4_000);
-    world.shard.handle(world.now, Input::Records(vec![(Offset(124), Arc::clone(&records[0]))]));
+    world.shard.handle(
+        world.now,
+        Input::Records(vec![(Offset(124), Arc::clone(&records[0]))]),
+    );
     let served = |world: &World| {
-        clients.iter().filter(|client| world.outbox_of(client.id.as_str()).len() == 100).count()
+        clients
+            .iter()
+            .filter(|client| world.outbox_of(client.id.as_str()).len() == 100)
+            .count()
     };
     assert_eq!(served(&world), 2);
     world.handle(Input::Continue);

@@ -7,11 +7,19 @@ use crate::hub::tests::cluster::*;
 /// Opens `alice` on node `publisher`, with the stream `s` open after its first part, and `bob` on `member`.
 fn streaming_on(cluster: Cluster, publisher: usize, member: usize) -> (Cluster, Client, Client) {
     let mut cluster = cluster.with_rules(Default::default());
-    cluster.execute(A, Action::RaiseLevel(LEVEL_HISTORY)).unwrap();
-    let (alice, bob) = (cluster.open_with(publisher, new_session("alice")), cluster.open(member, "bob"));
+    cluster
+        .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
+        .unwrap();
+    let (alice, bob) = (
+        cluster.open_with(publisher, new_session("alice")),
+        cluster.open(member, "bob"),
+    );
     cluster[publisher].send(&alice, [start("s"), part("s", 1, "a")]);
     cluster.commit_all();
-    assert_eq!(cluster[publisher].read_frames(&alice), ["next s 1", "next s 2"]);
+    assert_eq!(
+        cluster[publisher].read_frames(&alice),
+        ["next s 1", "next s 2"]
+    );
     assert_eq!(cluster[member].read_frames(&bob), ["1 s#1 a"]);
     (cluster, alice, bob)
 }
@@ -33,7 +41,10 @@ fn a_new_holder_answers_only_after_the_old_owners_parts() {
     assert_eq!(cluster[B].read_frames(&alice), ["connected"]);
     cluster.commit_all();
     assert_eq!(cluster[B].read_frames(&alice), ["next s 4", "closed s"]);
-    assert_eq!(cluster[C].read_frames(&bob), ["2 s#2 b", "3 s#3 c", "4 s#4 end"]);
+    assert_eq!(
+        cluster[C].read_frames(&bob),
+        ["2 s#2 b", "3 s#3 c", "4 s#4 end"]
+    );
 }
 
 #[test]
@@ -46,7 +57,10 @@ fn a_stream_that_the_old_owner_stores_after_the_move_is_reported_and_not_repeate
     cluster[B].send(&carol, stream());
     assert_eq!(cluster[B].read_frames(&carol), NOTHING);
     cluster.commit_all();
-    assert_eq!(cluster[B].read_frames(&carol)[..4], ["connected", "next t 1", "closed t", "closed t"]);
+    assert_eq!(
+        cluster[B].read_frames(&carol)[..4],
+        ["connected", "next t 1", "closed t", "closed t"]
+    );
     assert_eq!(cluster[C].read_frames(&bob), ["2 t#1 x", "3 t#2 end"]);
 }
 
@@ -94,7 +108,12 @@ fn the_idle_timeout_starts_anew_after_a_move_and_after_isolation() {
 #[test]
 fn the_leader_runs_the_idle_timeout_of_an_orphan() {
     let (mut cluster, alice, bob) = streaming_on(Cluster::new(3), A, C);
-    cluster[A].send(&alice, [start_with("t", None, |options| options.idle_timeout_ms = 1_000)]);
+    cluster[A].send(
+        &alice,
+        [start_with("t", None, |options| {
+            options.idle_timeout_ms = 1_000
+        })],
+    );
     cluster.commit_all();
     cluster.declare_gone(B, A);
     cluster.commit_all();
@@ -102,7 +121,10 @@ fn the_leader_runs_the_idle_timeout_of_an_orphan() {
     cluster.commit_all();
     assert_eq!(cluster[C].read_frames(&bob), ["2 t#1 end IdleTimeout"]);
     let alice = cluster.move_to(C, &alice);
-    assert_eq!(cluster[C].read_frames(&alice), ["connected", "closed t IdleTimeout"]);
+    assert_eq!(
+        cluster[C].read_frames(&alice),
+        ["connected", "closed t IdleTimeout"]
+    );
 }
 
 #[test]
@@ -124,6 +146,9 @@ fn only_the_publishers_shard_cancels_its_streams() {
     let logged = cluster.log.len();
     cluster[A].close(&alice, SocketEnd::ClosedNormally);
     cluster.commit_all();
-    assert_eq!(cluster.record_summaries_since(logged), ["alice ended ClientClosed", "alice streamed s 1"]);
+    assert_eq!(
+        cluster.record_summaries_since(logged),
+        ["alice ended ClientClosed", "alice streamed s 1"]
+    );
     assert_eq!(cluster[B].read_frames(&bob), ["2 s#2 end Cancelled"]);
 }

@@ -17,7 +17,10 @@ fn only_a_session_with_streams_gets_connected_again_and_before_its_messages() {
     exchange(&mut world, &carol, [start("t"), part("t", 1, "x")]);
     let (bob, carol) = (world.resume(&bob), world.resume(&carol));
     assert_eq!(world.read_frames(&carol), ["connected", "1 t#1 x"]);
-    assert_eq!(world.round_trip(&bob, start("u")), ["1 s#1 a", "2 t#1 x", "next u 1"]);
+    assert_eq!(
+        world.round_trip(&bob, start("u")),
+        ["1 s#1 a", "2 t#1 x", "next u 1"]
+    );
     let alice = world.resume(&alice);
     assert_eq!(
         exchange(&mut world, &alice, [part("s", 1, "a"), part("s", 2, "b")]),
@@ -30,7 +33,10 @@ fn a_start_of_the_old_socket_that_lands_after_the_resume_brings_connected() {
     let (mut world, alice, _) = world();
     world.send(&alice, [start("s")]);
     let alice = world.resume(&alice);
-    assert_eq!(world.round_trip(&alice, start("s")), ["connected", "next s 1", "next s 1"]);
+    assert_eq!(
+        world.round_trip(&alice, start("s")),
+        ["connected", "next s 1", "next s 1"]
+    );
 }
 
 #[test]
@@ -39,13 +45,19 @@ fn an_end_is_reported_on_each_socket_until_a_pong_confirms_it() {
     world.round_trip(&alice, abort("s", "no"));
     for _ in 0..2 {
         alice = world.resume(&alice);
-        assert_eq!(world.read_frames(&alice), ["connected", "closed s UserError"]);
+        assert_eq!(
+            world.read_frames(&alice),
+            ["connected", "closed s UserError"]
+        );
     }
     confirm(&mut world, &alice);
     world.wait_ms(STREAM_PING_INTERVAL_MS);
     assert_eq!(world.read_frames(&alice), NOTHING);
     let alice = world.resume(&alice);
-    assert_eq!(exchange(&mut world, &alice, [end("s"), start("s")]), ["closed s UserError", "next s 1"]);
+    assert_eq!(
+        exchange(&mut world, &alice, [end("s"), start("s")]),
+        ["closed s UserError", "next s 1"]
+    );
 }
 
 #[test]
@@ -69,7 +81,10 @@ fn a_whole_stream_that_is_sent_again_on_a_new_socket_is_published_once() {
             world.commit_all();
         }
         let alice = world.resume(&alice);
-        assert_eq!(exchange(&mut world, &alice, stream()).last().unwrap(), "closed s");
+        assert_eq!(
+            exchange(&mut world, &alice, stream()).last().unwrap(),
+            "closed s"
+        );
         assert_eq!(world.read_frames(&bob), ["1 s#1 a", "2 s#2 end"]);
     }
 }
@@ -91,25 +106,53 @@ fn a_repeated_start_is_recognised_even_if_the_pong_overtakes_it() {
 fn the_socket_that_ended_a_stream_may_use_its_id_at_once() {
     let (mut world, alice, _) = streaming();
     let alice = world.resume(&alice);
-    assert_eq!(exchange(&mut world, &alice, [end("s"), start("s")]), ["connected", "closed s", "next s 1"]);
+    assert_eq!(
+        exchange(&mut world, &alice, [end("s"), start("s")]),
+        ["connected", "closed s", "next s 1"]
+    );
     let alice = world.resume(&alice);
-    assert_eq!(world.read_frames(&alice), ["connected"], "the old end must not close the new stream");
+    assert_eq!(
+        world.read_frames(&alice),
+        ["connected"],
+        "the old end must not close the new stream"
+    );
 }
 
 #[test]
 fn streams_their_messages_and_their_ends_survive_a_restart() {
     for restart in [World::restart, World::restart_from_checkpoint] {
         let (mut world, alice, bob) = streaming();
-        exchange(&mut world, &alice, [part("s", 2, "b"), part("s", 3, "c"), start("t"), abort("t", "no")]);
+        exchange(
+            &mut world,
+            &alice,
+            [
+                part("s", 2, "b"),
+                part("s", 3, "c"),
+                start("t"),
+                abort("t", "no"),
+            ],
+        );
         world.send(&alice, [part("s", 4, "lost")]);
         restart(&mut world);
         let (alice, bob) = (world.resume(&alice), world.resume(&bob));
-        let answers =
-            exchange(&mut world, &alice, [part("s", 3, "c"), part("s", 4, "d"), start("t"), end("s")]);
+        let answers = exchange(
+            &mut world,
+            &alice,
+            [part("s", 3, "c"), part("s", 4, "d"), start("t"), end("s")],
+        );
         let closed = "closed t UserError";
-        assert_eq!(answers, ["connected", closed, closed, "next s 5", "closed s"]);
+        assert_eq!(
+            answers,
+            ["connected", closed, closed, "next s 5", "closed s"]
+        );
         world.send(&bob, [acknowledge(1)]);
-        let expected = ["2 s#2 b", "3 s#3 c", "4 t#1 end UserError", "5 s#4 d", "6 s#5 end"];
+        let expected = [
+            "2 s#2 b",
+            "3 s#3 c",
+            "4 t#1 end UserError",
+            "5 s#4 d",
+            "6 s#5 end",
+        ];
         assert_eq!(world.read_frames(&bob), expected);
         assert_eq!(audit_of([&world.shard]).imbalance, 0);
     }
@@ -148,5 +191,11 @@ fn a_restart_cancels_the_streams_of_sessions_that_have_ended() {
     world.restart_from_checkpoint();
     assert_eq!(world.shard.open_stream_count(), 2);
     world.commit_all();
-    assert_eq!((world.shard.open_stream_count(), world.shard.take_stats().streams.cancelled), (0, 2));
+    assert_eq!(
+        (
+            world.shard.open_stream_count(),
+            world.shard.take_stats().streams.cancelled
+        ),
+        (0, 2)
+    );
 }

@@ -24,8 +24,16 @@ fn drain(world: &mut World, subscription: &str) -> Vec<usize> {
             return numbers;
         }
         numbers.extend(jobs.iter().map(number_of));
-        let settlements = jobs.iter().map(|job| job.settlement(Outcome::Complete)).collect();
-        world.execute(Action::Transact { items: Vec::new(), settlements }).unwrap();
+        let settlements = jobs
+            .iter()
+            .map(|job| job.settlement(Outcome::Complete))
+            .collect();
+        world
+            .execute(Action::Transact {
+                items: Vec::new(),
+                settlements,
+            })
+            .unwrap();
     }
 }
 
@@ -33,7 +41,10 @@ fn drain(world: &mut World, subscription: &str) -> Vec<usize> {
 fn a_backlog_takes_bounded_memory_and_is_delivered_in_order_in_records_of_bounded_size() {
     let mut world = world_with(over("g"));
     for number in 0..300 {
-        world.publish_to("g", &numbered(number, if number == 150 { 2_048 * KIB } else { 20 * KIB }));
+        world.publish_to(
+            "g",
+            &numbered(number, if number == 150 { 2_048 * KIB } else { 20 * KIB }),
+        );
         world.publish_to("other", &numbered(0, 20 * KIB));
     }
     assert!(world.budget.hub_state_bytes() < 1_100 * KIB);
@@ -91,7 +102,14 @@ fn a_scan_that_fails_is_continued_after_a_pause() {
     }
     assert_eq!(world.jobs_of(&alice).len(), 3);
     world.commit_all();
-    assert_eq!(world.jobs_of(&alice).iter().map(number_of).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
+    assert_eq!(
+        world
+            .jobs_of(&alice)
+            .iter()
+            .map(number_of)
+            .collect::<Vec<_>>(),
+        [0, 1, 2, 3, 4]
+    );
 }
 
 #[test]
@@ -121,27 +139,57 @@ fn workers_that_catch_up_during_a_steady_flow_stop_reading_the_log() {
         }
     }
     assert!(scans <= 2, "{scans}");
-    assert_eq!(world.jobs_of(&alice).iter().map(number_of).collect::<Vec<_>>(), (0..20).collect::<Vec<_>>());
+    assert_eq!(
+        world
+            .jobs_of(&alice)
+            .iter()
+            .map(number_of)
+            .collect::<Vec<_>>(),
+        (0..20).collect::<Vec<_>>()
+    );
 }
 
 #[test]
 fn subscriptions_take_turns_to_scan() {
     let mut world = empty_world();
-    let names: Vec<_> = (0..3 * SCANS_MAX).map(|number| format!("q{number}")).collect();
-    names.iter().for_each(|subscription| world.create(subscription, over("g")));
+    let names: Vec<_> = (0..3 * SCANS_MAX)
+        .map(|number| format!("q{number}"))
+        .collect();
+    names
+        .iter()
+        .for_each(|subscription| world.create(subscription, over("g")));
     world.publish_to("g", "7");
     world.restart();
-    let pulls: Vec<_> = names.iter().map(|subscription| world.start_pull(subscription, 1)).collect();
+    let pulls: Vec<_> = names
+        .iter()
+        .map(|subscription| world.start_pull(subscription, 1))
+        .collect();
     assert_eq!(world.scans.len(), SCANS_MAX);
     world.commit_all();
-    assert!(pulls.into_iter().all(|pull| world.pulled(pull).is_some_and(|jobs| jobs.len() == 1)));
+    assert!(
+        pulls
+            .into_iter()
+            .all(|pull| world.pulled(pull).is_some_and(|jobs| jobs.len() == 1))
+    );
 }
 
 #[test]
 fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention() {
-    for log_retention in [None, Some(LogRetention { seconds: 1, bytes_max: 1 << 20 })] {
-        let mut world = world_with(SubscriptionSettings { ack_wait_seconds: 3_600, ..over("g") });
-        world.configure(Rules { log_retention, ..Rules::default() });
+    for log_retention in [
+        None,
+        Some(LogRetention {
+            seconds: 1,
+            bytes_max: 1 << 20,
+        }),
+    ] {
+        let mut world = world_with(SubscriptionSettings {
+            ack_wait_seconds: 3_600,
+            ..over("g")
+        });
+        world.configure(Rules {
+            log_retention,
+            ..Rules::default()
+        });
         let mut offsets = Vec::new();
         for number in 0..3 {
             world.pass_ms(60_000);
@@ -160,13 +208,25 @@ fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention
         world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
         world.pass_ms(5_000);
         let start = world.shard.log_start().unwrap();
-        assert!(offsets[1] < start && start <= offsets[2], "{start:?} {offsets:?}");
+        assert!(
+            offsets[1] < start && start <= offsets[2],
+            "{start:?} {offsets:?}"
+        );
         assert_eq!(drain(&mut world, "q"), [2]);
 
         (0..3).for_each(|_| world.pass_ms(5_000));
-        assert_eq!((world.shard.retained_bytes(), world.status("q").backlog_bytes), (0, 0));
         assert_eq!(
-            world.shard.poll_timeout().filter(|time| *time < world.now.plus_ms(60_000)),
+            (
+                world.shard.retained_bytes(),
+                world.status("q").backlog_bytes
+            ),
+            (0, 0)
+        );
+        assert_eq!(
+            world
+                .shard
+                .poll_timeout()
+                .filter(|time| *time < world.now.plus_ms(60_000)),
             None,
             "it is idle"
         );
@@ -176,8 +236,14 @@ fn the_log_start_follows_the_oldest_needed_message_with_or_without_log_retention
 #[test]
 fn a_subscription_can_start_in_the_retained_log() {
     let mut world = empty_world();
-    let log_retention = Some(LogRetention { seconds: 3_600, bytes_max: 1 << 30 });
-    world.configure(Rules { log_retention, ..Rules::default() });
+    let log_retention = Some(LogRetention {
+        seconds: 3_600,
+        bytes_max: 1 << 30,
+    });
+    world.configure(Rules {
+        log_retention,
+        ..Rules::default()
+    });
     let first = Offset(world.log.len() as u64);
     (0..3).for_each(|number| world.publish_to("g", &number.to_string()));
     (0..10).for_each(|_| world.publish_to("other", &numbered(0, 1_024 * KIB)));
@@ -188,20 +254,35 @@ fn a_subscription_can_start_in_the_retained_log() {
             Err(SubscriptionError::Compacted.into())
         );
     }
-    let starts =
-        [("first", SubscriptionStart::First), ("oldest", after(first.0 - 1)), ("after", after(first.0))];
+    let starts = [
+        ("first", SubscriptionStart::First),
+        ("oldest", after(first.0 - 1)),
+        ("after", after(first.0)),
+    ];
     for (subscription, start) in starts {
         assert_eq!(world.execute(put(subscription, over("g"), start)), CREATED);
     }
-    world.execute(put("none", over("h"), SubscriptionStart::First)).unwrap();
+    world
+        .execute(put("none", over("h"), SubscriptionStart::First))
+        .unwrap();
     world.publish_to("g", "3");
-    assert_eq!(world.status("first").waiting, 1, "older messages are not counted");
-    for (subscription, expected) in
-        [("first", &[0, 1, 2, 3][..]), ("oldest", &[0, 1, 2, 3]), ("after", &[1, 2, 3]), ("none", &[])]
-    {
+    assert_eq!(
+        world.status("first").waiting,
+        1,
+        "older messages are not counted"
+    );
+    for (subscription, expected) in [
+        ("first", &[0, 1, 2, 3][..]),
+        ("oldest", &[0, 1, 2, 3]),
+        ("after", &[1, 2, 3]),
+        ("none", &[]),
+    ] {
         assert_eq!(drain(&mut world, subscription), expected);
         let status = world.status(subscription);
-        assert_eq!((status.counts.completed, status.backlog_bytes), (expected.len() as u64, 0));
+        assert_eq!(
+            (status.counts.completed, status.backlog_bytes),
+            (expected.len() as u64, 0)
+        );
     }
 }
 
@@ -209,10 +290,14 @@ fn a_subscription_can_start_in_the_retained_log() {
 fn deleting_history_hides_messages_only_from_later_subscriptions() {
     let mut world = world_with(over("g"));
     world.publish_to("g", "0");
-    world.execute(put("before", over("g"), SubscriptionStart::First)).unwrap();
+    world
+        .execute(put("before", over("g"), SubscriptionStart::First))
+        .unwrap();
     world.execute(Action::DeleteHistory(group("g"))).unwrap();
     world.publish_to("g", "1");
-    world.execute(put("after", over("g"), SubscriptionStart::First)).unwrap();
+    world
+        .execute(put("after", over("g"), SubscriptionStart::First))
+        .unwrap();
     world.restart();
     for (subscription, expected) in [("q", &[0, 1][..]), ("before", &[0, 1]), ("after", &[1])] {
         assert_eq!(drain(&mut world, subscription), expected);
@@ -225,7 +310,9 @@ fn a_second_deletion_does_not_bring_back_the_messages_of_the_first() {
     world.publish_to("g", "0");
     world.execute(Action::DeleteHistory(group("g"))).unwrap();
     world.publish_to("g", "1");
-    world.execute(put("between", over("g"), SubscriptionStart::First)).unwrap();
+    world
+        .execute(put("between", over("g"), SubscriptionStart::First))
+        .unwrap();
     world.execute(Action::DeleteHistory(group("g"))).unwrap();
     world.restart_from_checkpoint();
     assert_eq!(drain(&mut world, "between"), [1]);
@@ -234,32 +321,51 @@ fn a_second_deletion_does_not_bring_back_the_messages_of_the_first() {
 #[test]
 fn only_the_skip_policy_drops_the_oldest_messages_at_the_byte_limit() {
     const LIMIT: u64 = 2 << 20;
-    let limited =
-        |on_backlog_full| SubscriptionSettings { backlog_bytes_max: LIMIT, on_backlog_full, ..over("g") };
+    let limited = |on_backlog_full| SubscriptionSettings {
+        backlog_bytes_max: LIMIT,
+        on_backlog_full,
+        ..over("g")
+    };
     let mut world = world_with(limited(BacklogPolicy::Skip));
     world.create(
         "keeps",
-        SubscriptionSettings { backlog_bytes_max: u64::MAX, ..limited(BacklogPolicy::Refuse) },
+        SubscriptionSettings {
+            backlog_bytes_max: u64::MAX,
+            ..limited(BacklogPolicy::Refuse)
+        },
     );
     world.publish_to("g", "0");
     let job = world.pull_one("q");
     (1..200).for_each(|number| world.publish_to("g", &numbered(number, 20 * KIB)));
     let status = world.status("q");
-    assert!((LIMIT * 9 / 10..=LIMIT).contains(&status.backlog_bytes), "{status:?}");
+    assert!(
+        (LIMIT * 9 / 10..=LIMIT).contains(&status.backlog_bytes),
+        "{status:?}"
+    );
     assert_eq!(world.execute(job.settle(Outcome::Complete)), STALE);
 
     (0..40).for_each(|_| world.publish_to("other", &numbered(0, 20 * KIB)));
     let skipped = world.status("q").counts.skipped;
-    assert!(skipped > status.counts.skipped + 30, "other groups' messages count too");
+    assert!(
+        skipped > status.counts.skipped + 30,
+        "other groups' messages count too"
+    );
     let next = number_of(&world.pull_one("q")) as u64;
-    assert!((skipped..skipped + 5).contains(&next), "the limit is checked every 64 KiB");
+    assert!(
+        (skipped..skipped + 5).contains(&next),
+        "the limit is checked every 64 KiB"
+    );
     assert_eq!(drain(&mut world, "keeps").len(), 200);
 }
 
 #[test]
 fn a_delivery_from_a_full_backlog_is_not_skipped_because_of_its_own_copy() {
     let on_backlog_full = BacklogPolicy::Skip;
-    let settings = SubscriptionSettings { backlog_bytes_max: 2 << 20, on_backlog_full, ..over("g") };
+    let settings = SubscriptionSettings {
+        backlog_bytes_max: 2 << 20,
+        on_backlog_full,
+        ..over("g")
+    };
     let mut world = world_with(settings);
     (0..200).for_each(|number| world.publish_to("g", &numbered(number, 20 * KIB)));
     let waiting = world.status("q").waiting;
@@ -271,8 +377,13 @@ fn a_delivery_from_a_full_backlog_is_not_skipped_because_of_its_own_copy() {
 fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time() {
     let mut world = empty_world();
     let names: Vec<_> = (0..30).map(|number| format!("q{number}")).collect();
-    names.iter().for_each(|subscription| world.create(subscription, over("g")));
-    let pulls: Vec<_> = names.iter().map(|subscription| world.start_pull(subscription, 1)).collect();
+    names
+        .iter()
+        .for_each(|subscription| world.create(subscription, over("g")));
+    let pulls: Vec<_> = names
+        .iter()
+        .map(|subscription| world.start_pull(subscription, 1))
+        .collect();
     world.commit_all();
     world.command(send_action(to_group("g"), &numbered(0, 1_024 * KIB)));
     world.store();
@@ -289,19 +400,36 @@ fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time()
     (0..8).for_each(|_| _ = world.fail(FailureCertainty::Definite));
     assert_eq!(world.pending_record_count(), 8);
     world.pass_ms(100);
-    assert!(pulls[1..].iter().all(|pull| world.pulled(*pull).is_some_and(|jobs| jobs.len() == 1)));
+    assert!(
+        pulls[1..]
+            .iter()
+            .all(|pull| world.pulled(*pull).is_some_and(|jobs| jobs.len() == 1))
+    );
 }
 
 #[test]
 fn while_memory_is_short_no_message_is_buffered_before_it_can_be_leased() {
-    let mut world = world_with(SubscriptionSettings { outstanding_max: 1, ..over("g") });
+    let mut world = world_with(SubscriptionSettings {
+        outstanding_max: 1,
+        ..over("g")
+    });
     world.publish_to("g", "0");
     let (job, pull) = (world.pull_one("q"), world.start_pull("q", 1));
     world.commit_all();
-    world.budget.adjust_hub_state_bytes((world.budget.hub_state_bytes_max() / 2) as isize);
+    world
+        .budget
+        .adjust_hub_state_bytes((world.budget.hub_state_bytes_max() / 2) as isize);
     let before = world.budget.hub_state_bytes();
     world.publish_to("g", &numbered(1, 512 * KIB));
     assert!(world.budget.hub_state_bytes() < before + 16 * KIB);
     world.execute(job.settle(Outcome::Complete)).unwrap();
-    assert_eq!(world.pulled(pull).unwrap().iter().map(number_of).collect::<Vec<_>>(), [1]);
+    assert_eq!(
+        world
+            .pulled(pull)
+            .unwrap()
+            .iter()
+            .map(number_of)
+            .collect::<Vec<_>>(),
+        [1]
+    );
 }

@@ -5,8 +5,11 @@ use crate::log::FailureCertainty;
 
 #[test]
 fn a_failed_attempt_is_repeated_after_its_backoff_until_the_message_is_dead() {
-    let settings =
-        SubscriptionSettings { deliveries_max: 4, backoff_seconds: vec![2, 5], ..with_dead_letters() };
+    let settings = SubscriptionSettings {
+        deliveries_max: 4,
+        backoff_seconds: vec![2, 5],
+        ..with_dead_letters()
+    };
     let mut world = world_with(settings);
     world.publish_to("g", "a");
     let mut job = world.pull_one("q");
@@ -21,10 +24,22 @@ fn a_failed_attempt_is_repeated_after_its_backoff_until_the_message_is_dead() {
         assert_eq!(job.attempt(), attempt);
     }
     world.pass_ms(ACK_WAIT_MS);
-    assert_eq!(world.pull_one("dead").0.metadata.get_ignoring_case("reason"), Some("deliveriesMax"));
+    assert_eq!(
+        world
+            .pull_one("dead")
+            .0
+            .metadata
+            .get_ignoring_case("reason"),
+        Some("deliveriesMax")
+    );
     let counts = world.status("q").counts;
     assert_eq!(
-        (counts.delivered, counts.redelivered, counts.expired_leases, counts.dead_lettered),
+        (
+            counts.delivered,
+            counts.redelivered,
+            counts.expired_leases,
+            counts.dead_lettered
+        ),
         (4, 3, 1, 1)
     );
 }
@@ -42,12 +57,25 @@ fn a_worker_that_was_overtaken_publishes_nothing() {
     let fast = world.pull_one("q");
     let finish = |job: &Job, text| Action::Transact {
         items: vec![item("out", text)],
-        settlements: vec![other.settlement(Outcome::Complete), job.settlement(Outcome::Complete)],
+        settlements: vec![
+            other.settlement(Outcome::Complete),
+            job.settlement(Outcome::Complete),
+        ],
     };
-    assert_eq!(world.execute_with(finish(&slow, "slow"), request_key(1), None), STALE);
-    assert_eq!(world.status("q").leased, 2, "the current lease is not settled either");
+    assert_eq!(
+        world.execute_with(finish(&slow, "slow"), request_key(1), None),
+        STALE
+    );
+    assert_eq!(
+        world.status("q").leased,
+        2,
+        "the current lease is not settled either"
+    );
     for outcome in [CommandOutcome::Executed, CommandOutcome::Duplicate] {
-        assert_eq!(world.execute_with(finish(&fast, "fast"), request_key(1), None), Ok(outcome));
+        assert_eq!(
+            world.execute_with(finish(&fast, "fast"), request_key(1), None),
+            Ok(outcome)
+        );
     }
     assert_eq!(world.execute(finish(&fast, "again")), STALE);
     assert_eq!(world.read_frames(&watcher), ["1 fast"]);
@@ -64,10 +92,21 @@ fn a_settlement_that_is_fenced_of_another_epoch_or_repeated_changes_nothing() {
         Err(CommandError::ProducerFenced)
     );
     let current = job.settlement(Outcome::Complete);
-    let foreign =
-        Settlement { delivery: DeliveryId { epoch_prefix: 1, ..current.delivery }, ..current.clone() };
+    let foreign = Settlement {
+        delivery: DeliveryId {
+            epoch_prefix: 1,
+            ..current.delivery
+        },
+        ..current.clone()
+    };
     for settlements in [vec![foreign], vec![current.clone(), current]] {
-        assert_eq!(world.execute(Action::Transact { items: Vec::new(), settlements }), STALE);
+        assert_eq!(
+            world.execute(Action::Transact {
+                items: Vec::new(),
+                settlements
+            }),
+            STALE
+        );
     }
     assert_eq!(world.status("q").leased, 1);
 }
@@ -79,15 +118,32 @@ fn sessions_take_turns_within_their_credit() {
     world.add_worker("alice", 3, u64::MAX);
     world.add_worker("bob", 2, u64::MAX);
     world.publish_to("g", "1");
-    let items = (2..=7).map(|number| item("g", &number.to_string())).collect();
-    world.execute(Action::Transact { items, settlements: Vec::new() }).unwrap();
+    let items = (2..=7)
+        .map(|number| item("g", &number.to_string()))
+        .collect();
+    world
+        .execute(Action::Transact {
+            items,
+            settlements: Vec::new(),
+        })
+        .unwrap();
     assert_eq!(summaries(&world.jobs_of(&alice)), ["1/1", "3/1", "5/1"]);
     assert_eq!(summaries(&world.jobs_of(&bob)), ["2/1", "4/1"]);
-    assert_eq!(world.record_summaries().last().unwrap(), "assigned 4", "one record serves both");
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "assigned 4",
+        "one record serves both"
+    );
 
     world.add_worker("bob", 2, u64::MAX);
-    assert_eq!(world.jobs_of(&bob).len(), 2, "its earlier leases still count");
-    world.execute(world.jobs_of(&bob)[0].settle(Outcome::Complete)).unwrap();
+    assert_eq!(
+        world.jobs_of(&bob).len(),
+        2,
+        "its earlier leases still count"
+    );
+    world
+        .execute(world.jobs_of(&bob)[0].settle(Outcome::Complete))
+        .unwrap();
     assert_eq!(summaries(&world.jobs_of(&bob)), ["2/1", "4/1", "6/1"]);
     assert_eq!(audit_of([&world.shard]).imbalance, 0);
 }
@@ -96,16 +152,23 @@ fn sessions_take_turns_within_their_credit() {
 fn only_a_sessions_first_lease_may_exceed_its_byte_limit() {
     let mut world = world_with(over("g"));
     let alice = world.open("alice");
-    ["too large", "1", "23", "4"].into_iter().for_each(|text| world.publish_to("g", text));
+    ["too large", "1", "23", "4"]
+        .into_iter()
+        .for_each(|text| world.publish_to("g", text));
     world.add_worker("alice", 9, 3);
     assert_eq!(summaries(&world.jobs_of(&alice)), ["too large/1"]);
-    world.execute(world.jobs_of(&alice)[0].settle(Outcome::Complete)).unwrap();
+    world
+        .execute(world.jobs_of(&alice)[0].settle(Outcome::Complete))
+        .unwrap();
     assert_eq!(summaries(&world.jobs_of(&alice)[1..]), ["1/1", "23/1"]);
 }
 
 #[test]
 fn a_completion_and_the_next_delivery_share_a_write_and_need_no_read() {
-    let mut world = world_with(SubscriptionSettings { outstanding_max: 1, ..over("g") });
+    let mut world = world_with(SubscriptionSettings {
+        outstanding_max: 1,
+        ..over("g")
+    });
     let alice = world.open("alice");
     world.add_worker("alice", 1, u64::MAX);
     (0..5).for_each(|number| world.publish_to("g", &number.to_string()));
@@ -115,7 +178,10 @@ fn a_completion_and_the_next_delivery_share_a_write_and_need_no_read() {
         world.store();
         world.store();
         world.apply();
-        assert_eq!((world.jobs_of(&alice).len(), world.appends.len()), (number + 2, 0));
+        assert_eq!(
+            (world.jobs_of(&alice).len(), world.appends.len()),
+            (number + 2, 0)
+        );
     }
 }
 
@@ -133,15 +199,23 @@ fn a_pull_and_its_delivery_share_a_write() {
 
 #[test]
 fn a_delivery_behind_a_completion_that_failed_leases_nothing() {
-    let mut world = world_with(SubscriptionSettings { outstanding_max: 1, ..over("g") });
+    let mut world = world_with(SubscriptionSettings {
+        outstanding_max: 1,
+        ..over("g")
+    });
     let alice = world.open("alice");
     world.add_worker("alice", 9, u64::MAX);
-    ["a", "b"].into_iter().for_each(|text| world.publish_to("g", text));
+    ["a", "b"]
+        .into_iter()
+        .for_each(|text| world.publish_to("g", text));
     let complete = world.jobs_of(&alice)[0].settle(Outcome::Complete);
     world.command(complete.clone());
     world.fail(FailureCertainty::Definite);
     world.commit_all();
-    assert_eq!((summaries(&world.jobs_of(&alice)), world.status("q").waiting), (vec!["a/1".to_owned()], 1));
+    assert_eq!(
+        (summaries(&world.jobs_of(&alice)), world.status("q").waiting),
+        (vec!["a/1".to_owned()], 1)
+    );
     world.execute(complete).unwrap();
     assert_eq!(summaries(&world.jobs_of(&alice)), ["a/1", "b/1"]);
 }
@@ -159,7 +233,14 @@ fn a_delivery_that_is_not_stored_is_planned_again_and_one_stored_twice_counts_on
     world.wait_ms(100);
     world.fail_but_store();
     world.pass_ms(100);
-    assert_eq!(world.record_summaries().iter().filter(|summary| *summary == "assigned 1").count(), 2);
+    assert_eq!(
+        world
+            .record_summaries()
+            .iter()
+            .filter(|summary| *summary == "assigned 1")
+            .count(),
+        2
+    );
     assert_eq!(summaries(&world.jobs_of(&alice)), ["a/1"]);
 }
 
@@ -169,7 +250,9 @@ fn leases_and_unacknowledged_deliveries_survive_a_restart_but_workers_do_not() {
         let mut world = world_with(over("g"));
         let alice = world.open("alice");
         world.add_worker("alice", 1, u64::MAX);
-        ["a", "b"].into_iter().for_each(|text| world.publish_to("g", text));
+        ["a", "b"]
+            .into_iter()
+            .for_each(|text| world.publish_to("g", text));
         let job = world.jobs_of(&alice).remove(0);
         world.now = world.now.plus_ms(2 * ACK_WAIT_MS);
         restart(&mut world);
@@ -177,7 +260,11 @@ fn leases_and_unacknowledged_deliveries_survive_a_restart_but_workers_do_not() {
         assert_eq!(world.status("q").workers, 0);
         world.add_worker("alice", 1, u64::MAX);
         world.pass_ms(ACK_WAIT_MS - 1);
-        assert_eq!(world.jobs_of(&alice).len(), 1, "the lease takes its credit, and has not expired");
+        assert_eq!(
+            world.jobs_of(&alice).len(),
+            1,
+            "the lease takes its credit, and has not expired"
+        );
         world.execute(job.settle(Outcome::Complete)).unwrap();
         assert_eq!(summaries(&world.jobs_of(&alice)), ["a/1", "b/1"]);
     }
@@ -226,7 +313,9 @@ fn retention_ends_waiting_messages_and_those_in_backoff_but_not_leased_ones() {
     };
     for has_restarted in [false, true] {
         let mut world = world_with(settings.clone());
-        ["leased", "backoff", "waiting"].into_iter().for_each(|text| world.publish_to("g", text));
+        ["leased", "backoff", "waiting"]
+            .into_iter()
+            .for_each(|text| world.publish_to("g", text));
         let jobs = world.pull("q", 2);
         world.execute(jobs[1].settle(Outcome::Abandon)).unwrap();
         world.pass_ms(59_999);
@@ -239,7 +328,10 @@ fn retention_ends_waiting_messages_and_those_in_backoff_but_not_leased_ones() {
         world.pass_ms(1);
         let letters = world.pull("dead", 9);
         assert_eq!(summaries(&letters), ["backoff/1", "waiting/1"]);
-        assert_eq!(letters[1].0.metadata.get_ignoring_case("reason"), Some("retention"));
+        assert_eq!(
+            letters[1].0.metadata.get_ignoring_case("reason"),
+            Some("retention")
+        );
         world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
         assert_eq!(summaries(&world.pull("q", 9)), ["new/1"]);
     }

@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use super::harness::*;
 use crate::hub::{
-    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, LEVEL_EXACTLY_ONCE, LEVEL_HISTORY,
-    LEVEL_SUBSCRIPTIONS, PullRequest, SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
+    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, LEVEL_EXACTLY_ONCE,
+    LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, PullRequest, SUBSCRIPTIONS_MAX, SettingsError,
+    SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
     Body, DeliveryId, Offset, Proposer, Record, Selection, Sent, Settlement, SettlementError,
@@ -20,7 +21,9 @@ use crate::log::{
 };
 use crate::wire::{ConnectionId, Message, Metadata, Outcome, SubscriptionName};
 
-const CREATED: CommandResult = Ok(CommandOutcome::Created { is_duplicate: false });
+const CREATED: CommandResult = Ok(CommandOutcome::Created {
+    is_duplicate: false,
+});
 const STALE: CommandResult = Err(CommandError::Subscription(SubscriptionError::Stale));
 const ACK_WAIT_MS: u64 = 10_000;
 const PULL_WAIT_MS: u64 = 5_000;
@@ -41,11 +44,18 @@ fn over(pattern: &str) -> SubscriptionSettings {
 
 /// Like `over("g")`, with the dead letter group `dead`.
 fn with_dead_letters() -> SubscriptionSettings {
-    SubscriptionSettings { dead_letter_group: Some(group("dead")), ..over("g") }
+    SubscriptionSettings {
+        dead_letter_group: Some(group("dead")),
+        ..over("g")
+    }
 }
 
 fn put(subscription: &str, settings: SubscriptionSettings, start: SubscriptionStart) -> Action {
-    Action::PutSubscription { name: name(subscription), settings: Box::new(settings), start }
+    Action::PutSubscription {
+        name: name(subscription),
+        settings: Box::new(settings),
+        start,
+    }
 }
 
 fn raise_level() -> impl Iterator<Item = Action> {
@@ -83,28 +93,49 @@ impl Job {
 
     fn settlement(&self, outcome: Outcome) -> Settlement {
         let delivery = self.0.delivery().unwrap();
-        let (subscription, id) = (name(&delivery.subscription), DeliveryId::parse(&delivery.id).unwrap());
-        Settlement { subscription, delivery: id, outcome, delay_seconds: None }
+        let (subscription, id) = (
+            name(&delivery.subscription),
+            DeliveryId::parse(&delivery.id).unwrap(),
+        );
+        Settlement {
+            subscription,
+            delivery: id,
+            outcome,
+            delay_seconds: None,
+        }
     }
 
     fn settle(&self, outcome: Outcome) -> Action {
-        Action::Transact { items: Vec::new(), settlements: vec![self.settlement(outcome)] }
+        Action::Transact {
+            items: Vec::new(),
+            settlements: vec![self.settlement(outcome)],
+        }
     }
 }
 
 /// Returns each job as `TEXT/ATTEMPT`.
 fn summaries(jobs: &[Job]) -> Vec<String> {
-    jobs.iter().map(|job| format!("{}/{}", job.text(), job.attempt())).collect()
+    jobs.iter()
+        .map(|job| format!("{}/{}", job.text(), job.attempt()))
+        .collect()
 }
 
 fn item(to: &str, text: &str) -> TransactionItem {
-    let Action::Send(message) = send_action(to_group(to), text) else { unreachable!() };
-    TransactionItem { message, no_echo: false }
+    let Action::Send(message) = send_action(to_group(to), text) else {
+        unreachable!()
+    };
+    TransactionItem {
+        message,
+        no_echo: false,
+    }
 }
 
 impl World {
     fn create(&mut self, subscription: &str, settings: SubscriptionSettings) {
-        assert_eq!(self.execute(put(subscription, settings, SubscriptionStart::New)), CREATED);
+        assert_eq!(
+            self.execute(put(subscription, settings, SubscriptionStart::New)),
+            CREATED
+        );
     }
 
     fn publish_to(&mut self, to: &str, text: &str) {
@@ -114,15 +145,26 @@ impl World {
     /// Starts a pull without storing any append.
     fn start_pull(&mut self, subscription: &str, messages_max: u32) -> CommandId {
         let id = CommandId(self.next_id());
-        let request =
-            PullRequest { id, subscription: name(subscription), messages_max, wait_ms: PULL_WAIT_MS };
+        let request = PullRequest {
+            id,
+            subscription: name(subscription),
+            messages_max,
+            wait_ms: PULL_WAIT_MS,
+        };
         self.handle(Input::Pull(Box::new(request)));
         id
     }
 
     /// Returns the messages of a pull, or `None` if it has not been answered.
     fn pulled(&mut self, id: CommandId) -> Option<Vec<Job>> {
-        Some(self.pull_results.remove(&id)?.unwrap().into_iter().map(|(message, _)| Job(message)).collect())
+        Some(
+            self.pull_results
+                .remove(&id)?
+                .unwrap()
+                .into_iter()
+                .map(|(message, _)| Job(message))
+                .collect(),
+        )
     }
 
     /// Pulls the messages that are available now.
@@ -145,15 +187,25 @@ impl World {
 
     /// Returns a subscription's status, after checking that its counts balance.
     fn status(&self, subscription: &str) -> SubscriptionStatus {
-        let status = self.shard.subscription(&name(subscription)).expect("a subscription");
+        let status = self
+            .shard
+            .subscription(&name(subscription))
+            .expect("a subscription");
         assert_eq!(status.imbalance(), 0, "{status:?}");
         status
     }
 
     /// Stores a record of another shard of this boot, without applying it.
     fn store_foreign(&mut self, body: Body) {
-        let (key, time) = Proposer::new(self.shard_boot(), self.next_id() as u16).next_key(self.now, None);
-        self.log.push(Arc::new(Record { key, time, sequence_ack: None, producer: None, body }));
+        let (key, time) =
+            Proposer::new(self.shard_boot(), self.next_id() as u16).next_key(self.now, None);
+        self.log.push(Arc::new(Record {
+            key,
+            time,
+            sequence_ack: None,
+            producer: None,
+            body,
+        }));
     }
 
     /// Makes a session a worker of `q`.
@@ -171,27 +223,47 @@ impl World {
 
     /// Returns the deliveries in a session's outbox.
     fn jobs_of(&self, client: &Client) -> Vec<Job> {
-        let outbox =
-            self.shard.sessions[self.shard.sessions.by_connection_id()[client.id.as_str()]].outbox.lock();
-        outbox.unacknowledged().map(|(_, message)| Job(message.message().clone())).collect()
+        let outbox = self.shard.sessions
+            [self.shard.sessions.by_connection_id()[client.id.as_str()]]
+        .outbox
+        .lock();
+        outbox
+            .unacknowledged()
+            .map(|(_, message)| Job(message.message().clone()))
+            .collect()
     }
 }
 
 #[test]
 fn subscriptions_need_their_feature_level() {
     let mut world = World::new();
-    raise_level().take(2).for_each(|action| _ = world.execute(action).unwrap());
+    raise_level()
+        .take(2)
+        .for_each(|action| _ = world.execute(action).unwrap());
     assert_eq!(world.shard.rules_status().level, LEVEL_HISTORY);
     let records = world.log.len();
-    assert_eq!(world.execute(put("q", over("g"), SubscriptionStart::New)), Err(CommandError::BelowLevel));
+    assert_eq!(
+        world.execute(put("q", over("g"), SubscriptionStart::New)),
+        Err(CommandError::BelowLevel)
+    );
     let delivery = DeliveryId::parse("0000000000000000.1.0.2").unwrap();
-    let settlement =
-        Settlement { subscription: name("q"), delivery, outcome: Outcome::Complete, delay_seconds: None };
-    let settle = Action::Transact { items: Vec::new(), settlements: vec![settlement] };
+    let settlement = Settlement {
+        subscription: name("q"),
+        delivery,
+        outcome: Outcome::Complete,
+        delay_seconds: None,
+    };
+    let settle = Action::Transact {
+        items: Vec::new(),
+        settlements: vec![settlement],
+    };
     assert_eq!(world.execute(settle), Err(CommandError::BelowLevel));
     let pull = world.start_pull("q", 1);
     assert_eq!(world.pull_results[&pull], Err(CommandError::BelowLevel));
-    assert_eq!((world.log.len(), world.pending_record_count()), (records, 0));
+    assert_eq!(
+        (world.log.len(), world.pending_record_count()),
+        (records, 0)
+    );
 }
 
 #[test]
@@ -202,24 +274,46 @@ fn settings_are_valid_up_to_their_limits() {
         (|settings, n| settings.deliveries_max = n, 1, 100),
         (|settings, n| settings.outstanding_max = n, 1, 1_000),
         (|settings, n| settings.retention_seconds = n, 60, 2_592_000),
-        (|settings, n| settings.backoff_seconds = vec![1, n], 0, 43_200),
-        (|settings, n| settings.backoff_seconds = vec![1; n as usize], 0, 100),
-        (|settings, n| settings.groups = vec!["g".to_owned(); n as usize], 1, 10),
+        (
+            |settings, n| settings.backoff_seconds = vec![1, n],
+            0,
+            43_200,
+        ),
+        (
+            |settings, n| settings.backoff_seconds = vec![1; n as usize],
+            0,
+            100,
+        ),
+        (
+            |settings, n| settings.groups = vec!["g".to_owned(); n as usize],
+            1,
+            10,
+        ),
     ];
     for (change, min, max) in ranges {
         for number in min.checked_sub(1).into_iter().chain([min, max, max + 1]) {
             let mut settings = over("g");
             change(&mut settings, number);
-            assert_eq!(settings.validate().is_ok(), (min..=max).contains(&number), "{settings:?}");
+            assert_eq!(
+                settings.validate().is_ok(),
+                (min..=max).contains(&number),
+                "{settings:?}"
+            );
         }
     }
     assert_eq!(over("a\\b").validate(), Err(SettingsError::Pattern(0)));
     assert_eq!(
-        SubscriptionSettings { backlog_max: Some(0), ..over("g") }.validate(),
+        SubscriptionSettings {
+            backlog_max: Some(0),
+            ..over("g")
+        }
+        .validate(),
         Err(SettingsError::EmptyBacklog)
     );
-    let looping =
-        SubscriptionSettings { groups: vec!["g".to_owned(), "d*".to_owned()], ..with_dead_letters() };
+    let looping = SubscriptionSettings {
+        groups: vec!["g".to_owned(), "d*".to_owned()],
+        ..with_dead_letters()
+    };
     assert_eq!(looping.validate(), Err(SettingsError::DeadLetterLoop));
 }
 
@@ -227,9 +321,13 @@ fn settings_are_valid_up_to_their_limits() {
 fn delivery_ids_have_one_spelling() {
     let text = "00000000000000ab.17.2.40";
     assert_eq!(DeliveryId::parse(text).unwrap().to_string(), text);
-    for bad in
-        ["", "ab.17.2.40", "00000000000000AB.17.2.40", "00000000000000ab.17.2", "00000000000000ab.+17.2.40"]
-    {
+    for bad in [
+        "",
+        "ab.17.2.40",
+        "00000000000000AB.17.2.40",
+        "00000000000000ab.17.2",
+        "00000000000000ab.+17.2.40",
+    ] {
         assert_eq!(DeliveryId::parse(bad), None, "{bad}");
     }
     assert_eq!(DeliveryId::parse(&format!("{text}.1")), None);
@@ -239,25 +337,45 @@ fn delivery_ids_have_one_spelling() {
 fn a_transaction_settles_a_limited_number_of_distinct_leases() {
     let settlement = |lease, delay_seconds| {
         let delivery = DeliveryId::parse(&format!("0000000000000000.1.0.{lease}")).unwrap();
-        Settlement { subscription: name("q"), delivery, outcome: Outcome::Abandon, delay_seconds }
+        Settlement {
+            subscription: name("q"),
+            delivery,
+            outcome: Outcome::Abandon,
+            delay_seconds,
+        }
     };
-    let many: Vec<_> = (0..101).map(|lease| settlement(lease, Some(43_200))).collect();
+    let many: Vec<_> = (0..101)
+        .map(|lease| settlement(lease, Some(43_200)))
+        .collect();
     assert_eq!(Settlement::validate_all(&many[..100]), Ok(()));
-    assert_eq!(Settlement::validate_all(&many), Err(SettlementError::TooMany));
+    assert_eq!(
+        Settlement::validate_all(&many),
+        Err(SettlementError::TooMany)
+    );
     assert_eq!(
         Settlement::validate_all(&[settlement(1, None), settlement(1, Some(1))]),
         Err(SettlementError::Repeated)
     );
-    assert_eq!(Settlement::validate_all(&[settlement(1, Some(43_201))]), Err(SettlementError::DelayTooLong));
+    assert_eq!(
+        Settlement::validate_all(&[settlement(1, Some(43_201))]),
+        Err(SettlementError::DelayTooLong)
+    );
 }
 
 #[test]
 fn a_put_replaces_all_settings_but_the_groups_and_keeps_the_messages() {
     let mut world = world_with(over("g"));
     world.publish_to("g", "a");
-    let changed = SubscriptionSettings { outstanding_max: 7, ..over("g") };
+    let changed = SubscriptionSettings {
+        outstanding_max: 7,
+        ..over("g")
+    };
     assert_eq!(
-        world.execute(put("q", changed.clone(), SubscriptionStart::After(Offset(0)))),
+        world.execute(put(
+            "q",
+            changed.clone(),
+            SubscriptionStart::After(Offset(0))
+        )),
         Ok(CommandOutcome::Executed)
     );
     assert_eq!(
@@ -274,45 +392,86 @@ fn a_put_replaces_all_settings_but_the_groups_and_keeps_the_messages() {
 fn the_retry_of_a_creation_is_told_that_it_created_the_subscription() {
     let mut world = empty_world();
     for is_duplicate in [false, true] {
-        let result = world.execute_with(put("q", over("g"), SubscriptionStart::New), request_key(1), None);
+        let result = world.execute_with(
+            put("q", over("g"), SubscriptionStart::New),
+            request_key(1),
+            None,
+        );
         assert_eq!(result, Ok(CommandOutcome::Created { is_duplicate }));
     }
 }
 
 #[test]
 fn a_subscription_takes_the_whole_group_messages_that_match_any_of_its_patterns() {
-    let groups = ["jobs.*", "jobs.a", "**.urgent", "é?"].map(str::to_owned).to_vec();
-    let mut world = world_with(SubscriptionSettings { groups, ..over("g") });
+    let groups = ["jobs.*", "jobs.a", "**.urgent", "é?"]
+        .map(str::to_owned)
+        .to_vec();
+    let mut world = world_with(SubscriptionSettings {
+        groups,
+        ..over("g")
+    });
     world.create("other", over("jobs.a"));
     for to in ["jobs.a", "jobs.a.b", "jobs", "x.y.urgent", "éé", "è"] {
         world.publish_to(to, to);
     }
-    let excluding = Selection { excluded: vec![ConnectionId::new("c")], ..to_group("jobs.a") };
+    let excluding = Selection {
+        excluded: vec![ConnectionId::new("c")],
+        ..to_group("jobs.a")
+    };
     world.execute(send_action(excluding, "for some")).unwrap();
-    let short_lived = Sent { ttl_seconds: 1, ..item("jobs.b", "ttl").message };
+    let short_lived = Sent {
+        ttl_seconds: 1,
+        ..item("jobs.b", "ttl").message
+    };
     world.execute(Action::Send(short_lived)).unwrap();
     let alice = world.open("alice");
     world.round_trip(&alice, without_echo(publish(1, "jobs.c", "no echo")));
-    world.round_trip(&alice, transaction(2, &[("jobs.d", "t1"), ("z", "t2"), ("jobs.d", "t3")], None));
+    world.round_trip(
+        &alice,
+        transaction(2, &[("jobs.d", "t1"), ("z", "t2"), ("jobs.d", "t3")], None),
+    );
     world.pass_ms(2_000);
-    let expected = ["jobs.a/1", "x.y.urgent/1", "éé/1", "ttl/1", "no echo/1", "t1/1", "t3/1"];
+    let expected = [
+        "jobs.a/1",
+        "x.y.urgent/1",
+        "éé/1",
+        "ttl/1",
+        "no echo/1",
+        "t1/1",
+        "t3/1",
+    ];
     assert_eq!(summaries(&world.pull("q", 100)), expected);
-    world.execute(Action::DeleteSubscription(name("q"))).unwrap();
+    world
+        .execute(Action::DeleteSubscription(name("q")))
+        .unwrap();
     world.publish_to("jobs.a", "later");
-    assert_eq!(summaries(&world.pull("other", 100)), ["jobs.a/1", "later/1"]);
+    assert_eq!(
+        summaries(&world.pull("other", 100)),
+        ["jobs.a/1", "later/1"]
+    );
 }
 
 #[test]
 fn a_hub_has_a_limited_number_of_subscriptions_and_lists_them_by_name() {
     let mut world = empty_world();
-    let small = || SubscriptionSettings { outstanding_max: 1, ..over("g") };
-    (0..SUBSCRIPTIONS_MAX).rev().for_each(|number| world.create(&format!("q{number:04}"), small()));
+    let small = || SubscriptionSettings {
+        outstanding_max: 1,
+        ..over("g")
+    };
+    (0..SUBSCRIPTIONS_MAX)
+        .rev()
+        .for_each(|number| world.create(&format!("q{number:04}"), small()));
     let result = world.execute(put("more", small(), SubscriptionStart::New));
     assert_eq!(result, Err(SubscriptionError::TooManySubscriptions.into()));
-    assert_eq!(world.execute(put("q0000", over("g"), SubscriptionStart::New)), Ok(CommandOutcome::Executed));
+    assert_eq!(
+        world.execute(put("q0000", over("g"), SubscriptionStart::New)),
+        Ok(CommandOutcome::Executed)
+    );
     let page = world.shard.subscriptions(Some(&name("q0007")), 2);
     assert_eq!(
-        page.into_iter().map(|status| status.name).collect::<Vec<_>>(),
+        page.into_iter()
+            .map(|status| status.name)
+            .collect::<Vec<_>>(),
         [name("q0008"), name("q0009")]
     );
 }
@@ -323,9 +482,16 @@ fn a_subscription_has_a_limited_number_of_workers() {
     (0..WORKERS_MAX).for_each(|number| world.add_worker(&format!("c{number}"), 1, 0));
     let pull = world.start_pull("q", 1);
     world.commit_all();
-    assert_eq!(world.pull_results[&pull], Err(SubscriptionError::TooManyWorkers.into()));
+    assert_eq!(
+        world.pull_results[&pull],
+        Err(SubscriptionError::TooManyWorkers.into())
+    );
     world.add_worker("c0", 5, 0);
-    let workers = world.shard.subscription_details(&name("q")).unwrap().workers;
+    let workers = world
+        .shard
+        .subscription_details(&name("q"))
+        .unwrap()
+        .workers;
     assert_eq!(
         (workers.len(), workers[WORKERS_MAX - 1].credit),
         (WORKERS_MAX, 5),
@@ -339,34 +505,70 @@ fn a_subscription_is_lasting_state_and_is_charged_to_memory_until_it_is_deleted(
     let reserved = world.budget.hub_state_bytes();
     assert!(reserved > 100 * 100 && world.shard.has_lasting_state(world.now));
     world.publish_to("g", &"x".repeat(50_000));
-    assert!(world.budget.hub_state_bytes() > reserved + 50_000, "the buffer counts");
+    assert!(
+        world.budget.hub_state_bytes() > reserved + 50_000,
+        "the buffer counts"
+    );
 
     let filler = world.budget.hub_state_bytes_max() as isize;
     world.budget.adjust_hub_state_bytes(filler);
-    assert_eq!(world.execute(put("r", over("g"), SubscriptionStart::New)), Err(CommandError::Unavailable));
+    assert_eq!(
+        world.execute(put("r", over("g"), SubscriptionStart::New)),
+        Err(CommandError::Unavailable)
+    );
     let job = world.pull_one("q");
-    world.execute(job.settle(Outcome::Complete)).expect("freeing memory needs none");
-    world.execute(Action::DeleteSubscription(name("q"))).unwrap();
+    world
+        .execute(job.settle(Outcome::Complete))
+        .expect("freeing memory needs none");
+    world
+        .execute(Action::DeleteSubscription(name("q")))
+        .unwrap();
     world.budget.adjust_hub_state_bytes(-filler);
-    assert_eq!((world.budget.hub_state_bytes(), world.shard.log_start()), (0, None));
+    assert_eq!(
+        (world.budget.hub_state_bytes(), world.shard.log_start()),
+        (0, None)
+    );
     assert!(!world.shard.has_lasting_state(world.now) && world.shard.is_idle());
 }
 
 #[test]
 fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
-    let mut world = world_with(SubscriptionSettings { groups: vec!["g*".to_owned()], ..with_dead_letters() });
-    let full: Vec<_> = (0..8).map(|number| (format!("k{number}"), "v".repeat(1_022))).collect();
-    let (own, full) =
-        (Metadata::new([("attempts", "old"), ("k", "v")]).unwrap(), Metadata::new(full).unwrap());
+    let mut world = world_with(SubscriptionSettings {
+        groups: vec!["g*".to_owned()],
+        ..with_dead_letters()
+    });
+    let full: Vec<_> = (0..8)
+        .map(|number| (format!("k{number}"), "v".repeat(1_022)))
+        .collect();
+    let (own, full) = (
+        Metadata::new([("attempts", "old"), ("k", "v")]).unwrap(),
+        Metadata::new(full).unwrap(),
+    );
     for metadata in [own, full.clone()] {
-        world.execute(Action::Send(Sent { metadata, ..item("gé%", "a").message })).unwrap();
+        world
+            .execute(Action::Send(Sent {
+                metadata,
+                ..item("gé%", "a").message
+            }))
+            .unwrap();
     }
-    let alice =
-        world.open_with(new_session_with_user("alice", crate::wire::Subprotocol::JsonReliable, "ada"));
+    let alice = world.open_with(new_session_with_user(
+        "alice",
+        crate::wire::Subprotocol::JsonReliable,
+        "ada",
+    ));
     world.round_trip(&alice, publish(1, "g", "b"));
     let jobs = world.pull("q", 3);
-    let settlements = jobs.iter().map(|job| job.settlement(Outcome::DeadLetter)).collect();
-    world.execute(Action::Transact { items: Vec::new(), settlements }).unwrap();
+    let settlements = jobs
+        .iter()
+        .map(|job| job.settlement(Outcome::DeadLetter))
+        .collect();
+    world
+        .execute(Action::Transact {
+            items: Vec::new(),
+            settlements,
+        })
+        .unwrap();
 
     let letters = world.pull("dead", 9);
     assert_eq!(summaries(&letters), ["a/1", "a/1", "b/1"]);
@@ -381,18 +583,38 @@ fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
     ];
     assert_eq!(letters[0].0.metadata.iter().collect::<Vec<_>>(), expected);
     assert_eq!(letters[1].0.metadata.len(), full.len() + 5);
-    let has_user = |job: &Job| matches!(job.0.sender, crate::wire::Sender::Group { user_id: Some(_), .. });
-    assert_eq!(letters.iter().map(has_user).collect::<Vec<_>>(), [false, false, true]);
+    let has_user = |job: &Job| {
+        matches!(
+            job.0.sender,
+            crate::wire::Sender::Group {
+                user_id: Some(_),
+                ..
+            }
+        )
+    };
+    assert_eq!(
+        letters.iter().map(has_user).collect::<Vec<_>>(),
+        [false, false, true]
+    );
     assert_eq!(world.status("q").counts.dead_lettered, 3);
 }
 
 #[test]
 fn a_dead_letter_that_nothing_would_store_counts_as_skipped() {
     let mut world = world_with(with_dead_letters());
-    world.execute(Action::DeleteSubscription(name("dead"))).unwrap();
+    world
+        .execute(Action::DeleteSubscription(name("dead")))
+        .unwrap();
     world.publish_to("g", "a");
     let job = world.pull_one("q");
     world.execute(job.settle(Outcome::DeadLetter)).unwrap();
     let status = world.status("q");
-    assert_eq!((status.counts.dead_lettered, status.counts.skipped, status.outstanding), (0, 1, 0));
+    assert_eq!(
+        (
+            status.counts.dead_lettered,
+            status.counts.skipped,
+            status.outstanding
+        ),
+        (0, 1, 0)
+    );
 }

@@ -24,7 +24,12 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let outcome = select(vec![Outcome::Complete, Outcome::Abandon, Outcome::DeadLetter, Outcome::Renew]);
+    let outcome = select(vec![
+        Outcome::Complete,
+        Outcome::Abandon,
+        Outcome::DeadLetter,
+        Outcome::Renew,
+    ]);
     prop_oneof![
         4 => (1..4_usize, select(vec![0, 0, 0, 300_000])).prop_map(|(count, bytes)| Step::Publish(count, bytes)),
         6 => (1..4_u32).prop_map(Step::Pull),
@@ -61,7 +66,10 @@ struct NaiveQueue {
 
 impl NaiveQueue {
     fn count(&self, is_counted: impl Fn(State) -> bool) -> u64 {
-        self.tasks.iter().filter(|task| is_counted(task.state)).count() as u64
+        self.tasks
+            .iter()
+            .filter(|task| is_counted(task.state))
+            .count() as u64
     }
 
     fn outstanding(&self) -> u64 {
@@ -71,23 +79,30 @@ impl NaiveQueue {
     /// Returns the numbers of the messages that can be delivered, in order.
     fn available(&self, now: Time) -> Vec<usize> {
         let numbers = || 0..self.tasks.len();
-        let due =
-            numbers().filter(|number| matches!(self.tasks[*number].state, State::DueAt(time) if time <= now));
+        let due = numbers().filter(
+            |number| matches!(self.tasks[*number].state, State::DueAt(time) if time <= now),
+        );
         let waiting = numbers().filter(|number| self.tasks[*number].state == State::Waiting);
-        due.chain(waiting.take(self.outstanding_max - self.outstanding() as usize)).collect()
+        due.chain(waiting.take(self.outstanding_max - self.outstanding() as usize))
+            .collect()
     }
 
     fn fail(&mut self, number: usize, delay: Option<u32>, now: Time) {
         let task = &mut self.tasks[number];
         let delay = delay.unwrap_or(BACKOFF_SECONDS[usize::from(task.attempts > 1)]);
         let is_last = task.attempts == self.deliveries_max;
-        task.state = if is_last { State::Dead } else { State::DueAt(now.plus_seconds(delay.into())) };
+        task.state = if is_last {
+            State::Dead
+        } else {
+            State::DueAt(now.plus_seconds(delay.into()))
+        };
     }
 
     fn expire(&mut self, now: Time) {
         for number in 0..self.tasks.len() {
             let is_in_grace = now < self.started_at.plus_ms(ACK_WAIT_MS);
-            if matches!(self.tasks[number].state, State::LeasedUntil(time) if time <= now && !is_in_grace) {
+            if matches!(self.tasks[number].state, State::LeasedUntil(time) if time <= now && !is_in_grace)
+            {
                 self.fail(number, None, now);
             }
             let task = &mut self.tasks[number];
@@ -105,7 +120,13 @@ fn number_of(job: &Job) -> usize {
 
 fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
     let mut world = empty_world();
-    world.create("dead", SubscriptionSettings { outstanding_max: 1_000, ..over("dead") });
+    world.create(
+        "dead",
+        SubscriptionSettings {
+            outstanding_max: 1_000,
+            ..over("dead")
+        },
+    );
     let (backoff_seconds, retention_seconds) = (BACKOFF_SECONDS.to_vec(), RETENTION_SECONDS as u32);
     let settings = SubscriptionSettings {
         deliveries_max,
@@ -126,10 +147,18 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
         let (now, lease_end) = (world.now, world.now.plus_ms(ACK_WAIT_MS));
         match step {
             Step::Publish(count, bytes) => {
-                let texts =
-                    (queue.tasks.len()..).take(count).map(|number| format!("{number}{}", " ".repeat(bytes)));
-                let items = texts.flat_map(|text| [item("g", &text), item("other", "x")]).collect();
-                world.execute(Action::Transact { items, settlements: Vec::new() }).unwrap();
+                let texts = (queue.tasks.len()..)
+                    .take(count)
+                    .map(|number| format!("{number}{}", " ".repeat(bytes)));
+                let items = texts
+                    .flat_map(|text| [item("g", &text), item("other", "x")])
+                    .collect();
+                world
+                    .execute(Action::Transact {
+                        items,
+                        settlements: Vec::new(),
+                    })
+                    .unwrap();
                 queue.tasks.extend((0..count).map(|_| Task {
                     published_at: now,
                     attempts: 0,
@@ -147,21 +176,36 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
                 assert_eq!(numbers.is_empty(), available.is_empty());
                 for job in &pulled {
                     let task = &mut queue.tasks[number_of(job)];
-                    (task.attempts, task.state) = (task.attempts + 1, State::LeasedUntil(lease_end));
+                    (task.attempts, task.state) =
+                        (task.attempts + 1, State::LeasedUntil(lease_end));
                     assert_eq!(job.attempt(), task.attempts);
                 }
                 jobs.extend(pulled);
             }
             Step::Settle(index, outcome, delay_seconds) if !jobs.is_empty() => {
                 let job = index.get(&jobs[jobs.len().saturating_sub(5)..]);
-                let (number, settlement) =
-                    (number_of(job), Settlement { delay_seconds, ..job.settlement(outcome) });
+                let (number, settlement) = (
+                    number_of(job),
+                    Settlement {
+                        delay_seconds,
+                        ..job.settlement(outcome)
+                    },
+                );
                 let task = &mut queue.tasks[number];
                 let is_current =
                     task.attempts == job.attempt() && matches!(task.state, State::LeasedUntil(_));
-                let result =
-                    world.execute(Action::Transact { items: Vec::new(), settlements: vec![settlement] });
-                assert_eq!(result, if is_current { Ok(CommandOutcome::Executed) } else { STALE });
+                let result = world.execute(Action::Transact {
+                    items: Vec::new(),
+                    settlements: vec![settlement],
+                });
+                assert_eq!(
+                    result,
+                    if is_current {
+                        Ok(CommandOutcome::Executed)
+                    } else {
+                        STALE
+                    }
+                );
                 match outcome {
                     _ if !is_current => {}
                     Outcome::Complete => task.state = State::Completed,
@@ -184,17 +228,30 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
         }
         queue.expire(world.now);
         let status = world.status("q");
-        let expected =
-            [State::Waiting, State::Completed, State::Dead].map(|state| queue.count(|other| other == state));
-        assert_eq!([status.waiting, status.counts.completed, status.counts.dead_lettered], expected);
-        assert_eq!((status.outstanding, status.counts.skipped), (queue.outstanding(), 0));
+        let expected = [State::Waiting, State::Completed, State::Dead]
+            .map(|state| queue.count(|other| other == state));
+        assert_eq!(
+            [
+                status.waiting,
+                status.counts.completed,
+                status.counts.dead_lettered
+            ],
+            expected
+        );
+        assert_eq!(
+            (status.outstanding, status.counts.skipped),
+            (queue.outstanding(), 0)
+        );
     }
-    let pulls = std::iter::repeat_with(|| world.pull("dead", 100)).take_while(|letters| !letters.is_empty());
+    let pulls = std::iter::repeat_with(|| world.pull("dead", 100))
+        .take_while(|letters| !letters.is_empty());
     let mut dead: Vec<usize> = pulls.flatten().map(|letter| number_of(&letter)).collect();
     dead.sort_unstable();
     assert_eq!(
         dead,
-        (0..queue.tasks.len()).filter(|number| queue.tasks[*number].state == State::Dead).collect::<Vec<_>>()
+        (0..queue.tasks.len())
+            .filter(|number| queue.tasks[*number].state == State::Dead)
+            .collect::<Vec<_>>()
     );
 }
 

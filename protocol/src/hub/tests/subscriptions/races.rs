@@ -8,7 +8,10 @@ use crate::log::SubscriptionChange;
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new(2);
     raise_level().for_each(|action| _ = cluster.execute(A, action).unwrap());
-    assert_eq!(cluster.execute(B, put("q", over("g"), SubscriptionStart::New)), CREATED);
+    assert_eq!(
+        cluster.execute(B, put("q", over("g"), SubscriptionStart::New)),
+        CREATED
+    );
     cluster
 }
 
@@ -31,8 +34,18 @@ fn a_renewal_wins_only_if_it_reaches_the_log_before_the_expiry() {
         }
         assert!(!cluster[second].appends.is_empty());
         cluster.commit_all();
-        let expected = if first == B { (Ok(CommandOutcome::Executed), 1) } else { (STALE, 0) };
-        assert_eq!((cluster[B].command_results[&renewal], cluster[A].status("q").leased), expected);
+        let expected = if first == B {
+            (Ok(CommandOutcome::Executed), 1)
+        } else {
+            (STALE, 0)
+        };
+        assert_eq!(
+            (
+                cluster[B].command_results[&renewal],
+                cluster[A].status("q").leased
+            ),
+            expected
+        );
         cluster.expect_equal_folds();
     }
 }
@@ -47,7 +60,10 @@ fn a_pull_that_ends_while_a_delivery_is_in_flight_gets_the_message_or_leaves_it(
         cluster.store_next_append(A);
         cluster.catch_up_all();
         cluster[B].wait_ms(PULL_WAIT_MS);
-        assert!(cluster[B].pulled(pull).is_none(), "the timer alone answers nothing");
+        assert!(
+            cluster[B].pulled(pull).is_none(),
+            "the timer alone answers nothing"
+        );
         cluster.store_next_append(first);
         cluster.commit_all();
         let mut jobs = cluster[B].pulled(pull).unwrap();
@@ -65,7 +81,10 @@ fn a_pull_that_is_cancelled_before_it_has_joined_still_leaves() {
     world.handle(Input::CancelPull(pull));
     assert!(!world.shard.is_idle());
     world.commit_all();
-    assert_eq!((world.pulled(pull).unwrap().len(), world.status("q").workers), (0, 0));
+    assert_eq!(
+        (world.pulled(pull).unwrap().len(), world.status("q").workers),
+        (0, 0)
+    );
     assert!(world.shard.is_idle());
 }
 
@@ -76,10 +95,18 @@ fn a_pull_fails_if_its_subscription_is_missing_or_deleted_or_its_record_is_not_s
     world.fail(crate::log::FailureCertainty::Definite);
     let (missing, deleted) = (world.start_pull("other", 1), world.start_pull("q", 1));
     world.commit_all();
-    world.execute(Action::DeleteSubscription(name("q"))).unwrap();
-    assert_eq!(world.pull_results[&not_stored], Err(CommandError::Unavailable));
+    world
+        .execute(Action::DeleteSubscription(name("q")))
+        .unwrap();
+    assert_eq!(
+        world.pull_results[&not_stored],
+        Err(CommandError::Unavailable)
+    );
     for pull in [missing, deleted] {
-        assert_eq!(world.pull_results[&pull], Err(SubscriptionError::NotFound.into()));
+        assert_eq!(
+            world.pull_results[&pull],
+            Err(SubscriptionError::NotFound.into())
+        );
     }
 }
 
@@ -95,7 +122,11 @@ fn records_for_a_deleted_subscription_do_not_affect_a_new_one_of_the_same_name()
     world.apply();
     assert_eq!(world.pending_record_count(), 1);
     world.create_foreign("keeps-the-log", SubscriptionStart::First);
-    let deletion = SubscriptionChange { name: name("q"), settings: None, start: SubscriptionStart::New };
+    let deletion = SubscriptionChange {
+        name: name("q"),
+        settings: None,
+        start: SubscriptionStart::New,
+    };
     world.store_foreign(Body::Subscription(Box::new(deletion)));
     world.create_foreign("q", SubscriptionStart::First);
     world.add_worker("alice", 9, u64::MAX);
@@ -120,7 +151,10 @@ fn the_log_decides_between_a_trim_and_a_subscription_from_the_first_message() {
         world.apply();
         world.commit_all();
         assert_eq!(world.pull("first", 9).len(), usize::from(!is_trim_first));
-        assert_eq!(world.shard.subscription(&name("after")).is_some(), !is_trim_first);
+        assert_eq!(
+            world.shard.subscription(&name("after")).is_some(),
+            !is_trim_first
+        );
     }
 }
 
@@ -135,11 +169,15 @@ fn a_gateway_that_has_not_seen_a_lease_does_not_refuse_its_settlement() {
     }
     let job = cluster[A].pulled(pull).unwrap().remove(0);
     assert_eq!(cluster[B].status("q").counts.received, 0);
-    assert_eq!(cluster.execute(B, job.settle(Outcome::Complete)), Ok(CommandOutcome::Executed));
+    assert_eq!(
+        cluster.execute(B, job.settle(Outcome::Complete)),
+        Ok(CommandOutcome::Executed)
+    );
 }
 
 #[test]
-fn a_new_leader_continues_with_the_leases_and_without_the_workers_and_late_records_of_the_old_one() {
+fn a_new_leader_continues_with_the_leases_and_without_the_workers_and_late_records_of_the_old_one()
+{
     let mut cluster = cluster();
     cluster.execute(A, send_action(to_group("g"), "a")).unwrap();
     let job = pull_one(&mut cluster, A);
@@ -156,7 +194,10 @@ fn a_new_leader_continues_with_the_leases_and_without_the_workers_and_late_recor
     cluster.catch_up(B);
     cluster[B].commit_all();
     assert_eq!(summaries(&cluster[B].pulled(pull).unwrap()), ["b/1"]);
-    assert_eq!(cluster[B].execute(job.settle(Outcome::Complete)), Ok(CommandOutcome::Executed));
+    assert_eq!(
+        cluster[B].execute(job.settle(Outcome::Complete)),
+        Ok(CommandOutcome::Executed)
+    );
     assert_eq!(cluster[B].status("q").workers, 0);
 }
 
@@ -168,25 +209,42 @@ fn the_leader_skips_no_message_of_a_transaction_that_is_partly_applied() {
     world.commit_all();
     world.shard.set_fold_steps_max(1);
     let items = ["a", "b", "c"].map(|text| item("g", text)).to_vec();
-    world.execute(Action::Transact { items, settlements: Vec::new() }).unwrap();
-    assert_eq!(summaries(&world.pulled(pull).unwrap()), ["a/1", "b/1", "c/1"]);
+    world
+        .execute(Action::Transact {
+            items,
+            settlements: Vec::new(),
+        })
+        .unwrap();
+    assert_eq!(
+        summaries(&world.pulled(pull).unwrap()),
+        ["a/1", "b/1", "c/1"]
+    );
 }
 
 #[test]
 fn only_the_first_shard_assigns_and_any_shard_answers_its_pulls() {
     let mut shards = Cluster::with_two_shards();
     raise_level().for_each(|action| _ = shards.execute(A, action).unwrap());
-    shards.execute(B, put("q", over("g"), SubscriptionStart::New)).unwrap();
+    shards
+        .execute(B, put("q", over("g"), SubscriptionStart::New))
+        .unwrap();
     shards.execute(B, send_action(to_group("g"), "a")).unwrap();
     let start = shards.log.len();
     assert_eq!(pull_one(&mut shards, B).text(), "a");
-    assert_eq!(shards.record_summaries_since(start), ["worker joined", "assigned 1"]);
+    assert_eq!(
+        shards.record_summaries_since(start),
+        ["worker joined", "assigned 1"]
+    );
 }
 
 impl World {
     /// Stores another shard's record that creates a subscription to the group `g`, without applying it.
     fn create_foreign(&mut self, subscription: &str, start: SubscriptionStart) {
-        let change = SubscriptionChange { name: name(subscription), settings: Some(over("g")), start };
+        let change = SubscriptionChange {
+            name: name(subscription),
+            settings: Some(over("g")),
+            start,
+        };
         self.store_foreign(Body::Subscription(Box::new(change)));
     }
 }

@@ -10,8 +10,13 @@ impl World {
     fn restart_after(&mut self, downtime_ms: u64, backup_epoch: Option<LogEpoch>) {
         self.start();
         self.now = self.now.plus_ms(downtime_ms);
-        let booted =
-            Shard::booted_record_after(self.shard_boot(), self.now, false, downtime_ms, backup_epoch);
+        let booted = Shard::booted_record_after(
+            self.shard_boot(),
+            self.now,
+            false,
+            downtime_ms,
+            backup_epoch,
+        );
         self.log.push(Arc::new(booted));
         self.apply();
     }
@@ -27,15 +32,23 @@ fn a_message_keeps_the_epoch_of_its_publish_through_restores_and_checkpoints() {
     world.restart_from_checkpoint();
     world.publish_to("g", "new");
     let jobs = [(); 3].map(|()| world.pull("q", 10)).concat();
-    let epochs = jobs.iter().map(|job| job.settlement(Outcome::Complete).delivery.epoch_prefix);
+    let epochs = jobs
+        .iter()
+        .map(|job| job.settlement(Outcome::Complete).delivery.epoch_prefix);
     assert_eq!(Vec::from_iter(epochs), [1, 2, 0]);
 }
 
 #[test]
 fn downtime_counts_towards_neither_retention_nor_leases() {
-    let settings = SubscriptionSettings { retention_seconds: 600, ack_wait_seconds: 300, ..over("g") };
+    let settings = SubscriptionSettings {
+        retention_seconds: 600,
+        ack_wait_seconds: 300,
+        ..over("g")
+    };
     let mut world = world_with(settings);
-    ["leased", "waiting"].into_iter().for_each(|text| world.publish_to("g", text));
+    ["leased", "waiting"]
+        .into_iter()
+        .for_each(|text| world.publish_to("g", text));
     let job = world.pull_one("q");
     world.restart_after(MONTH_MS, None);
     world.restart_from_checkpoint();
@@ -53,7 +66,10 @@ fn downtime_does_not_count_towards_deduplication_windows() {
     let mut world = World::with_rules(id_rules(60, 1_000));
     raise_level().for_each(|action| _ = world.execute(action));
     let metadata = Metadata::new([("id", "m")]).unwrap();
-    let send = Action::Send(Sent { metadata, ..item("g", "a").message });
+    let send = Action::Send(Sent {
+        metadata,
+        ..item("g", "a").message
+    });
     let key = request_key(1).unwrap();
     world.execute(send.clone()).unwrap();
     world.request(send_action(to_group("g"), "b"), Some(key), false);
@@ -62,7 +78,10 @@ fn downtime_does_not_count_towards_deduplication_windows() {
     world.restart_from_checkpoint();
     assert_eq!(world.execute(send.clone()), Ok(CommandOutcome::Duplicate));
     let window_end = world.now.plus_seconds(key.window_seconds.into());
-    assert_eq!([world.now, window_end].map(|now| world.shard.is_duplicate_request(&key, now)), [true, false]);
+    assert_eq!(
+        [world.now, window_end].map(|now| world.shard.is_duplicate_request(&key, now)),
+        [true, false]
+    );
     world.pass_ms(60_000);
     assert_eq!(world.execute(send.clone()), Ok(CommandOutcome::Executed));
     assert_eq!(world.execute(send), Ok(CommandOutcome::Duplicate));

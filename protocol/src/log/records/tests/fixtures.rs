@@ -13,9 +13,14 @@ pub(super) fn fixture_dir(version: u8) -> PathBuf {
 
 /// Reads a file of hexadecimal bytes, in which `#` starts a comment.
 pub(super) fn read_fixture(version: u8, name: &str) -> Bytes {
-    let text = std::fs::read_to_string(fixture_dir(version).join(name).with_extension("hex")).unwrap();
-    let code = text.lines().map(|line| line.split('#').next().unwrap_or_default());
-    code.flat_map(str::split_whitespace).map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect()
+    let text =
+        std::fs::read_to_string(fixture_dir(version).join(name).with_extension("hex")).unwrap();
+    let code = text
+        .lines()
+        .map(|line| line.split('#').next().unwrap_or_default());
+    code.flat_map(str::split_whitespace)
+        .map(|byte| u8::from_str_radix(byte, 16).unwrap())
+        .collect()
 }
 
 /// Returns each fixture's name and the record that it encodes.
@@ -24,7 +29,10 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         client_records(),
         application_records(),
         event_handler_records(),
-        vec![("log-start", fixture_record(2, 1, None, None, Body::LogStart(Offset(300))))],
+        vec![(
+            "log-start",
+            fixture_record(2, 1, None, None, Body::LogStart(Offset(300))),
+        )],
         other_records(),
         node_records(),
         presence_records(),
@@ -49,7 +57,11 @@ fn client_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
         },
-        roles: ["webpubsub.sendToGroup".to_owned(), "webpubsub.joinLeaveGroups.a.*".to_owned()].into(),
+        roles: [
+            "webpubsub.sendToGroup".to_owned(),
+            "webpubsub.joinLeaveGroups.a.*".to_owned(),
+        ]
+        .into(),
         groups: vec![lobby(), group_name("grün")],
         ack_window_size: 10_000,
         retention_seconds: 60,
@@ -80,7 +92,10 @@ fn client_records() -> Vec<(&'static str, Record)> {
         groups: vec![lobby(), group_name("a.b")],
         no_echo: true,
         ttl_seconds: 300,
-        payload: Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"{\"n\": 1.0}") },
+        payload: Payload {
+            kind: PayloadKind::Json,
+            bytes: Bytes::from_static(b"{\"n\": 1.0}"),
+        },
         metadata,
     };
     let published_bare = Published {
@@ -89,7 +104,10 @@ fn client_records() -> Vec<(&'static str, Record)> {
         groups: vec![lobby()],
         no_echo: false,
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::new() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::new(),
+        },
         metadata: Metadata::default(),
     };
     let several_groups = vec![group_name("a"), group_name("b"), group_name("c.d")];
@@ -110,7 +128,10 @@ fn client_records() -> Vec<(&'static str, Record)> {
             ),
         ),
         ("opened", opened),
-        ("opened-bare", fixture_record(1, 1, None, None, Body::Opened(opened_bare))),
+        (
+            "opened-bare",
+            fixture_record(1, 1, None, None, Body::Opened(opened_bare)),
+        ),
         (
             "joined",
             fixture_record(
@@ -118,7 +139,11 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 1,
                 None,
                 Some((0, 0x1122_3344_5566_7788)),
-                Body::Joined { connection_id: c1(), groups: vec![lobby()], rewind: None },
+                Body::Joined {
+                    connection_id: c1(),
+                    groups: vec![lobby()],
+                    rewind: None,
+                },
             ),
         ),
         (
@@ -128,10 +153,20 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 1,
                 Some(17),
                 None,
-                Body::Joined { connection_id: c1(), groups: several_groups, rewind: None },
+                Body::Joined {
+                    connection_id: c1(),
+                    groups: several_groups,
+                    rewind: None,
+                },
             ),
         ),
-        ("left", plain_record(Body::Left { connection_id: c1(), groups: vec![lobby()] })),
+        (
+            "left",
+            plain_record(Body::Left {
+                connection_id: c1(),
+                groups: vec![lobby()],
+            }),
+        ),
         (
             "published",
             fixture_record(
@@ -142,7 +177,10 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 Body::Published(published),
             ),
         ),
-        ("published-bare", plain_record(Body::Published(published_bare))),
+        (
+            "published-bare",
+            plain_record(Body::Published(published_bare)),
+        ),
         (
             "granted",
             plain_record(Body::Granted {
@@ -183,7 +221,10 @@ fn application_records() -> Vec<(&'static str, Record)> {
     let sent = Sent {
         selection,
         ttl_seconds: 300,
-        payload: Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"{\"n\": 1.0}") },
+        payload: Payload {
+            kind: PayloadKind::Json,
+            bytes: Bytes::from_static(b"{\"n\": 1.0}"),
+        },
         metadata,
     };
     let mut sent = plain_record(Body::Sent(sent));
@@ -200,7 +241,10 @@ fn application_records() -> Vec<(&'static str, Record)> {
     let sent_bare = Sent {
         selection: Selection::unfiltered(Audience::All),
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::new() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::new(),
+        },
         metadata: Metadata::default(),
     };
     let user = || Selection::unfiltered(Audience::User(UserId::new("ada")));
@@ -209,9 +253,28 @@ fn application_records() -> Vec<(&'static str, Record)> {
     vec![
         ("sent", sent),
         ("sent-bare", plain_record(Body::Sent(sent_bare))),
-        ("added", plain_record(Body::Added { selection: user(), groups: groups.clone(), rewind: None })),
-        ("removed", plain_record(Body::Removed { selection: connection(), groups })),
-        ("removed-from-all", plain_record(Body::Removed { selection: user(), groups: Vec::new() })),
+        (
+            "added",
+            plain_record(Body::Added {
+                selection: user(),
+                groups: groups.clone(),
+                rewind: None,
+            }),
+        ),
+        (
+            "removed",
+            plain_record(Body::Removed {
+                selection: connection(),
+                groups,
+            }),
+        ),
+        (
+            "removed-from-all",
+            plain_record(Body::Removed {
+                selection: user(),
+                groups: Vec::new(),
+            }),
+        ),
         (
             "closed",
             plain_record(Body::Closed {
@@ -245,10 +308,17 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         token_expiry: None,
     };
     let reply = HandlerReply {
-        payload: Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"{\"n\": 1.0}") },
+        payload: Payload {
+            kind: PayloadKind::Json,
+            bytes: Bytes::from_static(b"{\"n\": 1.0}"),
+        },
         metadata,
     };
-    let handled = Body::Handled { connection_id: c1(), reply: Some(reply), state: state() };
+    let handled = Body::Handled {
+        connection_id: c1(),
+        reply: Some(reply),
+        state: state(),
+    };
     let handled = fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), handled);
     let empty_state = Some(HandlerState::default());
     let selection = Selection::unfiltered(Audience::All);
@@ -280,20 +350,37 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         ),
         (
             "closed-notify",
-            plain_record(Body::Closed { selection, reason: String::new(), notify_disconnected: true }),
+            plain_record(Body::Closed {
+                selection,
+                reason: String::new(),
+                notify_disconnected: true,
+            }),
         ),
         ("handled", handled),
         (
             "handled-bare",
-            plain_record(Body::Handled { connection_id: c1(), reply: None, state: empty_state }),
+            plain_record(Body::Handled {
+                connection_id: c1(),
+                reply: None,
+                state: empty_state,
+            }),
         ),
-        ("notified", plain_record(Body::Notified { connection_ids: vec![c1(), ConnectionId::new("c-2")] })),
+        (
+            "notified",
+            plain_record(Body::Notified {
+                connection_ids: vec![c1(), ConnectionId::new("c-2")],
+            }),
+        ),
     ]
 }
 
 /// Ack floors, a boot from a backup, and a refusal.
 fn other_records() -> Vec<(&'static str, Record)> {
-    let ack_floor = |session, sequence_id| AckFloor { session: Offset(session), sequence_id, expired: 0 };
+    let ack_floor = |session, sequence_id| AckFloor {
+        session: Offset(session),
+        sequence_id,
+        expired: 0,
+    };
     let ack_floors = vec![ack_floor(3, 17), ack_floor(300, 0), ack_floor(301, 1 << 40)];
     let booted = Body::Booted {
         notify_disconnected: true,
@@ -313,7 +400,10 @@ fn other_records() -> Vec<(&'static str, Record)> {
         first_sent_at: Some(1_764_284_400),
     });
     vec![
-        ("acked", fixture_record(2, 1, None, None, Body::Acked { ack_floors })),
+        (
+            "acked",
+            fixture_record(2, 1, None, None, Body::Acked { ack_floors }),
+        ),
         ("booted-backup", fixture_record(0, 0, None, None, booted)),
         ("refused", refused),
     ]
@@ -360,13 +450,29 @@ fn node_records() -> Vec<(&'static str, Record)> {
         silent_peers: vec!["b".to_owned()],
         ..Default::default()
     };
-    let heartbeat =
-        crate::log::Heartbeat { node: started.node.clone(), record_version: 2, number: 7, status };
+    let heartbeat = crate::log::Heartbeat {
+        node: started.node.clone(),
+        record_version: 2,
+        number: 7,
+        status,
+    };
     vec![
-        ("heartbeat", plain_record(Body::Heartbeat(Box::new(heartbeat)))),
-        ("node-started", fixture_record(0, 0, None, None, Body::NodeStarted(started))),
+        (
+            "heartbeat",
+            plain_record(Body::Heartbeat(Box::new(heartbeat))),
+        ),
+        (
+            "node-started",
+            fixture_record(0, 0, None, None, Body::NodeStarted(started)),
+        ),
         ("node-gone", plain_record(Body::NodeGone(gone))),
-        ("attached", plain_record(Body::Attached { connection_id: c1, subprotocol })),
+        (
+            "attached",
+            plain_record(Body::Attached {
+                connection_id: c1,
+                subprotocol,
+            }),
+        ),
         ("released", plain_record(Body::Released { releases })),
         ("ended-attachment", plain_record(ended)),
     ]
@@ -377,29 +483,60 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
     let c1 = || ConnectionId::new("c-1");
     let plain_record = |body| fixture_record(2, 1, None, None, body);
     let acked_record = |body| fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), body);
-    let text = || Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") };
+    let text = || Payload {
+        kind: PayloadKind::Text,
+        bytes: Bytes::from_static(b"hi"),
+    };
     let sent = |audience| Sent {
         selection: Selection::unfiltered(audience),
         ttl_seconds: 0,
         payload: text(),
         metadata: Metadata::default(),
     };
-    let message_ids =
-        Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds: 300, messages_max: 100_000 });
-    let rules = Rules { retry_guard_seconds: 10, message_ids, ..Rules::default() };
+    let message_ids = Some(MessageIdRules {
+        metadata_key: "id".to_owned(),
+        window_seconds: 300,
+        messages_max: 100_000,
+    });
+    let rules = Rules {
+        retry_guard_seconds: 10,
+        message_ids,
+        ..Rules::default()
+    };
     let name_hash = 0x0102_0304_0506_0708;
-    let confirmations = vec![Confirmation { session: 3, after: 300, through: 310 }];
+    let confirmations = vec![Confirmation {
+        session: 3,
+        after: 300,
+        through: 310,
+    }];
     let invoked = Invoked {
         connection_id: c1(),
-        invocation: AckKey { ack_id: 300, fingerprint: Fingerprint::from_stored(0x1122_3344_5566_7788) },
-        reply: Some(HandlerReply { payload: text(), metadata: Metadata::default() }),
+        invocation: AckKey {
+            ack_id: 300,
+            fingerprint: Fingerprint::from_stored(0x1122_3344_5566_7788),
+        },
+        reply: Some(HandlerReply {
+            payload: text(),
+            metadata: Metadata::default(),
+        }),
         is_reply_dropped: false,
         state: Some(HandlerState(Bytes::from_static(b"s"))),
     };
-    let not_kept = Invoked { reply: None, is_reply_dropped: true, state: None, ..invoked.clone() };
+    let not_kept = Invoked {
+        reply: None,
+        is_reply_dropped: true,
+        state: None,
+        ..invoked.clone()
+    };
     let items = vec![
-        TransactionItem { message: sent(Audience::Group(group_name("lobby"))), no_echo: true },
-        TransactionItem { message: sent(Audience::All), no_echo: false },
+        TransactionItem {
+            message: sent(Audience::Group(group_name("lobby"))),
+            no_echo: true,
+        },
+        TransactionItem {
+            message: sent(Audience::All),
+            no_echo: false,
+        },
     ];
     let transaction = Transaction {
         publisher: Some(c1()),
@@ -408,31 +545,86 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
         sequence_id: Some(120),
         ..Transaction::default()
     };
-    let producer = Some(ProducerEpoch { name_hash, offset: 300 });
-    let ack_floor = |session, expired| AckFloor { session: Offset(session), sequence_id: 17, expired };
+    let producer = Some(ProducerEpoch {
+        name_hash,
+        offset: 300,
+    });
+    let ack_floor = |session, expired| AckFloor {
+        session: Offset(session),
+        sequence_id: 17,
+        expired,
+    };
     vec![
         ("level", plain_record(Body::Level(3))),
-        ("configured", plain_record(Body::Configured { rules, previous: Some(Offset(300)) })),
-        ("configured-bare", plain_record(Body::Configured { rules: Rules::default(), previous: None })),
-        ("producer", plain_record(Body::Producer(Producer { name_hash, is_removed: false }))),
-        ("producer-removed", plain_record(Body::Producer(Producer { name_hash, is_removed: true }))),
-        ("report", plain_record(Body::Report(Report { suppressed: 2, confirmations }))),
+        (
+            "configured",
+            plain_record(Body::Configured {
+                rules,
+                previous: Some(Offset(300)),
+            }),
+        ),
+        (
+            "configured-bare",
+            plain_record(Body::Configured {
+                rules: Rules::default(),
+                previous: None,
+            }),
+        ),
+        (
+            "producer",
+            plain_record(Body::Producer(Producer {
+                name_hash,
+                is_removed: false,
+            })),
+        ),
+        (
+            "producer-removed",
+            plain_record(Body::Producer(Producer {
+                name_hash,
+                is_removed: true,
+            })),
+        ),
+        (
+            "report",
+            plain_record(Body::Report(Report {
+                suppressed: 2,
+                confirmations,
+            })),
+        ),
         (
             "retry-suppressed",
-            acked_record(Body::RetrySuppressed { connection_id: c1(), original: Offset(300) }),
+            acked_record(Body::RetrySuppressed {
+                connection_id: c1(),
+                original: Offset(300),
+            }),
         ),
         ("invoked", plain_record(Body::Invoked(invoked))),
         ("invoked-not-kept", plain_record(Body::Invoked(not_kept))),
         ("transaction", acked_record(Body::Transaction(transaction))),
-        ("sent-by-producer", Record { producer, ..plain_record(Body::Sent(sent(Audience::All))) }),
-        ("acked-expired", plain_record(Body::Acked { ack_floors: vec![ack_floor(3, 0), ack_floor(4, 5)] })),
+        (
+            "sent-by-producer",
+            Record {
+                producer,
+                ..plain_record(Body::Sent(sent(Audience::All)))
+            },
+        ),
+        (
+            "acked-expired",
+            plain_record(Body::Acked {
+                ack_floors: vec![ack_floor(3, 0), ack_floor(4, 5)],
+            }),
+        ),
     ]
 }
 
 fn presence_records() -> Vec<(&'static str, Record)> {
     let c1 = || ConnectionId::new("c1");
     let plain_record = |body| fixture_record(2, 1, None, None, body);
-    let keys = vec![NotificationKey { connection_id: c1(), offset: Offset(300), index: 1 }];
+    let keys = vec![NotificationKey {
+        connection_id: c1(),
+        offset: Offset(300),
+        index: 1,
+    }];
     let message = PresenceMessage {
         group: group_name("g"),
         companion: group_name("g!"),
@@ -446,10 +638,19 @@ fn presence_records() -> Vec<(&'static str, Record)> {
         removed_for_watchers: keys.clone(),
         removed_for_handlers: Vec::new(),
     };
-    let events = NotificationsSent { removed_for_handlers: keys, ..NotificationsSent::default() };
+    let events = NotificationsSent {
+        removed_for_handlers: keys,
+        ..NotificationsSent::default()
+    };
     vec![
-        ("presence-messages", plain_record(Body::NotificationsSent(messages))),
-        ("presence-events", plain_record(Body::NotificationsSent(events))),
+        (
+            "presence-messages",
+            plain_record(Body::NotificationsSent(messages)),
+        ),
+        (
+            "presence-events",
+            plain_record(Body::NotificationsSent(events)),
+        ),
     ]
 }
 
@@ -457,8 +658,14 @@ fn presence_records() -> Vec<(&'static str, Record)> {
 fn history_records() -> Vec<(&'static str, Record)> {
     let plain_record = |body| fixture_record(2, 1, None, None, body);
     let (connection_id, groups) = (|| ConnectionId::new("c-1"), || vec![group_name("lobby")]);
-    let plan =
-        |start| Some(Box::new(RewindPlan { start, group_count: 1, messages_max: 100, bytes_max: 1024 }));
+    let plan = |start| {
+        Some(Box::new(RewindPlan {
+            start,
+            group_count: 1,
+            messages_max: 100,
+            bytes_max: 1024,
+        }))
+    };
     let joined = |start| {
         plain_record(Body::Joined {
             connection_id: connection_id(),
@@ -487,9 +694,19 @@ fn history_records() -> Vec<(&'static str, Record)> {
         ("joined-rewind-last", joined(RewindStart::Last(20))),
         ("joined-rewind-since", joined(RewindStart::Since(90))),
         ("joined-rewind-after", joined(RewindStart::After(Offset(7)))),
-        ("added-rewind", plain_record(Body::Added { selection, groups: groups(), rewind: plan(None) })),
+        (
+            "added-rewind",
+            plain_record(Body::Added {
+                selection,
+                groups: groups(),
+                rewind: plan(None),
+            }),
+        ),
         ("opened-rewind", plain_record(Body::Opened(opened))),
-        ("history-deleted", plain_record(Body::HistoryDeleted(group_name("lobby")))),
+        (
+            "history-deleted",
+            plain_record(Body::HistoryDeleted(group_name("lobby"))),
+        ),
     ]
 }
 
@@ -504,24 +721,58 @@ fn stream_records() -> Vec<(&'static str, Record)> {
         idle_timeout_ms: 1_000,
     };
     let (connection_id, user_id) = (ConnectionId::new("c-1"), Some(UserId::new("ada")));
-    let stream = std::sync::Arc::new(Stream { connection_id, user_id, id: StreamId::new("s"), options });
+    let stream = std::sync::Arc::new(Stream {
+        connection_id,
+        user_id,
+        id: StreamId::new("s"),
+        options,
+    });
     let step = |number, change| {
-        fixture_record(2, 1, None, None, Body::Streamed(Streamed { stream: stream.clone(), number, change }))
+        fixture_record(
+            2,
+            1,
+            None,
+            None,
+            Body::Streamed(Streamed {
+                stream: stream.clone(),
+                number,
+                change,
+            }),
+        )
     };
     let parts = [(PayloadKind::Text, "a"), (PayloadKind::Json, "1")];
-    let parts = parts.map(|(kind, text)| Payload { kind, bytes: text.into() }).to_vec();
-    let error =
-        StreamError { user_error_code: Some("c".to_owned()), ..StreamError::new(ErrorName::UserError, "m") };
+    let parts = parts
+        .map(|(kind, text)| Payload {
+            kind,
+            bytes: text.into(),
+        })
+        .to_vec();
+    let error = StreamError {
+        user_error_code: Some("c".to_owned()),
+        ..StreamError::new(ErrorName::UserError, "m")
+    };
     vec![
         ("stream-start", step(1, StreamChange::Start)),
         ("stream-parts", step(7, StreamChange::Parts(parts))),
-        ("stream-end", step(9, StreamChange::End { error: Some(error), start_offset: Some(Offset(300)) })),
+        (
+            "stream-end",
+            step(
+                9,
+                StreamChange::End {
+                    error: Some(error),
+                    start_offset: Some(Offset(300)),
+                },
+            ),
+        ),
     ]
 }
 
 fn subscription_records() -> Vec<(&'static str, Record)> {
     let plain_record = |body| fixture_record(2, 1, None, None, body);
-    let (name, c1) = (|| SubscriptionName::new("q").unwrap(), || ConnectionId::new("c-1"));
+    let (name, c1) = (
+        || SubscriptionName::new("q").unwrap(),
+        || ConnectionId::new("c-1"),
+    );
     let settings = SubscriptionSettings {
         groups: vec!["jobs.*".to_owned()],
         ack_wait_seconds: 300,
@@ -534,21 +785,41 @@ fn subscription_records() -> Vec<(&'static str, Record)> {
         backlog_bytes_max: 4_096,
         on_backlog_full: BacklogPolicy::Skip,
     };
-    let change =
-        |settings, start| Body::Subscription(Box::new(SubscriptionChange { name: name(), settings, start }));
-    let (origin, previous) = (MessageRef { offset: Offset(17), part: 2 }, Offset(300));
+    let change = |settings, start| {
+        Body::Subscription(Box::new(SubscriptionChange {
+            name: name(),
+            settings,
+            start,
+        }))
+    };
+    let (origin, previous) = (
+        MessageRef {
+            offset: Offset(17),
+            part: 2,
+        },
+        Offset(300),
+    );
     let messages = vec![QueuedMessage {
         origin,
         published_at: Time(1_000),
         attempt: 2,
         group: group_name("jobs.a"),
         user_id: Some(UserId::new("ada")),
-        payload: Payload { kind: PayloadKind::Text, bytes: "hi".into() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: "hi".into(),
+        },
         metadata: Metadata::new([("k", "v")]).unwrap(),
     }];
     let cursor = origin.next();
-    let assigned =
-        Assigned { subscription: name(), previous, epoch_prefix: 0xab, wait_seconds: 30, messages, cursor };
+    let assigned = Assigned {
+        subscription: name(),
+        previous,
+        epoch_prefix: 0xab,
+        wait_seconds: 30,
+        messages,
+        cursor,
+    };
     let advanced = Box::new(Advanced {
         subscription: name(),
         previous,
@@ -556,34 +827,69 @@ fn subscription_records() -> Vec<(&'static str, Record)> {
         ended: vec![origin],
         cursor,
     });
-    let delivery = DeliveryId { epoch_prefix: 0xab, message: origin, lease: Offset(40) };
+    let delivery = DeliveryId {
+        epoch_prefix: 0xab,
+        message: origin,
+        lease: Offset(40),
+    };
     let settlements = vec![Settlement {
         subscription: name(),
         delivery,
         outcome: Outcome::Abandon,
         delay_seconds: Some(60),
     }];
-    let join =
-        WorkerChange::Join { subscription: name(), connection_id: Some(c1()), credit: 8, bytes_max: 1_024 };
+    let join = WorkerChange::Join {
+        subscription: name(),
+        connection_id: Some(c1()),
+        credit: 8,
+        bytes_max: 1_024,
+    };
     let bodies = [
-        ("subscription", change(Some(settings.clone()), SubscriptionStart::After(Offset(7)))),
-        ("subscription-first", change(Some(settings), SubscriptionStart::First)),
+        (
+            "subscription",
+            change(Some(settings.clone()), SubscriptionStart::After(Offset(7))),
+        ),
+        (
+            "subscription-first",
+            change(Some(settings), SubscriptionStart::First),
+        ),
         ("subscription-deleted", change(None, SubscriptionStart::New)),
         ("worker-join", Body::Worker(join)),
         (
             "worker-unsubscribe",
-            Body::Worker(WorkerChange::Unsubscribe { subscription: name(), connection_id: c1() }),
+            Body::Worker(WorkerChange::Unsubscribe {
+                subscription: name(),
+                connection_id: c1(),
+            }),
         ),
-        ("worker-leave", Body::Worker(WorkerChange::Leave { subscription: name(), worker: previous })),
+        (
+            "worker-leave",
+            Body::Worker(WorkerChange::Leave {
+                subscription: name(),
+                worker: previous,
+            }),
+        ),
         ("assigned", Body::Assigned(Box::new(assigned))),
         ("advanced", Body::Advanced(advanced.clone())),
         (
             "transaction-dead-letters",
-            Body::Transaction(Transaction { advanced: Some(advanced), ..Transaction::default() }),
+            Body::Transaction(Transaction {
+                advanced: Some(advanced),
+                ..Transaction::default()
+            }),
         ),
-        ("transaction-settlement", Body::Transaction(Transaction { settlements, ..Transaction::default() })),
+        (
+            "transaction-settlement",
+            Body::Transaction(Transaction {
+                settlements,
+                ..Transaction::default()
+            }),
+        ),
     ];
-    bodies.into_iter().map(|(name, body)| (name, plain_record(body))).collect()
+    bodies
+        .into_iter()
+        .map(|(name, body)| (name, plain_record(body)))
+        .collect()
 }
 
 pub(super) fn fixture_record(
@@ -594,8 +900,25 @@ pub(super) fn fixture_record(
     body: Body,
 ) -> Record {
     let boot = BootId(0x0123_4567_89ab_cdef_fedc_ba98_7654_3210);
-    let ack = ack
-        .map(|(ack_id, fingerprint)| AckKey { ack_id, fingerprint: Fingerprint::from_stored(fingerprint) });
-    let key = Key { append: AppendKey { boot, shard: 0, counter, resolved_below }, ack, request: None };
-    Record { key, time: Time(1_764_284_400_123), sequence_ack, body, producer: None }
+    let ack = ack.map(|(ack_id, fingerprint)| AckKey {
+        ack_id,
+        fingerprint: Fingerprint::from_stored(fingerprint),
+    });
+    let key = Key {
+        append: AppendKey {
+            boot,
+            shard: 0,
+            counter,
+            resolved_below,
+        },
+        ack,
+        request: None,
+    };
+    Record {
+        key,
+        time: Time(1_764_284_400_123),
+        sequence_ack,
+        body,
+        producer: None,
+    }
 }

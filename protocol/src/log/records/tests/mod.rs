@@ -89,8 +89,15 @@ fn every_fixture_is_used() {
             .map(|file| file.unwrap().file_name().into_string().unwrap())
             .collect();
         let records = fixtures::expected_records();
-        let records_of_version = records.iter().filter(|(_, record)| record.version() == version);
-        assert_eq!(stored, records_of_version.map(|(name, _)| format!("{name}.hex")).collect());
+        let records_of_version = records
+            .iter()
+            .filter(|(_, record)| record.version() == version);
+        assert_eq!(
+            stored,
+            records_of_version
+                .map(|(name, _)| format!("{name}.hex"))
+                .collect()
+        );
     }
 }
 
@@ -104,15 +111,31 @@ fn stored_numbers_never_change() {
         (5, Subprotocol::ProtobufReliable),
     ];
     for (number, subprotocol) in subprotocols {
-        assert_eq!((subprotocol.to_stored(), Subprotocol::from_stored(number)), (number, Ok(subprotocol)));
+        assert_eq!(
+            (subprotocol.to_stored(), Subprotocol::from_stored(number)),
+            (number, Ok(subprotocol))
+        );
     }
-    let kinds =
-        [(1, PayloadKind::Text), (2, PayloadKind::Json), (3, PayloadKind::Binary), (4, PayloadKind::Any)];
+    let kinds = [
+        (1, PayloadKind::Text),
+        (2, PayloadKind::Json),
+        (3, PayloadKind::Binary),
+        (4, PayloadKind::Any),
+    ];
     for (number, kind) in kinds {
-        assert_eq!((kind.to_stored(), PayloadKind::from_stored(number)), (number, Ok(kind)));
+        assert_eq!(
+            (kind.to_stored(), PayloadKind::from_stored(number)),
+            (number, Ok(kind))
+        );
     }
-    for (number, permission) in [(1, Permission::JoinLeaveGroup), (2, Permission::SendToGroup)] {
-        assert_eq!((permission.to_stored(), Permission::from_stored(number)), (number, Ok(permission)));
+    for (number, permission) in [
+        (1, Permission::JoinLeaveGroup),
+        (2, Permission::SendToGroup),
+    ] {
+        assert_eq!(
+            (permission.to_stored(), Permission::from_stored(number)),
+            (number, Ok(permission))
+        );
     }
     let reasons = [
         (1, EndReason::ClientClosed),
@@ -124,11 +147,22 @@ fn stored_numbers_never_change() {
         (7, EndReason::Stopped),
     ];
     for (number, reason) in reasons {
-        assert_eq!((reason.to_stored(), EndReason::from_stored(number)), (number, Ok(reason)));
+        assert_eq!(
+            (reason.to_stored(), EndReason::from_stored(number)),
+            (number, Ok(reason))
+        );
     }
-    let outcomes = [Outcome::Complete, Outcome::Abandon, Outcome::DeadLetter, Outcome::Renew];
+    let outcomes = [
+        Outcome::Complete,
+        Outcome::Abandon,
+        Outcome::DeadLetter,
+        Outcome::Renew,
+    ];
     for (number, outcome) in (1..).zip(outcomes) {
-        assert_eq!((outcome.to_stored(), Outcome::from_stored(number)), (number, Ok(outcome)));
+        assert_eq!(
+            (outcome.to_stored(), Outcome::from_stored(number)),
+            (number, Ok(outcome))
+        );
     }
     let refusals = [
         (1, Refusal::UnknownConnection),
@@ -137,15 +171,23 @@ fn stored_numbers_never_change() {
         (4, Refusal::TooManyGroups),
     ];
     for (number, refusal) in refusals {
-        assert_eq!((refusal.to_stored(), Refusal::from_stored(number)), (number, Ok(refusal)));
+        assert_eq!(
+            (refusal.to_stored(), Refusal::from_stored(number)),
+            (number, Ok(refusal))
+        );
     }
 }
 
 #[test]
 fn a_full_log_accepts_only_the_listed_records() {
     let names_of = |class| -> BTreeSet<_> {
-        let infos = fixtures::expected_records().into_iter().map(|(_, record)| record.body.info());
-        infos.filter(|info| info.class == class).map(|info| info.name).collect()
+        let infos = fixtures::expected_records()
+            .into_iter()
+            .map(|(_, record)| record.body.info());
+        infos
+            .filter(|info| info.class == class)
+            .map(|info| info.name)
+            .collect()
     };
     let essential = [
         "advances of subscriptions",
@@ -168,19 +210,38 @@ fn a_full_log_accepts_only_the_listed_records() {
         "stream ends",
         "workers left",
     ];
-    let draining = ["deliveries to workers", "settlements and dead letters", "workers joined"];
+    let draining = [
+        "deliveries to workers",
+        "settlements and dead letters",
+        "workers joined",
+    ];
     assert_eq!(names_of(ReserveClass::Worker), draining.into());
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
-    assert_eq!(names_of(ReserveClass::Unconditional), ["gateways gone", "gateways started"].into());
+    assert_eq!(
+        names_of(ReserveClass::Unconditional),
+        ["gateways gone", "gateways started"].into()
+    );
 }
 
 #[test]
 fn an_empty_heartbeat_status_is_written_and_a_missing_one_is_read_as_empty() {
     let node = NodeName::new("n").unwrap();
-    let heartbeat = Heartbeat { node, record_version: 2, number: 1, status: Default::default() };
+    let heartbeat = Heartbeat {
+        node,
+        record_version: 2,
+        number: 1,
+        status: Default::default(),
+    };
     let body = Body::Heartbeat(Box::new(heartbeat.clone()));
-    assert!(fixtures::fixture_record(2, 1, None, None, body).encode().ends_with(&[0x22, 0]));
-    let without_status = stored::Heartbeat { status: None, ..(&heartbeat).into() };
+    assert!(
+        fixtures::fixture_record(2, 1, None, None, body)
+            .encode()
+            .ends_with(&[0x22, 0])
+    );
+    let without_status = stored::Heartbeat {
+        status: None,
+        ..(&heartbeat).into()
+    };
     assert_eq!(Heartbeat::try_from(without_status), Ok(heartbeat));
 }
 
@@ -194,7 +255,10 @@ fn an_unknown_version_is_rejected() {
     for version in (0..=u8::MAX).filter(|version| !(1..=RECORD_VERSION).contains(version)) {
         let mut stored = read_fixture(1, "booted").to_vec();
         stored[0] = version;
-        assert_eq!(Record::decode(&stored), Err(RecordError::UnknownVersion(version)));
+        assert_eq!(
+            Record::decode(&stored),
+            Err(RecordError::UnknownVersion(version))
+        );
     }
 }
 
@@ -202,14 +266,25 @@ fn an_unknown_version_is_rejected() {
 fn the_error_names_the_missing_or_invalid_field() {
     let key = || Some(append_key());
     let bodies: Vec<(&str, Option<stored::AppendKey>, Option<StoredBody>)> = vec![
-        ("key", None, Some(StoredBody::Booted(stored::Booted::default()))),
+        (
+            "key",
+            None,
+            Some(StoredBody::Booted(stored::Booted::default())),
+        ),
         (
             "shard",
-            Some(stored::AppendKey { shard: 0x1_0000, ..append_key() }),
+            Some(stored::AppendKey {
+                shard: 0x1_0000,
+                ..append_key()
+            }),
             Some(StoredBody::Booted(stored::Booted::default())),
         ),
         ("body", key(), None),
-        ("invocation", key(), Some(StoredBody::Invoked(stored::Invoked::default()))),
+        (
+            "invocation",
+            key(),
+            Some(StoredBody::Invoked(stored::Invoked::default())),
+        ),
         (
             "message",
             key(),
@@ -218,12 +293,23 @@ fn the_error_names_the_missing_or_invalid_field() {
                 ..Default::default()
             })),
         ),
-        ("list of ack floors", key(), Some(StoredBody::Acked(stored::Acked::default()))),
-        ("subprotocol", key(), Some(StoredBody::Opened(stored::Opened::default()))),
+        (
+            "list of ack floors",
+            key(),
+            Some(StoredBody::Acked(stored::Acked::default())),
+        ),
         (
             "subprotocol",
             key(),
-            Some(StoredBody::Opened(stored::Opened { subprotocol: 6, ..stored::Opened::default() })),
+            Some(StoredBody::Opened(stored::Opened::default())),
+        ),
+        (
+            "subprotocol",
+            key(),
+            Some(StoredBody::Opened(stored::Opened {
+                subprotocol: 6,
+                ..stored::Opened::default()
+            })),
         ),
         (
             "group",
@@ -250,11 +336,18 @@ fn the_error_names_the_missing_or_invalid_field() {
                 ..stored::Membership::default()
             })),
         ),
-        ("payload kind", key(), Some(StoredBody::Published(stored::Published::default()))),
         (
             "payload kind",
             key(),
-            Some(StoredBody::Published(stored::Published { payload_kind: 5, ..text_publish() })),
+            Some(StoredBody::Published(stored::Published::default())),
+        ),
+        (
+            "payload kind",
+            key(),
+            Some(StoredBody::Published(stored::Published {
+                payload_kind: 5,
+                ..text_publish()
+            })),
         ),
         (
             "group",
@@ -267,7 +360,10 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "ttl",
             key(),
-            Some(StoredBody::Published(stored::Published { ttl_seconds: 0x1_0000, ..text_publish() })),
+            Some(StoredBody::Published(stored::Published {
+                ttl_seconds: 0x1_0000,
+                ..text_publish()
+            })),
         ),
         (
             "metadata",
@@ -280,27 +376,58 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "permission",
             key(),
-            Some(StoredBody::Granted(stored::PermissionChange { permission: 0, ..permission() })),
+            Some(StoredBody::Granted(stored::PermissionChange {
+                permission: 0,
+                ..permission()
+            })),
         ),
         (
             "permission",
             key(),
-            Some(StoredBody::Revoked(stored::PermissionChange { permission: 3, ..permission() })),
+            Some(StoredBody::Revoked(stored::PermissionChange {
+                permission: 3,
+                ..permission()
+            })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Granted(stored::PermissionChange { group: String::new(), ..permission() })),
+            Some(StoredBody::Granted(stored::PermissionChange {
+                group: String::new(),
+                ..permission()
+            })),
         ),
-        ("reason", key(), Some(StoredBody::Ended(stored::Ended::default()))),
-        ("reason", key(), Some(StoredBody::Ended(stored::Ended { reason: 8, ..stored::Ended::default() }))),
-        ("payload kind", key(), Some(StoredBody::Sent(stored::Sent::default()))),
+        (
+            "reason",
+            key(),
+            Some(StoredBody::Ended(stored::Ended::default())),
+        ),
+        (
+            "reason",
+            key(),
+            Some(StoredBody::Ended(stored::Ended {
+                reason: 8,
+                ..stored::Ended::default()
+            })),
+        ),
+        (
+            "payload kind",
+            key(),
+            Some(StoredBody::Sent(stored::Sent::default())),
+        ),
         (
             "selection",
             key(),
-            Some(StoredBody::Sent(stored::Sent { payload_kind: 1, ..stored::Sent::default() })),
+            Some(StoredBody::Sent(stored::Sent {
+                payload_kind: 1,
+                ..stored::Sent::default()
+            })),
         ),
-        ("selection", key(), Some(StoredBody::Added(stored::BulkMembership::default()))),
+        (
+            "selection",
+            key(),
+            Some(StoredBody::Added(stored::BulkMembership::default())),
+        ),
         (
             "group",
             key(),
@@ -321,7 +448,10 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "group",
             key(),
-            Some(StoredBody::Closed(closed(stored::Selection { group: some_string(""), ..select_all() }))),
+            Some(StoredBody::Closed(closed(stored::Selection {
+                group: some_string(""),
+                ..select_all()
+            }))),
         ),
         (
             "filter",
@@ -333,8 +463,16 @@ fn the_error_names_the_missing_or_invalid_field() {
         ),
     ];
     for (part, append_key, body) in bodies {
-        let record = stored::Record { append_key, body, ..stored::Record::default() };
-        assert_eq!(Record::decode(&encode_stored(&record)), Err(RecordError::Invalid(part)), "{record:?}");
+        let record = stored::Record {
+            append_key,
+            body,
+            ..stored::Record::default()
+        };
+        assert_eq!(
+            Record::decode(&encode_stored(&record)),
+            Err(RecordError::Invalid(part)),
+            "{record:?}"
+        );
     }
 }
 
@@ -349,14 +487,29 @@ fn an_unknown_body_type_is_rejected() {
 
 #[test]
 fn invalid_protobuf_is_reported_as_damaged() {
-    for damaged in [&[1, 0xFF][..], &[1, 0x0A], &[1, 0x08], &[1, 0x22, 0x7F, 0x00], &[1, 0x52, 0x01]] {
+    for damaged in [
+        &[1, 0xFF][..],
+        &[1, 0x0A],
+        &[1, 0x08],
+        &[1, 0x22, 0x7F, 0x00],
+        &[1, 0x52, 0x01],
+    ] {
         let read = Record::decode(damaged);
-        assert!(matches!(read, Err(RecordError::Damaged(_))), "{damaged:?}: {read:?}");
+        assert!(
+            matches!(read, Err(RecordError::Damaged(_))),
+            "{damaged:?}: {read:?}"
+        );
     }
     let mut not_utf8 = read_fixture(1, "ended").to_vec();
-    let id = not_utf8.windows(3).position(|bytes| bytes == b"c-1").unwrap();
+    let id = not_utf8
+        .windows(3)
+        .position(|bytes| bytes == b"c-1")
+        .unwrap();
     not_utf8[id] = 0xFF;
-    assert!(matches!(Record::decode(&not_utf8), Err(RecordError::Damaged(_))));
+    assert!(matches!(
+        Record::decode(&not_utf8),
+        Err(RecordError::Damaged(_))
+    ));
 }
 
 #[test]
@@ -366,11 +519,18 @@ fn errors_do_not_leak_the_payload() {
     bytes[user] = 0xFF;
     let error = Record::decode(&bytes).unwrap_err();
     let error_text = format!("{error} {error:?}");
-    assert!(!error_text.contains("1.0") && !error_text.contains("trace"), "{error_text}");
+    assert!(
+        !error_text.contains("1.0") && !error_text.contains("trace"),
+        "{error_text}"
+    );
 }
 
 fn append_key() -> stored::AppendKey {
-    stored::AppendKey { counter: 1, resolved_below: 1, ..stored::AppendKey::default() }
+    stored::AppendKey {
+        counter: 1,
+        resolved_below: 1,
+        ..stored::AppendKey::default()
+    }
 }
 
 fn groups_with_empty_name() -> Vec<String> {
@@ -386,19 +546,32 @@ fn select_all() -> stored::Selection {
 }
 
 fn membership_of_all() -> stored::BulkMembership {
-    stored::BulkMembership { selection: Some(select_all()), ..stored::BulkMembership::default() }
+    stored::BulkMembership {
+        selection: Some(select_all()),
+        ..stored::BulkMembership::default()
+    }
 }
 
 fn closed(selection: stored::Selection) -> stored::Closed {
-    stored::Closed { selection: Some(selection), ..stored::Closed::default() }
+    stored::Closed {
+        selection: Some(selection),
+        ..stored::Closed::default()
+    }
 }
 
 fn text_publish() -> stored::Published {
-    stored::Published { payload_kind: 1, ..stored::Published::default() }
+    stored::Published {
+        payload_kind: 1,
+        ..stored::Published::default()
+    }
 }
 
 fn permission() -> stored::PermissionChange {
-    stored::PermissionChange { connection_id: "c-1".to_owned(), permission: 1, group: "lobby".to_owned() }
+    stored::PermissionChange {
+        connection_id: "c-1".to_owned(),
+        permission: 1,
+        group: "lobby".to_owned(),
+    }
 }
 
 fn encode_stored(record: &stored::Record) -> Bytes {
@@ -412,17 +585,23 @@ fn group_name(name: &str) -> GroupName {
 }
 
 fn record() -> impl Strategy<Value = Record> {
-    let producer = any::<(u64, u64)>().prop_map(|(name_hash, offset)| ProducerEpoch { name_hash, offset });
+    let producer =
+        any::<(u64, u64)>().prop_map(|(name_hash, offset)| ProducerEpoch { name_hash, offset });
     let body = prop_oneof![3 => body(), 1 => version_3_body()];
-    (key(), any::<u64>(), option::of(any::<u64>()), option::weighted(0.1, producer), body).prop_map(
-        |(key, time, sequence_ack, producer, body)| Record {
+    (
+        key(),
+        any::<u64>(),
+        option::of(any::<u64>()),
+        option::weighted(0.1, producer),
+        body,
+    )
+        .prop_map(|(key, time, sequence_ack, producer, body)| Record {
             key,
             time: Time(time),
             sequence_ack,
             producer,
             body,
-        },
-    )
+        })
 }
 
 fn version_3_body() -> impl Strategy<Value = Body> {
@@ -433,43 +612,97 @@ fn version_3_body() -> impl Strategy<Value = Body> {
             messages_max,
         },
     );
-    let confirmation = any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation {
-        session,
-        after,
-        through,
-    });
+    let confirmation =
+        any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation {
+            session,
+            after,
+            through,
+        });
     let item = (selection(), published()).prop_map(
-        |(selection, Published { ttl_seconds, payload, metadata, no_echo, .. })| {
+        |(
+            selection,
+            Published {
+                ttl_seconds,
+                payload,
+                metadata,
+                no_echo,
+                ..
+            },
+        )| {
             let selection = Selection::unfiltered(selection.audience);
-            TransactionItem { message: Sent { selection, ttl_seconds, payload, metadata }, no_echo }
+            TransactionItem {
+                message: Sent {
+                    selection,
+                    ttl_seconds,
+                    payload,
+                    metadata,
+                },
+                no_echo,
+            }
         },
     );
     prop_oneof![
         (1u8..).prop_map(Body::Level),
-        (any::<u32>(), option::of(message_ids), option::of(any::<u64>())).prop_map(
-            |(retry_guard_seconds, message_ids, previous)| {
+        (
+            any::<u32>(),
+            option::of(message_ids),
+            option::of(any::<u64>())
+        )
+            .prop_map(|(retry_guard_seconds, message_ids, previous)| {
                 Body::Configured {
-                    rules: Rules { retry_guard_seconds, message_ids, ..Rules::default() },
+                    rules: Rules {
+                        retry_guard_seconds,
+                        message_ids,
+                        ..Rules::default()
+                    },
                     previous: previous.map(Offset),
                 }
-            }
-        ),
-        any::<(u64, bool)>()
-            .prop_map(|(name_hash, is_removed)| Body::Producer(Producer { name_hash, is_removed })),
-        (any::<u64>(), vec(confirmation, 0..4))
-            .prop_map(|(suppressed, confirmations)| Body::Report(Report { suppressed, confirmations })),
-        (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| Body::RetrySuppressed {
-            connection_id,
-            original: Offset(original)
+            }),
+        any::<(u64, bool)>().prop_map(|(name_hash, is_removed)| Body::Producer(Producer {
+            name_hash,
+            is_removed
+        })),
+        (any::<u64>(), vec(confirmation, 0..4)).prop_map(|(suppressed, confirmations)| {
+            Body::Report(Report {
+                suppressed,
+                confirmations,
+            })
         }),
-        (connection_id(), any::<(u64, u64, bool)>(), option::of(reply()), option::of(state())).prop_map(
-            |(connection_id, (ack_id, fingerprint, is_reply_dropped), reply, state)| {
-                let invocation = AckKey { ack_id, fingerprint: Fingerprint::from_stored(fingerprint) };
-                Body::Invoked(Invoked { connection_id, invocation, reply, is_reply_dropped, state })
+        (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| {
+            Body::RetrySuppressed {
+                connection_id,
+                original: Offset(original),
             }
-        ),
+        }),
+        (
+            connection_id(),
+            any::<(u64, u64, bool)>(),
+            option::of(reply()),
+            option::of(state())
+        )
+            .prop_map(
+                |(connection_id, (ack_id, fingerprint, is_reply_dropped), reply, state)| {
+                    let invocation = AckKey {
+                        ack_id,
+                        fingerprint: Fingerprint::from_stored(fingerprint),
+                    };
+                    Body::Invoked(Invoked {
+                        connection_id,
+                        invocation,
+                        reply,
+                        is_reply_dropped,
+                        state,
+                    })
+                }
+            ),
         (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(
-            |(Published { publisher, user_id, .. }, items, sequence_id)| {
+            |(
+                Published {
+                    publisher, user_id, ..
+                },
+                items,
+                sequence_id,
+            )| {
                 Body::Transaction(Transaction {
                     publisher,
                     user_id,
@@ -487,28 +720,52 @@ fn key() -> impl Strategy<Value = Key> {
         ack_id,
         fingerprint: Fingerprint::from_stored(fingerprint),
     });
-    let parts = (any::<u128>(), any::<u128>(), any::<u32>(), any::<u32>(), option::of(any::<u64>()));
-    let request =
-        parts.prop_map(|(id, fingerprint, window_seconds, window_size, first_sent_at)| IdempotencyKey {
+    let parts = (
+        any::<u128>(),
+        any::<u128>(),
+        any::<u32>(),
+        any::<u32>(),
+        option::of(any::<u64>()),
+    );
+    let request = parts.prop_map(
+        |(id, fingerprint, window_seconds, window_size, first_sent_at)| IdempotencyKey {
             digest: RequestDigest { id, fingerprint },
             window_seconds,
             window_size,
             first_sent_at,
             is_strict: window_seconds % 2 == 0,
-        });
-    let keys = (option::of(ack), option::weighted(0.2, request));
-    (any::<u128>(), any::<u16>(), any::<u64>(), any::<u64>(), keys).prop_map(
-        |(boot, shard, counter, resolved_below, (ack, request))| Key {
-            append: AppendKey { boot: BootId(boot), shard, counter, resolved_below },
-            ack,
-            request,
         },
+    );
+    let keys = (option::of(ack), option::weighted(0.2, request));
+    (
+        any::<u128>(),
+        any::<u16>(),
+        any::<u64>(),
+        any::<u64>(),
+        keys,
     )
+        .prop_map(
+            |(boot, shard, counter, resolved_below, (ack, request))| Key {
+                append: AppendKey {
+                    boot: BootId(boot),
+                    shard,
+                    counter,
+                    resolved_below,
+                },
+                ack,
+                request,
+            },
+        )
 }
 
 fn refusal() -> impl Strategy<Value = Refusal> {
     use Refusal::*;
-    select(vec![UnknownConnection, UnknownUser, TooManyPermissionEntries, TooManyGroups])
+    select(vec![
+        UnknownConnection,
+        UnknownUser,
+        TooManyPermissionEntries,
+        TooManyGroups,
+    ])
 }
 
 fn node_started() -> impl Strategy<Value = NodeStarted> {
@@ -525,11 +782,13 @@ fn node_started() -> impl Strategy<Value = NodeStarted> {
 fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
         any::<(bool, bool, u64, Option<u64>)>().prop_map(
-            |(notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix)| Body::Booted {
-                notify_disconnected,
-                ends_all_sessions,
-                downtime_ms,
-                ended_epoch_prefix
+            |(notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix)| {
+                Body::Booted {
+                    notify_disconnected,
+                    ends_all_sessions,
+                    downtime_ms,
+                    ended_epoch_prefix,
+                }
             }
         ),
         opened().prop_map(Body::Opened),
@@ -538,42 +797,92 @@ fn body() -> impl Strategy<Value = Body> {
             groups,
             rewind: None
         }),
-        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Left { connection_id, groups }),
+        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Left {
+            connection_id,
+            groups
+        }),
         published().prop_map(Body::Published),
-        (connection_id(), any_permission(), group()).prop_map(|(connection_id, permission, group)| {
-            Body::Granted { connection_id, permission, group }
-        }),
-        (connection_id(), any_permission(), group()).prop_map(|(connection_id, permission, group)| {
-            Body::Revoked { connection_id, permission, group }
-        }),
-        (connection_id(), reason(), option::of(any::<u64>()), option::of(any::<u64>())).prop_map(
-            |(connection_id, reason, disconnected_number, attach_offset)| {
-                let attach_offset = attach_offset.map(Offset);
-                Body::Ended { connection_id, reason, disconnected_number, attach_offset }
+        (connection_id(), any_permission(), group()).prop_map(
+            |(connection_id, permission, group)| {
+                Body::Granted {
+                    connection_id,
+                    permission,
+                    group,
+                }
             }
         ),
+        (connection_id(), any_permission(), group()).prop_map(
+            |(connection_id, permission, group)| {
+                Body::Revoked {
+                    connection_id,
+                    permission,
+                    group,
+                }
+            }
+        ),
+        (
+            connection_id(),
+            reason(),
+            option::of(any::<u64>()),
+            option::of(any::<u64>())
+        )
+            .prop_map(
+                |(connection_id, reason, disconnected_number, attach_offset)| {
+                    let attach_offset = attach_offset.map(Offset);
+                    Body::Ended {
+                        connection_id,
+                        reason,
+                        disconnected_number,
+                        attach_offset,
+                    }
+                }
+            ),
         node_started().prop_map(Body::NodeStarted),
         any::<(u128, bool, bool)>().prop_map(|(boot, is_graceful, notify_disconnected)| {
-            Body::NodeGone(NodeGone { boot: BootId(boot), is_graceful, notify_disconnected })
+            Body::NodeGone(NodeGone {
+                boot: BootId(boot),
+                is_graceful,
+                notify_disconnected,
+            })
         }),
-        (connection_id(), subprotocol())
-            .prop_map(|(connection_id, subprotocol)| Body::Attached { connection_id, subprotocol }),
+        (connection_id(), subprotocol()).prop_map(|(connection_id, subprotocol)| Body::Attached {
+            connection_id,
+            subprotocol
+        }),
         vec((connection_id(), any::<u64>()), 1..5).prop_map(|releases| {
             let release = |(connection_id, attach_offset)| Release {
                 connection_id,
                 attach_offset: Offset(attach_offset),
             };
-            Body::Released { releases: releases.into_iter().map(release).collect() }
+            Body::Released {
+                releases: releases.into_iter().map(release).collect(),
+            }
         }),
-        (connection_id(), option::of(reply()), option::of(state()))
-            .prop_map(|(connection_id, reply, state)| Body::Handled { connection_id, reply, state }),
+        (connection_id(), option::of(reply()), option::of(state())).prop_map(
+            |(connection_id, reply, state)| Body::Handled {
+                connection_id,
+                reply,
+                state
+            }
+        ),
         vec(connection_id(), 0..4).prop_map(|connection_ids| Body::Notified { connection_ids }),
-        vec((any::<u64>(), any::<u64>(), 0u64..2), 1..5)
-            .prop_map(|ack_floors| Body::Acked { ack_floors: to_ack_floors(&ack_floors) }),
+        vec((any::<u64>(), any::<u64>(), 0u64..2), 1..5).prop_map(|ack_floors| Body::Acked {
+            ack_floors: to_ack_floors(&ack_floors)
+        }),
         refusal().prop_map(Body::Refused),
         (selection(), published()).prop_map(|(selection, published)| {
-            let Published { ttl_seconds, payload, metadata, .. } = published;
-            Body::Sent(Sent { selection, ttl_seconds, payload, metadata })
+            let Published {
+                ttl_seconds,
+                payload,
+                metadata,
+                ..
+            } = published;
+            Body::Sent(Sent {
+                selection,
+                ttl_seconds,
+                payload,
+                metadata,
+            })
         }),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Added {
             selection,
@@ -581,15 +890,24 @@ fn body() -> impl Strategy<Value = Body> {
             rewind: None
         }),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Removed { selection, groups }),
-        (selection(), any::<String>(), any::<bool>()).prop_map(|(selection, reason, notify_disconnected)| {
-            Body::Closed { selection, reason, notify_disconnected }
-        }),
+        (selection(), any::<String>(), any::<bool>()).prop_map(
+            |(selection, reason, notify_disconnected)| {
+                Body::Closed {
+                    selection,
+                    reason,
+                    notify_disconnected,
+                }
+            }
+        ),
     ]
 }
 
 fn to_ack_floors(ack_floors: &[(u64, u64, u64)]) -> Vec<AckFloor> {
-    let ack_floor =
-        |&(session, sequence_id, expired)| AckFloor { session: Offset(session), sequence_id, expired };
+    let ack_floor = |&(session, sequence_id, expired)| AckFloor {
+        session: Offset(session),
+        sequence_id,
+        expired,
+    };
     ack_floors.iter().map(ack_floor).collect()
 }
 
@@ -598,7 +916,11 @@ fn state() -> impl Strategy<Value = HandlerState> {
 }
 
 fn reply() -> impl Strategy<Value = HandlerReply> {
-    published().prop_map(|Published { payload, metadata, .. }| HandlerReply { payload, metadata })
+    published().prop_map(
+        |Published {
+             payload, metadata, ..
+         }| HandlerReply { payload, metadata },
+    )
 }
 
 fn selection() -> impl Strategy<Value = Selection> {
@@ -608,12 +930,18 @@ fn selection() -> impl Strategy<Value = Selection> {
         any::<String>().prop_map(|id| Audience::User(UserId::new(&id))),
         connection_id().prop_map(Audience::Connection),
     ];
-    let filter = select(vec!["true", "userId eq 'ann'", "length(groups) gt 1 or 'a' in groups"]);
+    let filter = select(vec![
+        "true",
+        "userId eq 'ann'",
+        "length(groups) gt 1 or 'a' in groups",
+    ]);
     let filter = option::of(filter.prop_map(|text| Filter::parse(text).unwrap()));
-    (audience, vec(connection_id(), 0..3), filter).prop_map(|(audience, excluded, filter)| Selection {
-        audience,
-        excluded,
-        filter,
+    (audience, vec(connection_id(), 0..3), filter).prop_map(|(audience, excluded, filter)| {
+        Selection {
+            audience,
+            excluded,
+            filter,
+        }
     })
 }
 
@@ -647,30 +975,49 @@ fn opened() -> impl Strategy<Value = Opened> {
             retention_seconds,
             state,
             rewind: None,
-            token_expiry: crate::log::TokenExpiry::new(Time(u64::from(retention_seconds % 2) << 40)),
+            token_expiry: crate::log::TokenExpiry::new(Time(
+                u64::from(retention_seconds % 2) << 40,
+            )),
         },
     )
 }
 
 fn published() -> impl Strategy<Value = Published> {
-    let kind = select(vec![PayloadKind::Text, PayloadKind::Json, PayloadKind::Binary, PayloadKind::Any]);
+    let kind = select(vec![
+        PayloadKind::Text,
+        PayloadKind::Json,
+        PayloadKind::Binary,
+        PayloadKind::Any,
+    ]);
     let payload = (kind, vec(any::<u8>(), 0..100));
-    let metadata = prop::collection::btree_map("[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", "[ -~]{0,20}", 0..4);
+    let metadata =
+        prop::collection::btree_map("[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", "[ -~]{0,20}", 0..4);
     let publisher = (option::of(connection_id()), option::of(any::<String>()));
-    (publisher, groups(), any::<bool>(), any::<u16>(), payload, metadata).prop_map(
-        |((publisher, user_id), groups, no_echo, ttl_seconds, (kind, bytes), entries)| {
-            let metadata = Metadata::new(&entries).unwrap();
-            Published {
-                publisher,
-                user_id: user_id.as_deref().map(UserId::new),
-                groups,
-                no_echo,
-                ttl_seconds,
-                payload: Payload { kind, bytes: bytes.into() },
-                metadata,
-            }
-        },
+    (
+        publisher,
+        groups(),
+        any::<bool>(),
+        any::<u16>(),
+        payload,
+        metadata,
     )
+        .prop_map(
+            |((publisher, user_id), groups, no_echo, ttl_seconds, (kind, bytes), entries)| {
+                let metadata = Metadata::new(&entries).unwrap();
+                Published {
+                    publisher,
+                    user_id: user_id.as_deref().map(UserId::new),
+                    groups,
+                    no_echo,
+                    ttl_seconds,
+                    payload: Payload {
+                        kind,
+                        bytes: bytes.into(),
+                    },
+                    metadata,
+                }
+            },
+        )
 }
 
 #[test]
@@ -684,14 +1031,25 @@ fn size_estimates_include_names_and_metadata() {
         groups: groups.clone(),
         no_echo: false,
         ttl_seconds: 0,
-        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::new() },
+        payload: Payload {
+            kind: PayloadKind::Text,
+            bytes: Bytes::new(),
+        },
         metadata: Metadata::new(keys.iter().map(|key| (key, ""))).unwrap(),
     };
-    let joined = Body::Joined { connection_id: ConnectionId::new(&long), groups, rewind: None };
+    let joined = Body::Joined {
+        connection_id: ConnectionId::new(&long),
+        groups,
+        rewind: None,
+    };
     for body in [Body::Published(message), joined] {
         let record = fixtures::fixture_record(2, 1, None, None, body);
         let stored = record.encode().len();
-        assert!(record.encoded_bytes().abs_diff(stored) < stored / 10, "{}", record.encoded_bytes());
+        assert!(
+            record.encoded_bytes().abs_diff(stored) < stored / 10,
+            "{}",
+            record.encoded_bytes()
+        );
         assert!(record.memory_bytes() > stored);
     }
 }
@@ -713,5 +1071,9 @@ fn any_permission() -> impl Strategy<Value = Permission> {
 }
 
 fn reason() -> impl Strategy<Value = EndReason> {
-    select((1..).map_while(|number| EndReason::from_stored(number).ok()).collect::<Vec<_>>())
+    select(
+        (1..)
+            .map_while(|number| EndReason::from_stored(number).ok())
+            .collect::<Vec<_>>(),
+    )
 }

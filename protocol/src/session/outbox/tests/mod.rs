@@ -12,9 +12,15 @@ use crate::wire::{AckError, ConnectionId, ErrorName, Metadata};
 
 const NOW: Time = Time(1_000);
 
-const LIMITS: OutboxLimits = OutboxLimits { messages_max: 3, bytes_max: 10 };
-const REQUEST_LIMITS: RequestLimits =
-    RequestLimits { requests_max: 3, request_bytes_max: 100, reply_bytes_max: 3 * size_of::<Reply>() };
+const LIMITS: OutboxLimits = OutboxLimits {
+    messages_max: 3,
+    bytes_max: 10,
+};
+const REQUEST_LIMITS: RequestLimits = RequestLimits {
+    requests_max: 3,
+    request_bytes_max: 100,
+    reply_bytes_max: 3 * size_of::<Reply>(),
+};
 
 #[test]
 fn an_entry_takes_at_most_16_bytes() {
@@ -46,7 +52,9 @@ fn a_resume_replays_unacknowledged_messages_before_new_ones() {
     outbox.detach(attach_id);
     deliver(&mut outbox, ["n"; 3]);
     let attach_id = outbox.attach();
-    let replayed = ["5 m", "6 m", "7 m", "8 m", "9 m", "10 m", "11 n", "12 n", "13 n"];
+    let replayed = [
+        "5 m", "6 m", "7 m", "8 m", "9 m", "10 m", "11 n", "12 n", "13 n",
+    ];
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), replayed);
     deliver(&mut outbox, ["live"]);
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["14 live"]);
@@ -132,7 +140,10 @@ fn an_ack_waits_for_the_whole_replay_before_it() {
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["1 a", "2 b"]);
     let attach_id = outbox.attach();
     let _ = outbox.reply(ack(1));
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["1 a", "2 b", "ack 1"]);
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        ["1 a", "2 b", "ack 1"]
+    );
 }
 
 #[test]
@@ -174,10 +185,20 @@ fn a_pong_between_two_writes_keeps_the_other_items_in_order() {
     let _ = outbox.reply(connected());
     deliver(&mut outbox, ["a", "b"]);
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-    outbox.transmit(attach_id, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
+    outbox.transmit(
+        attach_id,
+        NOW,
+        usize::MAX,
+        &mut out,
+        &mut sent,
+        Waker::noop(),
+    );
     let _ = outbox.pong(attach_id);
     outbox.rewind(attach_id, &sent);
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["connected", "pong", "1 a", "2 b"]);
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        ["connected", "pong", "1 a", "2 b"]
+    );
 }
 
 #[test]
@@ -194,12 +215,18 @@ fn an_older_socket_changes_nothing_and_is_aborted() {
     outbox.sequence_ack(old, 2);
     assert!(outbox.pong(old).is_none());
     assert!(!outbox.detach(old));
-    assert_eq!(drain(&mut outbox, old, NOW), (vec![], TransmitStatus::Abort));
+    assert_eq!(
+        drain(&mut outbox, old, NOW),
+        (vec![], TransmitStatus::Abort)
+    );
     assert!(outbox.should_abort_write(old, Waker::noop()));
     assert_eq!(read_until_idle(&mut outbox, new, NOW), Vec::<String>::new());
     assert_eq!(outbox.message_count(), 2);
     outbox.detach(new);
-    assert_eq!(drain(&mut outbox, new, NOW), (vec![], TransmitStatus::Abort));
+    assert_eq!(
+        drain(&mut outbox, new, NOW),
+        (vec![], TransmitStatus::Abort)
+    );
 }
 
 #[test]
@@ -210,7 +237,11 @@ fn an_older_socket_does_not_replace_the_new_readers_waker() {
     let (old_wakes, old_waker) = WakeCounter::new();
     assert!(!outbox.may_read(old, &old_waker));
     let new = outbox.attach();
-    assert_eq!(old_wakes.count(), 1, "the old writer is woken to notice that it is detached");
+    assert_eq!(
+        old_wakes.count(),
+        1,
+        "the old writer is woken to notice that it is detached"
+    );
     let (new_wakes, new_waker) = WakeCounter::new();
     assert!(!outbox.may_read(new, &new_waker));
     assert!(!outbox.may_read(old, &old_waker));
@@ -226,7 +257,10 @@ fn replies_without_a_socket_are_lost_and_so_are_unwritten_ones() {
     let _ = outbox.reply(ack(2));
     let _ = outbox.pong(attach_id);
     let attach_id = outbox.attach();
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        Vec::<String>::new()
+    );
     assert_eq!(outbox.reply_bytes, 0);
 }
 
@@ -257,9 +291,19 @@ fn a_reader_stops_at_the_reply_limit_until_the_replies_are_written() {
     assert!(outbox.may_read(attach_id, &waker));
     let _ = outbox.pong(attach_id);
     assert!(!outbox.may_read(attach_id, &waker));
-    assert_eq!(transmit_once(&mut outbox, attach_id, usize::MAX), ["pong", "ack 1", "pong"]);
-    assert_eq!(wakes.count(), 0, "not until the next pull confirms the write");
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
+    assert_eq!(
+        transmit_once(&mut outbox, attach_id, usize::MAX),
+        ["pong", "ack 1", "pong"]
+    );
+    assert_eq!(
+        wakes.count(),
+        0,
+        "not until the next pull confirms the write"
+    );
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        Vec::<String>::new()
+    );
     assert_eq!(wakes.count(), 1);
     assert!(outbox.may_read(attach_id, &waker));
 }
@@ -269,8 +313,15 @@ fn the_text_of_a_reply_counts_towards_the_reply_limit() {
     let mut outbox = Outbox::new(Subprotocol::JsonReliable, LIMITS, REQUEST_LIMITS);
     let attach_id = outbox.attach();
     let message = "x".repeat(REQUEST_LIMITS.reply_bytes_max);
-    let error = AckError { name: ErrorName::Forbidden, message };
-    let _ = outbox.reply(Downstream::Ack { ack_id: 1, error: Some(error), position: None });
+    let error = AckError {
+        name: ErrorName::Forbidden,
+        message,
+    };
+    let _ = outbox.reply(Downstream::Ack {
+        ack_id: 1,
+        error: Some(error),
+        position: None,
+    });
     assert!(!outbox.may_read(attach_id, Waker::noop()));
 }
 
@@ -282,13 +333,34 @@ fn unreliable_messages_have_no_ids_and_are_freed_once_written() {
     let _ = outbox.deliver(&a);
     let _ = outbox.deliver(&b);
     assert_eq!(transmit_once(&mut outbox, attach_id, 1), ["a"]);
-    assert_eq!(outbox.message_count(), 2, "not until the next pull confirms the write");
+    assert_eq!(
+        outbox.message_count(),
+        2,
+        "not until the next pull confirms the write"
+    );
     outbox.sequence_ack(attach_id, 2);
     assert_eq!(outbox.message_count(), 2, "this client's acks are ignored");
     assert_eq!(transmit_once(&mut outbox, attach_id, 1), ["b"]);
-    assert_eq!((outbox.message_count(), outbox.content_bytes(), Arc::strong_count(&a)), (1, 1, 1));
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
-    assert_eq!((outbox.message_count(), outbox.content_bytes(), Arc::strong_count(&b)), (0, 0, 1));
+    assert_eq!(
+        (
+            outbox.message_count(),
+            outbox.content_bytes(),
+            Arc::strong_count(&a)
+        ),
+        (1, 1, 1)
+    );
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        Vec::<String>::new()
+    );
+    assert_eq!(
+        (
+            outbox.message_count(),
+            outbox.content_bytes(),
+            Arc::strong_count(&b)
+        ),
+        (0, 0, 1)
+    );
 }
 
 #[test]
@@ -297,7 +369,14 @@ fn unwritten_messages_are_retained_for_an_unreliable_client() {
     let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b", "c"]);
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-    outbox.transmit(attach_id, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
+    outbox.transmit(
+        attach_id,
+        NOW,
+        usize::MAX,
+        &mut out,
+        &mut sent,
+        Waker::noop(),
+    );
     outbox.rewind(attach_id, &sent[1..]);
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["b", "c"]);
 }
@@ -321,8 +400,14 @@ fn an_expired_message_is_skipped_and_freed_and_its_id_is_not_reused() {
     let _ = outbox.deliver(&expired);
     let _ = outbox.deliver(&expiring_message("in time", NOW.plus_ms(1)));
     deliver(&mut outbox, ["c"]);
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["2 in time", "3 c"]);
-    assert_eq!((Arc::strong_count(&expired), outbox.content_bytes()), (1, 8));
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        ["2 in time", "3 c"]
+    );
+    assert_eq!(
+        (Arc::strong_count(&expired), outbox.content_bytes()),
+        (1, 8)
+    );
 
     let attach_id = outbox.attach();
     assert_eq!(
@@ -330,7 +415,11 @@ fn an_expired_message_is_skipped_and_freed_and_its_id_is_not_reused() {
         ["3 c"],
         "checked again at each transmission"
     );
-    assert_eq!((outbox.message_count(), outbox.content_bytes()), (1, 1), "skipped messages are released");
+    assert_eq!(
+        (outbox.message_count(), outbox.content_bytes()),
+        (1, 1),
+        "skipped messages are released"
+    );
     deliver(&mut outbox, ["d"]);
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["4 d"]);
 }
@@ -373,7 +462,10 @@ fn a_message_larger_than_the_budget_goes_out_alone() {
     let large = "x".repeat(70_000);
     deliver(&mut outbox, ["a", &large, "b"]);
     assert_eq!(transmit_once(&mut outbox, attach_id, 10), ["1 a"]);
-    assert_eq!(transmit_once(&mut outbox, attach_id, 10), [format!("2 {large}")]);
+    assert_eq!(
+        transmit_once(&mut outbox, attach_id, 10),
+        [format!("2 {large}")]
+    );
     assert_eq!(transmit_once(&mut outbox, attach_id, 10), ["3 b"]);
 }
 
@@ -387,7 +479,10 @@ fn closing_after_flush_writes_all_queued_items_and_accepts_no_new_reply() {
     let _ = outbox.reply(ack(2));
     let _ = outbox.pong(attach_id);
     assert!(!outbox.should_abort_write(attach_id, Waker::noop()));
-    let expected = (vec!["1 a".to_owned(), "ack 1".to_owned()], TransmitStatus::Close(Close::GOING_AWAY));
+    let expected = (
+        vec!["1 a".to_owned(), "ack 1".to_owned()],
+        TransmitStatus::Close(Close::GOING_AWAY),
+    );
     assert_eq!(drain(&mut outbox, attach_id, NOW), expected);
     assert_eq!(outbox.message_count(), 1, "the session continues");
 }
@@ -395,7 +490,10 @@ fn closing_after_flush_writes_all_queued_items_and_accepts_no_new_reply() {
 #[test]
 fn nothing_more_is_written_after_an_immediate_close_or_abort() {
     for (closing, progress) in [
-        (CloseRequest::Now(Close::OUTBOX_FULL), TransmitStatus::Close(Close::OUTBOX_FULL)),
+        (
+            CloseRequest::Now(Close::OUTBOX_FULL),
+            TransmitStatus::Close(Close::OUTBOX_FULL),
+        ),
         (CloseRequest::Abort, TransmitStatus::Abort),
     ] {
         let mut outbox = reliable_outbox();
@@ -405,7 +503,11 @@ fn nothing_more_is_written_after_an_immediate_close_or_abort() {
         assert_eq!(drain(&mut outbox, attach_id, NOW), (vec![], progress));
         assert!(outbox.should_abort_write(attach_id, Waker::noop()));
         let _ = outbox.close(CloseRequest::AfterFlush(Close::NORMAL));
-        assert_eq!(drain(&mut outbox, attach_id, NOW), (vec![], progress), "the first close request wins");
+        assert_eq!(
+            drain(&mut outbox, attach_id, NOW),
+            (vec![], progress),
+            "the first close request wins"
+        );
     }
 }
 
@@ -414,7 +516,10 @@ fn closing_affects_only_the_attached_socket() {
     let mut outbox = reliable_outbox();
     assert!(outbox.close(CloseRequest::Abort).is_none());
     let attach_id = outbox.attach();
-    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        Vec::<String>::new()
+    );
     let _ = outbox.close(CloseRequest::Abort);
     let attach_id = outbox.attach();
     deliver(&mut outbox, ["a"]);
@@ -453,7 +558,14 @@ fn releasing_a_socket_wakes_its_reader_and_writer() {
         let (idle, idle_waker) = WakeCounter::new();
         let (blocked, blocked_waker) = WakeCounter::new();
         let (reader, reader_waker) = WakeCounter::new();
-        outbox.transmit(attach_id, NOW, 1, &mut BytesMut::new(), &mut Vec::new(), &idle_waker);
+        outbox.transmit(
+            attach_id,
+            NOW,
+            1,
+            &mut BytesMut::new(),
+            &mut Vec::new(),
+            &idle_waker,
+        );
         assert!(!outbox.should_abort_write(attach_id, &blocked_waker));
         outbox.add_requests(3, 0);
         assert!(!outbox.may_read(attach_id, &reader_waker));
@@ -489,7 +601,10 @@ fn a_freed_outbox_stores_nothing_but_still_assigns_ids() {
     }
     assert_eq!((outbox.message_count(), outbox.content_bytes()), (0, 0));
     assert!(!outbox.is_over_limits());
-    assert_eq!((Arc::strong_count(&before), Arc::strong_count(&after)), (1, 1));
+    assert_eq!(
+        (Arc::strong_count(&before), Arc::strong_count(&after)),
+        (1, 1)
+    );
     assert_eq!(outbox.ids.last(), 201 + 300, "as if all had been kept");
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["ack 1"]);
 }
@@ -502,7 +617,10 @@ fn queue_memory_is_released_after_a_burst() {
     (0..1000).for_each(|n| drop(outbox.reply(ack(n))));
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW).len(), 2000);
     outbox.sequence_ack(attach_id, u64::MAX);
-    assert!(outbox.entries.capacity() <= IDLE_CAPACITY_MAX && outbox.replies.capacity() <= IDLE_CAPACITY_MAX);
+    assert!(
+        outbox.entries.capacity() <= IDLE_CAPACITY_MAX
+            && outbox.replies.capacity() <= IDLE_CAPACITY_MAX
+    );
 }
 
 fn reliable_outbox() -> Outbox {
@@ -510,7 +628,10 @@ fn reliable_outbox() -> Outbox {
 }
 
 pub(super) fn outbox(subprotocol: Subprotocol) -> Outbox {
-    let limits = OutboxLimits { messages_max: usize::MAX, bytes_max: usize::MAX };
+    let limits = OutboxLimits {
+        messages_max: usize::MAX,
+        bytes_max: usize::MAX,
+    };
     let request_limits = RequestLimits {
         requests_max: usize::MAX,
         request_bytes_max: usize::MAX,
@@ -528,18 +649,36 @@ fn deliver<'a>(outbox: &mut Outbox, payloads: impl IntoIterator<Item = &'a str>)
 /// Performs one transmission and returns the summaries of its messages.
 fn transmit_once(outbox: &mut Outbox, attach_id: AttachId, budget_bytes: usize) -> Vec<String> {
     let mut out = BytesMut::new();
-    outbox.transmit(attach_id, NOW, budget_bytes, &mut out, &mut Vec::new(), Waker::noop());
+    outbox.transmit(
+        attach_id,
+        NOW,
+        budget_bytes,
+        &mut out,
+        &mut Vec::new(),
+        Waker::noop(),
+    );
     read_frames(&out)
 }
 
 fn transmit_bytes(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> BytesMut {
     let mut out = BytesMut::new();
-    outbox.transmit(attach_id, now, usize::MAX, &mut out, &mut Vec::new(), Waker::noop());
+    outbox.transmit(
+        attach_id,
+        now,
+        usize::MAX,
+        &mut out,
+        &mut Vec::new(),
+        Waker::noop(),
+    );
     out
 }
 
 fn ack(ack_id: u64) -> Downstream {
-    Downstream::Ack { ack_id, error: None, position: None }
+    Downstream::Ack {
+        ack_id,
+        error: None,
+        position: None,
+    }
 }
 
 fn connected() -> Downstream {

@@ -116,7 +116,11 @@ struct World {
 
 impl World {
     fn new(is_reliable: bool) -> Self {
-        let subprotocol = if is_reliable { Subprotocol::JsonReliable } else { Subprotocol::Json };
+        let subprotocol = if is_reliable {
+            Subprotocol::JsonReliable
+        } else {
+            Subprotocol::Json
+        };
         let mut world = Self {
             outbox: super::outbox(subprotocol),
             is_reliable,
@@ -134,8 +138,12 @@ impl World {
         };
         world.attach();
         let connection_id = ConnectionId::new("c");
-        let connected =
-            Downstream::Connected { connection_id, user_id: None, reconnection_token: None, position: None };
+        let connected = Downstream::Connected {
+            connection_id,
+            user_id: None,
+            reconnection_token: None,
+            position: None,
+        };
         let _ = world.outbox.reply(connected);
         world.queue.push_back(Item::Connected);
         world
@@ -148,8 +156,11 @@ impl World {
             }
             Step::Reply => {
                 self.acks += 1;
-                let woken =
-                    self.outbox.reply(Downstream::Ack { ack_id: self.acks, error: None, position: None });
+                let woken = self.outbox.reply(Downstream::Ack {
+                    ack_id: self.acks,
+                    error: None,
+                    position: None,
+                });
                 if self.is_attached {
                     self.queue.push_back(Item::Ack(self.acks));
                 }
@@ -176,8 +187,14 @@ impl World {
     }
 
     fn check(&self) {
-        let retained = self.deliveries.iter().filter(|delivery| delivery.is_retained);
-        let content_bytes: usize = retained.clone().map(|delivery| delivery.payload.len()).sum();
+        let retained = self
+            .deliveries
+            .iter()
+            .filter(|delivery| delivery.is_retained);
+        let content_bytes: usize = retained
+            .clone()
+            .map(|delivery| delivery.payload.len())
+            .sum();
         assert_eq!(self.outbox.content_bytes(), content_bytes);
         assert!(self.outbox.message_count() >= retained.count());
     }
@@ -227,7 +244,12 @@ impl World {
         if self.is_attached {
             self.queue.push_back(Item::Delivery(self.deliveries.len()));
         }
-        self.deliveries.push(Delivery { id, payload, expires_at, is_retained: true });
+        self.deliveries.push(Delivery {
+            id,
+            payload,
+            expires_at,
+            is_retained: true,
+        });
         self.check_wake(woken);
     }
 
@@ -240,7 +262,11 @@ impl World {
         };
         self.outbox.sequence_ack(self.attach_id(), id);
         if self.is_attached && self.is_reliable {
-            for delivery in self.deliveries.iter_mut().take_while(|delivery| delivery.id <= id) {
+            for delivery in self
+                .deliveries
+                .iter_mut()
+                .take_while(|delivery| delivery.id <= id)
+            {
                 delivery.is_retained = false;
             }
         }
@@ -252,8 +278,14 @@ impl World {
         }
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let attach_id = self.attach_id();
-        let progress =
-            self.outbox.transmit(attach_id, self.now, budget_bytes, &mut out, &mut sent, Waker::noop());
+        let progress = self.outbox.transmit(
+            attach_id,
+            self.now,
+            budget_bytes,
+            &mut out,
+            &mut sent,
+            Waker::noop(),
+        );
         if !self.is_attached {
             assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
             return;
@@ -276,8 +308,9 @@ impl World {
             assert_eq!(self.pongs, 0);
         }
         let is_drained = self.queue.is_empty() && self.pongs == 0;
-        let is_last =
-            self.is_reliable && is_drained && items.iter().all(|item| matches!(item, Item::Delivery(_)));
+        let is_last = self.is_reliable
+            && is_drained
+            && items.iter().all(|item| matches!(item, Item::Delivery(_)));
         let expected = match (items.is_empty(), is_last) {
             (true, _) => TransmitStatus::Idle,
             (false, true) => TransmitStatus::LastFrames,
@@ -290,7 +323,10 @@ impl World {
         }
         self.is_waiting |= progress != TransmitStatus::Frames;
         if progress != TransmitStatus::Frames {
-            let retained = self.deliveries.iter().position(|delivery| delivery.is_retained);
+            let retained = self
+                .deliveries
+                .iter()
+                .position(|delivery| delivery.is_retained);
             assert_eq!(
                 self.outbox.message_count(),
                 retained.map_or(0, |first| self.deliveries.len() - first)
@@ -307,13 +343,17 @@ impl World {
             return Item::Pong;
         }
         loop {
-            let item = self.queue.pop_front().expect("the model has no item for this frame");
+            let item = self
+                .queue
+                .pop_front()
+                .expect("the model has no item for this frame");
             if self.is_skipped(item) {
                 continue;
             }
             let expected = match item {
                 Item::Connected => {
-                    r#"{"type":"system","event":"connected","userId":null,"connectionId":"c"}"#.to_owned()
+                    r#"{"type":"system","event":"connected","userId":null,"connectionId":"c"}"#
+                        .to_owned()
                 }
                 Item::Ack(ack_id) => format!(r#"{{"type":"ack","ackId":{ack_id},"success":true}}"#),
                 Item::Delivery(index) => self.message(index),
@@ -326,13 +366,21 @@ impl World {
 
     fn message(&self, index: usize) -> String {
         let Delivery { id, payload, .. } = &self.deliveries[index];
-        let id = if self.is_reliable { format!(r#""sequenceId":{id},"#) } else { String::new() };
-        format!(r#"{{{id}"type":"message","from":"group","group":"g","dataType":"text","data":"{payload}"}}"#)
+        let id = if self.is_reliable {
+            format!(r#""sequenceId":{id},"#)
+        } else {
+            String::new()
+        };
+        format!(
+            r#"{{{id}"type":"message","from":"group","group":"g","dataType":"text","data":"{payload}"}}"#
+        )
     }
 
     /// Returns `true` if the item no longer needs to be sent.
     fn is_skipped(&mut self, item: Item) -> bool {
-        let Item::Delivery(index) = item else { return false };
+        let Item::Delivery(index) = item else {
+            return false;
+        };
         let now = self.now;
         let delivery = &mut self.deliveries[index];
         if self.is_reliable && delivery.expires_at.is_some_and(|at| now >= at) {
@@ -342,10 +390,15 @@ impl World {
     }
 
     fn write(&mut self, part: Index, is_rewound: bool) {
-        let Some((sent, items)) = self.last_transmission.take() else { return };
+        let Some((sent, items)) = self.last_transmission.take() else {
+            return;
+        };
         let written_bytes = part.index(sent.last().map_or(0, |item| item.end) + 1);
         let starts = std::iter::once(0).chain(sent.iter().map(|item| item.end));
-        let started_items = starts.take(sent.len()).take_while(|start| *start < written_bytes).count();
+        let started_items = starts
+            .take(sent.len())
+            .take_while(|start| *start < written_bytes)
+            .count();
         if is_rewound {
             self.outbox.rewind(self.attach_id(), &sent[started_items..]);
             for item in items[started_items..].iter().rev() {
@@ -355,16 +408,21 @@ impl World {
                 }
             }
         }
-        let written = if is_rewound { started_items } else { items.len() };
+        let written = if is_rewound {
+            started_items
+        } else {
+            items.len()
+        };
         self.record_written(&items[..written]);
     }
 
     fn record_written(&mut self, items: &[Item]) {
         if !self.is_reliable {
-            self.written.extend(items.iter().filter_map(|item| match item {
-                Item::Delivery(index) => Some(*index),
-                _ => None,
-            }));
+            self.written
+                .extend(items.iter().filter_map(|item| match item {
+                    Item::Delivery(index) => Some(*index),
+                    _ => None,
+                }));
         }
     }
 
@@ -372,7 +430,11 @@ impl World {
         self.release_socket();
         self.epochs.push(self.outbox.attach());
         self.is_attached = true;
-        let retained = self.deliveries.iter().enumerate().filter(|(_, delivery)| delivery.is_retained);
+        let retained = self
+            .deliveries
+            .iter()
+            .enumerate()
+            .filter(|(_, delivery)| delivery.is_retained);
         self.queue = retained.map(|(index, _)| Item::Delivery(index)).collect();
     }
 
@@ -394,9 +456,17 @@ impl World {
         assert!(self.outbox.pong(attach_id).is_none() && !self.outbox.detach(attach_id));
         assert!(self.outbox.should_abort_write(attach_id, Waker::noop()));
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-        let progress = self.outbox.transmit(attach_id, self.now, 100, &mut out, &mut sent, Waker::noop());
+        let progress =
+            self.outbox
+                .transmit(attach_id, self.now, 100, &mut out, &mut sent, Waker::noop());
         assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
-        self.outbox.rewind(attach_id, &[SentItem { end: 9, item: transmit::Item::Delivery(0) }]);
+        self.outbox.rewind(
+            attach_id,
+            &[SentItem {
+                end: 9,
+                item: transmit::Item::Delivery(0),
+            }],
+        );
     }
 
     /// Checks that only the first new item wakes a waiting writer.

@@ -4,8 +4,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use oncewire_protocol::wire::{
-    AckId, DecodeError, Encoding, EventName, FrameKind, GroupName, Metadata, NameError, Payload, PayloadKind,
-    Upstream, decode_upstream,
+    AckId, DecodeError, Encoding, EventName, FrameKind, GroupName, Metadata, NameError, Payload,
+    PayloadKind, Upstream, decode_upstream,
 };
 
 /// The output of the `help` command.
@@ -68,7 +68,11 @@ pub enum ParseError {
 pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command, ParseError> {
     if line.trim_start().starts_with('{') {
         let frame = Bytes::from(line.to_owned());
-        return Ok(Command::Request(decode_upstream(Encoding::Json, FrameKind::Text, &frame)?));
+        return Ok(Command::Request(decode_upstream(
+            Encoding::Json,
+            FrameKind::Text,
+            &frame,
+        )?));
     }
     let (verb, arguments) = split_word(line)?;
     let parse_group = || match split_word(arguments)? {
@@ -77,8 +81,11 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
     };
     let parse_publish = |data_type, ack_id| -> Result<Upstream, ParseError> {
         let (group, data) = split_word(arguments)?;
-        let (group, payload, metadata) =
-            (GroupName::new(group)?, parse_payload(data_type, data)?, Metadata::default());
+        let (group, payload, metadata) = (
+            GroupName::new(group)?,
+            parse_payload(data_type, data)?,
+            Metadata::default(),
+        );
         Ok(Upstream::SendToGroup {
             group,
             payload,
@@ -89,15 +96,27 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
         })
     };
     let request = match verb {
-        "join" => Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()), rewind: None },
-        "leave" => Upstream::LeaveGroup { group: parse_group()?, ack_id: Some(next_ack_id()) },
+        "join" => Upstream::JoinGroup {
+            group: parse_group()?,
+            ack_id: Some(next_ack_id()),
+            rewind: None,
+        },
+        "leave" => Upstream::LeaveGroup {
+            group: parse_group()?,
+            ack_id: Some(next_ack_id()),
+        },
         "send" => parse_publish(DataType::Text, next_ack_id())?,
         "json" => parse_publish(DataType::Json, next_ack_id())?,
         "binary" => parse_publish(DataType::Binary, next_ack_id())?,
         "event" => {
             let (name, data) = split_word(arguments)?;
             let (event, payload) = (EventName::new(name)?, parse_payload(DataType::Text, data)?);
-            Upstream::Event { event, payload, metadata: Metadata::default(), ack_id: Some(next_ack_id()) }
+            Upstream::Event {
+                event,
+                payload,
+                metadata: Metadata::default(),
+                ack_id: Some(next_ack_id()),
+            }
         }
         "frames" => return Ok(Command::ToggleFrames),
         "drop" => return Ok(Command::DropSocket),
@@ -115,11 +134,21 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
 /// Fails if `data` is not valid for `data_type`.
 pub fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, ParseError> {
     match data_type {
-        DataType::Text => Ok(Payload { kind: PayloadKind::Text, bytes: data.to_owned().into() }),
-        DataType::Json => Payload::json(data.trim().to_owned().into()).ok_or(ParseError::InvalidData("JSON")),
+        DataType::Text => Ok(Payload {
+            kind: PayloadKind::Text,
+            bytes: data.to_owned().into(),
+        }),
+        DataType::Json => {
+            Payload::json(data.trim().to_owned().into()).ok_or(ParseError::InvalidData("JSON"))
+        }
         DataType::Binary => {
-            let bytes = BASE64_STANDARD.decode(data.trim()).map_err(|_| ParseError::InvalidData("base64"))?;
-            Ok(Payload { kind: PayloadKind::Binary, bytes: bytes.into() })
+            let bytes = BASE64_STANDARD
+                .decode(data.trim())
+                .map_err(|_| ParseError::InvalidData("base64"))?;
+            Ok(Payload {
+                kind: PayloadKind::Binary,
+                bytes: bytes.into(),
+            })
         }
     }
 }
@@ -132,5 +161,9 @@ fn split_word(text: &str) -> Result<(&str, &str), ParseError> {
         Some(quoted) => quoted.split_once('"').ok_or(ParseError::ExpectedOneName)?,
         None => text.split_once(char::is_whitespace).unwrap_or((text, "")),
     };
-    if word.is_empty() { Err(ParseError::MissingName) } else { Ok((word, remainder.trim_start())) }
+    if word.is_empty() {
+        Err(ParseError::MissingName)
+    } else {
+        Ok((word, remainder.trim_start()))
+    }
 }

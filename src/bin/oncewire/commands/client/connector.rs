@@ -52,7 +52,10 @@ impl Connector {
     ///
     /// # Errors
     /// Fails, with advice for the user, if no session can be opened.
-    pub async fn connect(&mut self, configure: impl FnOnce(Builder) -> Builder) -> Result<Client, Failure> {
+    pub async fn connect(
+        &mut self,
+        configure: impl FnOnce(Builder) -> Builder,
+    ) -> Result<Client, Failure> {
         let target = Arc::clone(&self.target);
         let get_url = move || {
             let url = target.url().map(String::from);
@@ -69,13 +72,25 @@ impl Connector {
             .max_outstanding(OUTSTANDING_MAX)
             // The gateway's maximum message size is not known here, so leave that check to the gateway.
             .message_bytes_max(usize::MAX)
-            .on_event(move |event| notices.describe(&event).iter().for_each(|text| print_notice(text)));
+            .on_event(move |event| {
+                notices
+                    .describe(&event)
+                    .iter()
+                    .for_each(|text| print_notice(text))
+            });
         if let Some(tls) = &self.tls {
             builder = builder.tls(Arc::clone(tls));
         }
         let client = configure(builder).connect().await.map_err(|error| {
-            let advice = if let Error::Connect(error) = &error { self.advice_for(error) } else { "" };
-            escaped_failure(format!("can't connect to {}: {error}{advice}", self.display_url))
+            let advice = if let Error::Connect(error) = &error {
+                self.advice_for(error)
+            } else {
+                ""
+            };
+            escaped_failure(format!(
+                "can't connect to {}: {error}{advice}",
+                self.display_url
+            ))
         })?;
         Ok(self.client.insert(client).clone())
     }
@@ -97,7 +112,9 @@ impl Connector {
             (ConnectError::Network(_), true) => {
                 ". Start `oncewire dev`, or name another gateway with --connect"
             }
-            (ConnectError::Network(_), false) => ". Check the address, and that the gateway is running",
+            (ConnectError::Network(_), false) => {
+                ". Check the address, and that the gateway is running"
+            }
             (ConnectError::Tls(_), _) => {
                 ". To trust a private certificate, use --tls-ca. A self-signed one needs CA:FALSE"
             }
@@ -125,7 +142,10 @@ impl Notices {
         match event {
             Event::Disconnected { reason } => {
                 self.is_connecting = true;
-                Some(format!("{}; trying to resume", reason.trim_end_matches('.')))
+                Some(format!(
+                    "{}; trying to resume",
+                    reason.trim_end_matches('.')
+                ))
             }
             Event::ConnectFailed(error) => (!std::mem::replace(&mut self.is_connecting, true))
                 .then(|| format!("the gateway is busy ({error}); trying again")),
@@ -135,7 +155,11 @@ impl Notices {
             }
             Event::Retrying(error) if error.message != self.last_refusal => {
                 self.last_refusal.clone_from(&error.message);
-                Some(format!("trying again after {}: {}", error.name.as_str(), error.message))
+                Some(format!(
+                    "trying again after {}: {}",
+                    error.name.as_str(),
+                    error.message
+                ))
             }
             _ => None,
         }
@@ -145,7 +169,9 @@ impl Notices {
 /// Returns the message that tells the user why the client has stopped.
 pub fn describe_stop(error: &Error) -> String {
     match error {
-        Error::SessionLost(reason) => format!("the session is lost, so messages may be missing: {reason}"),
+        Error::SessionLost(reason) => {
+            format!("the session is lost, so messages may be missing: {reason}")
+        }
         error => error.to_string(),
     }
 }

@@ -18,7 +18,9 @@ pub type Lines = mpsc::Receiver<io::Result<String>>;
 
 /// Returns the lines of standard input.
 pub fn stdin_lines() -> Lines {
-    spawn_reader(std::iter::from_fn(|| read_line(&mut io::stdin().lock()).transpose()))
+    spawn_reader(std::iter::from_fn(|| {
+        read_line(&mut io::stdin().lock()).transpose()
+    }))
 }
 
 /// Starts a line editor. Returns the entries typed at the prompt and a printer that writes above the prompt,
@@ -29,7 +31,8 @@ pub fn stdin_lines() -> Lines {
 /// line is still returned, but no further prompt is shown.
 pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrinter>)> {
     let mut editor =
-        DefaultEditor::with_config(rustyline::Config::builder().auto_add_history(true).build()).ok()?;
+        DefaultEditor::with_config(rustyline::Config::builder().auto_add_history(true).build())
+            .ok()?;
     let printer = editor.create_external_printer().ok()?;
     let mut is_finished = false;
     let entries = std::iter::from_fn(move || {
@@ -42,7 +45,9 @@ pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn Ex
             Err(ReadlineError::Eof | ReadlineError::Interrupted) => return None,
             entry => entry.map_err(io::Error::other),
         };
-        is_finished = entry.as_ref().map_or(true, |entry| entry.lines().any(is_last_line));
+        is_finished = entry
+            .as_ref()
+            .map_or(true, |entry| entry.lines().any(is_last_line));
         Some(entry)
     });
     Some((spawn_reader(entries), Box::new(printer)))
@@ -59,14 +64,22 @@ pub fn spawn_reader(mut lines: impl Iterator<Item = io::Result<String>> + Send +
 /// UTF-8.
 fn read_line(input: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();
-    if input.take((LINE_BYTES_MAX + "\r\n".len()) as u64).read_until(b'\n', &mut line)? == 0 {
+    if input
+        .take((LINE_BYTES_MAX + "\r\n".len()) as u64)
+        .read_until(b'\n', &mut line)?
+        == 0
+    {
         return Ok(None);
     }
     if line.pop_if(|last_byte| *last_byte == b'\n').is_some() {
         line.pop_if(|last_byte| *last_byte == b'\r');
     }
     if line.len() > LINE_BYTES_MAX {
-        return Err(io::Error::other(format!("the line is longer than {LINE_BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!(
+            "the line is longer than {LINE_BYTES_MAX} bytes"
+        )));
     }
-    String::from_utf8(line).map(Some).map_err(|_| io::Error::other("the line is not UTF-8"))
+    String::from_utf8(line)
+        .map(Some)
+        .map_err(|_| io::Error::other("the line is not UTF-8"))
 }

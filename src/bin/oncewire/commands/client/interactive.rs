@@ -56,7 +56,11 @@ pub struct ClientArgs {
 /// first failure.
 pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     let is_interactive = std::io::IsTerminal::is_terminal(&std::io::stdin());
-    let on_signal = if is_interactive { OnSignal::Terminate } else { OnSignal::CloseSession };
+    let on_signal = if is_interactive {
+        OnSignal::Terminate
+    } else {
+        OnSignal::CloseSession
+    };
     runner::run(&args.connection, on_signal, async |connector| {
         let (report_sender, reports) = mpsc::unbounded_channel();
         let repl = Repl {
@@ -154,11 +158,11 @@ impl Repl {
     async fn connect(&mut self, connector: &mut Connector) -> Result<(), Failure> {
         let (events, frames) = (self.report_sender.clone(), self.report_sender.clone());
         let configure = |builder: Builder| {
-            builder.on_event(move |event| drop(events.send(Report::Event(event)))).on_frame(
-                move |direction, frame| {
+            builder
+                .on_event(move |event| drop(events.send(Report::Event(event))))
+                .on_frame(move |direction, frame| {
                     drop(frames.send(Report::Frame(direction, Bytes::copy_from_slice(frame))));
-                },
-            )
+                })
         };
         let mut connecting = std::pin::pin!(connector.connect(configure));
         self.client = Some(loop {
@@ -169,8 +173,11 @@ impl Repl {
         });
         self.print_reports()?;
         for group in self.groups.clone() {
-            let join =
-                Upstream::JoinGroup { group: group.clone(), ack_id: Some(self.next_ack_id), rewind: None };
+            let join = Upstream::JoinGroup {
+                group: group.clone(),
+                ack_id: Some(self.next_ack_id),
+                rewind: None,
+            };
             if let Err(error) = self.submit(join)?.await {
                 self.print_notice(&format!("could not rejoin {group}: {error}"));
             }
@@ -182,7 +189,9 @@ impl Repl {
     /// one, or else as plain lines. On a terminal, first prints a hint.
     fn open_input(&mut self) -> Lines {
         if self.is_interactive {
-            self.print_notice("Try \"join lobby\", then \"send lobby hello\". \"help\" lists all commands.");
+            self.print_notice(
+                "Try \"join lobby\", then \"send lobby hello\". \"help\" lists all commands.",
+            );
             let is_quit = |line: &str| matches!(parse(line, || 0), Ok(Command::Quit));
             if let Some((lines, printer)) = input::start_editor(is_quit) {
                 self.printer = Some(printer);
@@ -212,14 +221,21 @@ impl Repl {
         match command {
             Command::Request(request) => {
                 let outcome = self.submit(request.clone())?;
-                self.pending.push(outcome.map(|result| Step::Outcome(request, result)).boxed());
+                self.pending
+                    .push(outcome.map(|result| Step::Outcome(request, result)).boxed());
             }
             Command::ToggleFrames => {
                 self.shows_frames ^= true;
-                self.print_notice(if self.shows_frames { "frames are shown" } else { "frames are hidden" });
+                self.print_notice(if self.shows_frames {
+                    "frames are shown"
+                } else {
+                    "frames are hidden"
+                });
             }
             Command::DropSocket => self.client()?.reconnect(),
-            Command::Connect if self.client.is_some() => self.print_notice("a session is already open"),
+            Command::Connect if self.client.is_some() => {
+                self.print_notice("a session is already open")
+            }
             Command::Connect => self.connect(connector).await?,
             Command::Help if self.is_json => HELP.lines().for_each(|line| self.print_notice(line)),
             Command::Help => self.print(HELP)?,
@@ -229,13 +245,17 @@ impl Repl {
     }
 
     fn client(&self) -> Result<&Client, Failure> {
-        self.client.as_ref().ok_or_else(|| escaped_failure("there is no session"))
+        self.client
+            .as_ref()
+            .ok_or_else(|| escaped_failure("there is no session"))
     }
 
     /// Hands `request` to the client for sending, and raises `next_ack_id` above its ack id. Returns a future
     /// for the outcome.
     fn submit(&mut self, request: Upstream) -> Result<PendingAck, Failure> {
-        self.next_ack_id = self.next_ack_id.max(request.ack_id().map_or(0, |ack_id| ack_id.wrapping_add(1)));
+        self.next_ack_id = self
+            .next_ack_id
+            .max(request.ack_id().map_or(0, |ack_id| ack_id.wrapping_add(1)));
         self.client()?.try_request(request).map_err(escaped_failure)
     }
 
@@ -269,7 +289,10 @@ impl Repl {
                 // Print the messages that have already arrived first. The gateway sends a publisher its own
                 // message before the ack, and the output should keep that order.
                 for _ in 0..MESSAGES_BEFORE_ACK_MAX {
-                    let next = self.client.as_ref().and_then(|client| client.next_message().now_or_never());
+                    let next = self
+                        .client
+                        .as_ref()
+                        .and_then(|client| client.next_message().now_or_never());
                     let Some(Ok(message)) = next else { break };
                     self.print_message(message)?;
                 }
@@ -293,14 +316,24 @@ impl Repl {
     ///
     /// If the request has an ack id, prints its outcome: with `--json` always, and otherwise only on success.
     /// If the request has failed, returns the reason as an error, which the caller must show to the user.
-    fn print_outcome(&mut self, request: &Upstream, result: Result<Ack, Error>) -> Result<(), Failure> {
+    fn print_outcome(
+        &mut self,
+        request: &Upstream,
+        result: Result<Ack, Error>,
+    ) -> Result<(), Failure> {
         let description = describe(request);
         match request.ack_id() {
             Some(ack_id) if self.is_json => {
-                self.print(&json!({"type": "ack", "ackId": ack_id, "success": result.is_ok()}).to_string())?;
+                self.print(
+                    &json!({"type": "ack", "ackId": ack_id, "success": result.is_ok()}).to_string(),
+                )?;
             }
             Some(_) if result.is_ok() => {
-                self.print(&format!("{} {}", style("ok:").green(), escape_controls(&description)))?;
+                self.print(&format!(
+                    "{} {}",
+                    style("ok:").green(),
+                    escape_controls(&description)
+                ))?;
             }
             _ => {}
         }
@@ -316,7 +349,9 @@ impl Repl {
     /// Prints the events and frames that are already in `reports`, without waiting for more.
     fn print_reports(&mut self) -> Result<(), Failure> {
         for _ in 0..self.reports.len() {
-            let Ok(report) = self.reports.try_recv() else { break };
+            let Ok(report) = self.reports.try_recv() else {
+                break;
+            };
             self.print_report(report)?;
         }
         Ok(())
@@ -329,7 +364,9 @@ impl Repl {
                 let text = String::from_utf8_lossy(&frame);
                 match direction {
                     Direction::Sent if self.shows_frames => self.print_notice(&format!("→ {text}")),
-                    Direction::Received if self.shows_frames => self.print_notice(&format!("← {text}")),
+                    Direction::Received if self.shows_frames => {
+                        self.print_notice(&format!("← {text}"))
+                    }
                     Direction::Received if is_response(&frame) => self.print_notice(&text),
                     _ => {}
                 }
@@ -339,14 +376,27 @@ impl Repl {
         if let Some(text) = self.notices.describe(&event) {
             self.print_notice(&text);
         }
-        let Event::Connected { connection_id, user_id } = event else { return Ok(()) };
-        let (id, user) = (connection_id.as_str(), user_id.as_ref().map(|user| user.as_str()));
+        let Event::Connected {
+            connection_id,
+            user_id,
+        } = event
+        else {
+            return Ok(());
+        };
+        let (id, user) = (
+            connection_id.as_str(),
+            user_id.as_ref().map(|user| user.as_str()),
+        );
         if self.is_json {
-            let object = json!({"type": "system", "event": "connected", "connectionId": id, "userId": user});
+            let object =
+                json!({"type": "system", "event": "connected", "connectionId": id, "userId": user});
             return self.print(&output::json_line(&object.to_string()));
         }
         let user = user.map(|user| format!(" as {user}")).unwrap_or_default();
-        self.print(&escape_controls(&format!("connected to {}{user}, connection id {id}", self.display_url)))
+        self.print(&escape_controls(&format!(
+            "connected to {}{user}, connection id {id}",
+            self.display_url
+        )))
     }
 
     /// Decides whether `failure` ends the run:
@@ -371,7 +421,11 @@ impl Repl {
     }
 
     fn print(&mut self, line: &str) -> Result<(), Failure> {
-        if self.print_above_prompt(line) { Ok(()) } else { print(line) }
+        if self.print_above_prompt(line) {
+            Ok(())
+        } else {
+            print(line)
+        }
     }
 
     fn print_notice(&mut self, text: &str) {
@@ -382,7 +436,9 @@ impl Repl {
 
     /// Prints `line` above the prompt. Returns false if there is no prompt or printing fails.
     fn print_above_prompt(&mut self, line: &str) -> bool {
-        self.printer.as_mut().is_some_and(|printer| printer.print(format!("{line}\n")).is_ok())
+        self.printer
+            .as_mut()
+            .is_some_and(|printer| printer.print(format!("{line}\n")).is_ok())
     }
 }
 

@@ -50,12 +50,16 @@ pub struct ListenArgs {
 /// Listens until `--count` messages have arrived, a join fails, the session is lost, or standard output is
 /// closed.
 pub fn run(args: &ListenArgs) -> Result<(), Failure> {
-    runner::run(&args.connection, OnSignal::CloseSession, async |connector| {
-        tokio::select! {
-            outcome = listen(connector, args) => outcome,
-            Some(()) = stdout_closed() => Err(Failure::BrokenPipe),
-        }
-    })
+    runner::run(
+        &args.connection,
+        OnSignal::CloseSession,
+        async |connector| {
+            tokio::select! {
+                outcome = listen(connector, args) => outcome,
+                Some(()) = stdout_closed() => Err(Failure::BrokenPipe),
+            }
+        },
+    )
 }
 
 /// Joins the groups, and prints messages until `--count` is reached.
@@ -69,7 +73,10 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
     }
     let is_terminal = std::io::stdout().is_terminal();
     for _ in 0..args.count.unwrap_or(u64::MAX) {
-        let message = client.next_message().await.map_err(|error| escaped_failure(describe_stop(&error)))?;
+        let message = client
+            .next_message()
+            .await
+            .map_err(|error| escaped_failure(describe_stop(&error)))?;
         match (args.json, is_terminal) {
             (true, _) => print(&output::frame_line(&message))?,
             (false, true) => print(&output::format_message(&message))?,
@@ -86,8 +93,13 @@ async fn join(client: &Client, group: &str, args: &ListenArgs) -> Result<(), Fai
         None => client.join(group).await,
     };
     let ack = result.map_err(|error| {
-        let is_rewind_refused = args.rewind.is_some() && error.name() == Some(ErrorName::BadRequest);
-        let advice = if is_rewind_refused { history_advice(&args.connection) } else { String::new() };
+        let is_rewind_refused =
+            args.rewind.is_some() && error.name() == Some(ErrorName::BadRequest);
+        let advice = if is_rewind_refused {
+            history_advice(&args.connection)
+        } else {
+            String::new()
+        };
         escaped_failure(format!("can't join {group}: {error}{advice}"))
     })?;
     if ack.rewind.is_some_and(|rewind| !rewind.is_complete) {
@@ -99,8 +111,14 @@ async fn join(client: &Client, group: &str, args: &ListenArgs) -> Result<(), Fai
 
 /// Returns the sentence that tells the user how to turn history on for the hub.
 fn history_advice(connection: &ConnectionArgs) -> String {
-    let hub = connection.hub.as_ref().map(|hub| format!(" {}", hub.as_str())).unwrap_or_default();
-    format!(" To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`")
+    let hub = connection
+        .hub
+        .as_ref()
+        .map(|hub| format!(" {}", hub.as_str()))
+        .unwrap_or_default();
+    format!(
+        " To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`"
+    )
 }
 
 /// Waits until standard output is a pipe whose reader has closed it, and returns `Some`. This lets `oncewire

@@ -14,17 +14,26 @@ use crate::failure::Failure;
 
 /// Formats a message for display: group, sender and data.
 pub fn format_message(message: &Message) -> String {
-    let source = message.group().map_or_else(|| "(server)".to_owned(), |group| format!("[{group}]"));
+    let source = message
+        .group()
+        .map_or_else(|| "(server)".to_owned(), |group| format!("[{group}]"));
     let user = message
         .user_id()
         .map(|user| format!("{}: ", style(escape_controls(user)).bold()))
         .unwrap_or_default();
-    format!("{} {user}{}", style(escape_controls(&source)).cyan(), escape_controls(&payload_text(message)))
+    format!(
+        "{} {user}{}",
+        style(escape_controls(&source)).cyan(),
+        escape_controls(&payload_text(message))
+    )
 }
 
 /// Returns a message's payload as text. Binary data is base64-encoded.
 pub fn payload_text(message: &Message) -> Cow<'_, str> {
-    message.text().map_or_else(|| BASE64_STANDARD.encode(&message.payload().bytes).into(), Cow::from)
+    message.text().map_or_else(
+        || BASE64_STANDARD.encode(&message.payload().bytes).into(),
+        Cow::from,
+    )
 }
 
 /// Returns the JSON text in which the gateway sent `message`, formatted as one line.
@@ -48,7 +57,10 @@ pub fn escape_controls(text: &str) -> String {
         match character {
             '\n' => output.push_str("\\n"),
             '\t' => output.push_str("\\t"),
-            '\0'..='\x1f' | '\x7f'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+            '\0'..='\x1f'
+            | '\x7f'..='\u{9f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2066}'..='\u{2069}' => {
                 output.push_str(&format!("\\u{:04x}", u32::from(character)));
             }
             _ => output.push(character),
@@ -60,7 +72,11 @@ pub fn escape_controls(text: &str) -> String {
 /// Prints a notice to standard error.
 pub fn print_notice(text: &str) {
     // Ignore errors, so that the command keeps running if standard error is closed.
-    let _ = writeln!(std::io::stderr(), "{}", style(escape_controls(text)).for_stderr().dim());
+    let _ = writeln!(
+        std::io::stderr(),
+        "{}",
+        style(escape_controls(text)).for_stderr().dim()
+    );
 }
 
 /// Creates a `Failure::Runtime` from `error`. Control characters are escaped, because the text may quote the

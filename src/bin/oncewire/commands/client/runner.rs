@@ -36,7 +36,10 @@ pub fn run(
     // The runtime's worker threads keep the session alive and handle signals, even while this thread is
     // blocked writing to a full pipe. There are two, because one of them may block too, when it prints a
     // notice to standard error.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     let outcome = runtime.block_on(async {
         let mut connector = Connector::new(args)?;
         let (interrupt_tx, interrupt_rx) = oneshot::channel();

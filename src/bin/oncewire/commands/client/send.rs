@@ -44,7 +44,12 @@ pub struct SendArgs {
     id: Option<String>,
 
     /// The metadata key for --id. It must be the hub's message_id_metadata
-    #[arg(long, value_name = "KEY", default_value = "message-id", requires = "id")]
+    #[arg(
+        long,
+        value_name = "KEY",
+        default_value = "message-id",
+        requires = "id"
+    )]
     id_key: String,
 
     #[command(flatten)]
@@ -56,29 +61,41 @@ pub struct SendArgs {
 pub fn run(args: &SendArgs) -> Result<(), Failure> {
     Metadata::new(args.id.iter().map(|id| (&args.id_key, id)))
         .map_err(|error| usage_failure(format!("--id or --id-key: {error}")))?;
-    runner::run(&args.connection, OnSignal::CloseSession, async |connector| {
-        let client = connector.connect(|builder| builder.message_id_key(&args.id_key)).await?;
-        let mut sent_count = 0;
-        let error = tokio::select! {
-            // If the session is lost during a publish, both branches are ready. Prefer the error from `send`,
-            // which names the message that failed.
-            biased;
-            result = send(&client, args, &mut sent_count) => return result,
-            error = discard_messages(&client) => describe_stop(&error),
-        };
-        Err(escaped_failure(if sent_count == 0 {
-            error
-        } else {
-            format!("after message {sent_count}: {error}")
-        }))
-    })
+    runner::run(
+        &args.connection,
+        OnSignal::CloseSession,
+        async |connector| {
+            let client = connector
+                .connect(|builder| builder.message_id_key(&args.id_key))
+                .await?;
+            let mut sent_count = 0;
+            let error = tokio::select! {
+                // If the session is lost during a publish, both branches are ready. Prefer the error from `send`,
+                // which names the message that failed.
+                biased;
+                result = send(&client, args, &mut sent_count) => return result,
+                error = discard_messages(&client) => describe_stop(&error),
+            };
+            Err(escaped_failure(if sent_count == 0 {
+                error
+            } else {
+                format!("after message {sent_count}: {error}")
+            }))
+        },
+    )
 }
 
 /// Publishes the message argument, or else each line of standard input. Sends one at a time, so that nothing
 /// is sent after a message that fails. Keeps `sent_count` equal to the number of acknowledged messages.
 async fn send(
     client: &Client,
-    SendArgs { group, message, data_type, id, .. }: &SendArgs,
+    SendArgs {
+        group,
+        message,
+        data_type,
+        id,
+        ..
+    }: &SendArgs,
     sent_count: &mut u64,
 ) -> Result<(), Failure> {
     let mut lines = match message {
@@ -91,19 +108,26 @@ async fn send(
     while let Some(line) = lines.recv().await {
         let number = *sent_count + 1;
         if id.is_some() && number > 1 {
-            return Err(usage_failure("--id names one message, but the input has a second line"));
+            return Err(usage_failure(
+                "--id names one message, but the input has a second line",
+            ));
         }
         let usage_error =
             |error: &dyn std::error::Error| Failure::Usage(format!("message {number}: {error}"));
         let line = line.map_err(|error| usage_error(&error))?;
         let payload = parse_payload(*data_type, &line).map_err(|error| usage_error(&error))?;
         let content = id.iter().fold(Content::from(payload), Content::id);
-        let ack = client.publish(group.as_str(), content).await.map_err(|error| match error {
-            Error::Invalid(_) => usage_error(&error),
-            error => escaped_failure(format!("message {number}: {error}")),
-        })?;
+        let ack = client
+            .publish(group.as_str(), content)
+            .await
+            .map_err(|error| match error {
+                Error::Invalid(_) => usage_error(&error),
+                error => escaped_failure(format!("message {number}: {error}")),
+            })?;
         if id.is_some() && ack.is_duplicate {
-            print_notice("duplicate: the gateway has this message already, and did not publish it again");
+            print_notice(
+                "duplicate: the gateway has this message already, and did not publish it again",
+            );
         }
         *sent_count = number;
     }

@@ -14,8 +14,7 @@ use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, url_for_all_groups};
 use crate::args::parse_secret;
 use crate::failure::{Failure, usage_failure};
 
-const FORMAT_ADVICE: &str =
-    "give a connection string (Endpoint=https://…;AccessKey=…;) in quotes, or a client URL (wss://…)";
+const FORMAT_ADVICE: &str = "give a connection string (Endpoint=https://…;AccessKey=…;) in quotes, or a client URL (wss://…)";
 
 /// The flags that select the gateway, the hub and the user.
 #[derive(Debug, Args)]
@@ -53,7 +52,13 @@ pub enum Target {
     ClientUrl(Url),
     /// An access key, with which a fresh token is signed for each connection attempt. `is_dev` is true if it
     /// is the publicly known key of `oncewire dev`.
-    AccessKey { endpoint: Url, keys: Box<AccessKeys>, hub: String, user: Option<String>, is_dev: bool },
+    AccessKey {
+        endpoint: Url,
+        keys: Box<AccessKeys>,
+        hub: String,
+        user: Option<String>,
+        is_dev: bool,
+    },
 }
 
 impl Target {
@@ -63,13 +68,27 @@ impl Target {
     /// Fails if the flags do not identify a gateway, or contradict each other.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
         match parse_gateway(args.connect.as_ref(), args.dev_address)? {
-            Gateway::ClientUrl(_) if args.hub.is_some() || args.user.is_some() => {
-                Err(invalid_target_error("--hub and --user are not allowed with a client URL"))
-            }
+            Gateway::ClientUrl(_) if args.hub.is_some() || args.user.is_some() => Err(
+                invalid_target_error("--hub and --user are not allowed with a client URL"),
+            ),
             Gateway::ClientUrl(url) => Ok(Self::ClientUrl(url)),
-            Gateway::AccessKey { endpoint, keys, is_dev } => {
-                let hub = args.hub.as_ref().map_or(DEVELOPMENT_HUB, |hub| hub.as_str()).to_owned();
-                Ok(Self::AccessKey { endpoint, keys, hub, user: args.user.clone(), is_dev })
+            Gateway::AccessKey {
+                endpoint,
+                keys,
+                is_dev,
+            } => {
+                let hub = args
+                    .hub
+                    .as_ref()
+                    .map_or(DEVELOPMENT_HUB, |hub| hub.as_str())
+                    .to_owned();
+                Ok(Self::AccessKey {
+                    endpoint,
+                    keys,
+                    hub,
+                    user: args.user.clone(),
+                    is_dev,
+                })
             }
         }
     }
@@ -81,9 +100,13 @@ impl Target {
     pub fn url(&self) -> Result<Url, Failure> {
         match self {
             Self::ClientUrl(url) => Ok(url.clone()),
-            Self::AccessKey { endpoint, keys, hub, user, .. } => {
-                url_for_all_groups(keys, endpoint, hub, user.as_deref())
-            }
+            Self::AccessKey {
+                endpoint,
+                keys,
+                hub,
+                user,
+                ..
+            } => url_for_all_groups(keys, endpoint, hub, user.as_deref()),
         }
     }
 
@@ -96,7 +119,11 @@ impl Target {
 /// The value of `--connect`: a [`Target`] without its hub and user.
 pub enum Gateway {
     ClientUrl(Url),
-    AccessKey { endpoint: Url, keys: Box<AccessKeys>, is_dev: bool },
+    AccessKey {
+        endpoint: Url,
+        keys: Box<AccessKeys>,
+        is_dev: bool,
+    },
 }
 
 /// Parses `connect`, the value of `--connect`. It is one of:
@@ -107,7 +134,10 @@ pub enum Gateway {
 /// - Anything else: a connection string, which holds the endpoint and the access key.
 ///
 /// For `oncewire dev`, the access key is the publicly known `DEVELOPMENT_KEY`.
-pub fn parse_gateway(connect: Option<&Secret>, dev_address: SocketAddr) -> Result<Gateway, Failure> {
+pub fn parse_gateway(
+    connect: Option<&Secret>,
+    dev_address: SocketAddr,
+) -> Result<Gateway, Failure> {
     if let Some(problem) = connect.and_then(|secret| secret.problem()) {
         return Err(invalid_target_error(&problem.to_string()));
     }
@@ -119,7 +149,11 @@ pub fn parse_gateway(connect: Option<&Secret>, dev_address: SocketAddr) -> Resul
         _ => parse_connection_string(text)?,
     };
     let keys = Box::new(AccessKeys::new(key, None).map_err(usage_failure)?);
-    Ok(Gateway::AccessKey { endpoint, keys, is_dev: key == DEVELOPMENT_KEY })
+    Ok(Gateway::AccessKey {
+        endpoint,
+        keys,
+        is_dev: key == DEVELOPMENT_KEY,
+    })
 }
 
 /// Parses a connection string (`Endpoint=URL;AccessKey=KEY;`) into its endpoint and key. As in the official
@@ -127,14 +161,20 @@ pub fn parse_gateway(connect: Option<&Secret>, dev_address: SocketAddr) -> Resul
 fn parse_connection_string(text: &str) -> Result<(Url, &str), Failure> {
     let value_of = |field_name: &str| {
         let mut parts = text.split(';').filter_map(|part| part.split_once('='));
-        parts.find(|(name, _)| name.trim().eq_ignore_ascii_case(field_name)).map(|(_, value)| value.trim())
+        parts
+            .find(|(name, _)| name.trim().eq_ignore_ascii_case(field_name))
+            .map(|(_, value)| value.trim())
     };
-    let (endpoint, key) =
-        value_of("Endpoint").zip(value_of("AccessKey")).ok_or_else(|| invalid_target_error(FORMAT_ADVICE))?;
+    let (endpoint, key) = value_of("Endpoint")
+        .zip(value_of("AccessKey"))
+        .ok_or_else(|| invalid_target_error(FORMAT_ADVICE))?;
     let mut endpoint = parse_public_url(endpoint)
         .map_err(|_| invalid_target_error("Endpoint must be an http or https URL"))?;
     if let Some(port) = value_of("Port") {
-        let port_result = port.parse().ok().and_then(|port| endpoint.set_port(Some(port)).ok());
+        let port_result = port
+            .parse()
+            .ok()
+            .and_then(|port| endpoint.set_port(Some(port)).ok());
         port_result.ok_or_else(|| invalid_target_error("Port must be a number up to 65535"))?;
     }
     Ok((endpoint, key))

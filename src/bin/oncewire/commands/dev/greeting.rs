@@ -11,23 +11,38 @@ use oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE;
 use url::Url;
 
 use crate::access::{
-    DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, connection_string, endpoint, parse_access_keys, url_for_all_groups,
+    DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, connection_string, endpoint, parse_access_keys,
+    url_for_all_groups,
 };
 use crate::failure::Failure;
 
 /// Returns the greeting: the demo page's address, the connection string, a client URL, and commands to try.
-pub fn format_greeting(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
+pub fn format_greeting(
+    addresses: &[(Scheme, SocketAddr)],
+    config: &Config,
+) -> Result<String, Failure> {
     let access_key = &Secret::new(DEVELOPMENT_KEY);
     let endpoint = endpoint(addresses, config)?;
     let base_url: Url = endpoint.parse()?;
-    let client_url =
-        url_for_all_groups(&parse_access_keys(access_key, None)?, &base_url, DEVELOPMENT_HUB, Some("dev"))?;
+    let client_url = url_for_all_groups(
+        &parse_access_keys(access_key, None)?,
+        &base_url,
+        DEVELOPMENT_HUB,
+        Some("dev"),
+    )?;
     let demo_url = style(&base_url).cyan().bold();
-    let mut greeting = format!("demo page: {demo_url}\n{}\n", connection_string(&endpoint, access_key));
+    let mut greeting = format!(
+        "demo page: {demo_url}\n{}\n",
+        connection_string(&endpoint, access_key)
+    );
     // Writing to a `String` cannot fail.
     let _ = writeln!(greeting, "client URL: {client_url}");
     if let Some(address) = config.admin_listen {
-        let _ = writeln!(greeting, "admin page: {}", style(format!("http://{address}/admin/")).cyan());
+        let _ = writeln!(
+            greeting,
+            "admin page: {}",
+            style(format!("http://{address}/admin/")).cyan()
+        );
     }
     if base_url.scheme() == "http" {
         greeting.push_str(
@@ -56,7 +71,9 @@ pub fn format_greeting(addresses: &[(Scheme, SocketAddr)], config: &Config) -> R
     };
     let [listen, send, kill] = [
         format!("{program} listen lobby{connect_flag}"),
-        format!("for n in $(seq 1000); do echo $n; sleep 0.5; done | {program} send lobby{connect_flag}"),
+        format!(
+            "for n in $(seq 1000); do echo $n; sleep 0.5; done | {program} send lobby{connect_flag}"
+        ),
         format!("kill -9 {}", std::process::id()),
     ]
     .map(|command| style(command).bold());
@@ -73,11 +90,14 @@ pub fn format_greeting(addresses: &[(Scheme, SocketAddr)], config: &Config) -> R
 /// executable's quoted path, as after `cargo run`.
 fn command_name() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let installed_path =
-        std::env::split_paths(&path).find_map(|directory| directory.join("oncewire").canonicalize().ok());
+    let installed_path = std::env::split_paths(&path)
+        .find_map(|directory| directory.join("oncewire").canonicalize().ok());
     match std::env::current_exe() {
         Ok(current_exe) if installed_path.as_ref() != Some(&current_exe) => {
-            format!("'{}'", current_exe.display().to_string().replace('\'', r"'\''"))
+            format!(
+                "'{}'",
+                current_exe.display().to_string().replace('\'', r"'\''")
+            )
         }
         _ => "oncewire".to_owned(),
     }

@@ -13,7 +13,8 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::config::{
-    Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store, parse_listen_address,
+    Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store,
+    parse_listen_address,
 };
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
@@ -87,7 +88,11 @@ pub struct DevArgs {
     supervised: bool,
 
     /// An address that the previous child process listened on. NAME is http, https or admin
-    #[arg(long = "previous-listener", hide = true, value_name = "NAME=ADDRESS:PORT")]
+    #[arg(
+        long = "previous-listener",
+        hide = true,
+        value_name = "NAME=ADDRESS:PORT"
+    )]
     previous_listeners: Vec<String>,
 }
 
@@ -106,18 +111,26 @@ pub fn run(args: &DevArgs) -> Result<(), Failure> {
 
 fn build_config(args: &DevArgs) -> Result<Config, Failure> {
     if !args.listen.ip().is_loopback() || !args.tls_listen.ip().is_loopback() {
-        return Err(usage_failure("dev listens on loopback only, because its key is public; use serve"));
+        return Err(usage_failure(
+            "dev listens on loopback only, because its key is public; use serve",
+        ));
     }
     // A non-default --listen suggests that another `dev` is running, and has the default admin port. So use
     // port 0, which picks a free port, and the user need not pass --admin-listen as well.
-    let admin_port = if args.listen.to_string() == DEVELOPMENT_ADDRESS { DEVELOPMENT_ADMIN_PORT } else { 0 };
+    let admin_port = if args.listen.to_string() == DEVELOPMENT_ADDRESS {
+        DEVELOPMENT_ADMIN_PORT
+    } else {
+        0
+    };
     let overrides = Overrides {
         listen: Some(args.listen),
         tls_self_signed: args.tls_self_signed.then_some(true),
         tls_listen: Some(args.tls_listen),
         access_key: Some(Secret::new(DEVELOPMENT_KEY)),
         log: args.logging.filter.clone(),
-        admin_listen: args.admin_listen.or(Some((args.listen.ip(), admin_port).into())),
+        admin_listen: args
+            .admin_listen
+            .or(Some((args.listen.ip(), admin_port).into())),
         admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
         demo: Some(true),
         history_and_presence_hubs: args.history.iter().map(HubName::to_string).collect(),
@@ -126,10 +139,16 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         ..args.storage.overrides()
     };
     if overrides.store == Some(Store::Nats) {
-        return Err(usage_failure("dev runs a single gateway; for a cluster, use serve --store nats"));
+        return Err(usage_failure(
+            "dev runs a single gateway; for a cluster, use serve --store nats",
+        ));
     }
     let config = Config::from_toml("", overrides).map_err(usage_failure)?;
-    Ok(Config { is_key_public: true, confirms_rule_changes: true, ..config })
+    Ok(Config {
+        is_key_public: true,
+        confirms_rule_changes: true,
+        ..config
+    })
 }
 
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
@@ -138,21 +157,35 @@ fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
     let supervisor = supervisor::SupervisorSocket::from_stdin().context("no supervisor")?;
     for listener in &args.previous_listeners {
         match listener.split_once('=') {
-            Some(("http", address)) => config.listen = Some(address.parse().map_err(usage_failure)?),
-            Some(("https", address)) => config.tls_listen = address.parse().map_err(usage_failure)?,
-            Some(("admin", address)) => config.admin_listen = Some(address.parse().map_err(usage_failure)?),
+            Some(("http", address)) => {
+                config.listen = Some(address.parse().map_err(usage_failure)?)
+            }
+            Some(("https", address)) => {
+                config.tls_listen = address.parse().map_err(usage_failure)?
+            }
+            Some(("admin", address)) => {
+                config.admin_listen = Some(address.parse().map_err(usage_failure)?)
+            }
             _ => {}
         }
     }
     telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
     let prepare = |gateway: Gateway| gateway.with_supervisor(true);
     lifecycle::run(config, None, prepare, |addresses, config| {
-        let mut listeners: Vec<_> =
-            addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
-        listeners.extend(config.admin_listen.map(|address| format!("admin={address}")));
+        let mut listeners: Vec<_> = addresses
+            .iter()
+            .map(|(scheme, address)| format!("{scheme}={address}"))
+            .collect();
+        listeners.extend(
+            config
+                .admin_listen
+                .map(|address| format!("admin={address}")),
+        );
         // Notify the supervisor first. The greeting invites the user to kill this process, and the supervisor
         // needs these addresses to restart the gateway on the same ports.
-        supervisor.send_ready(&listeners).context("the supervisor is gone")?;
+        supervisor
+            .send_ready(&listeners)
+            .context("the supervisor is gone")?;
         if args.previous_listeners.is_empty() {
             print(&greeting::format_greeting(addresses, config)?)?;
         }

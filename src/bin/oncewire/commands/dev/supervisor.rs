@@ -57,12 +57,18 @@ pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
             let is_restart = !addresses.is_empty();
             let mut child = ChildProcess::start(build_command(&addresses))?;
             let (exit, ready_addresses) = child.wait(&mut signals, is_restart).await?;
-            failed_starts = if ready_addresses.is_some() { 0 } else { failed_starts + 1 };
+            failed_starts = if ready_addresses.is_some() {
+                0
+            } else {
+                failed_starts + 1
+            };
             if !exit.is_killed() || exit.is_signal_forwarded {
                 return exit.exit_code();
             }
             if failed_starts == FAILED_STARTS_MAX {
-                bail!("the gateway was killed {FAILED_STARTS_MAX} times before it was ready; giving up");
+                bail!(
+                    "the gateway was killed {FAILED_STARTS_MAX} times before it was ready; giving up"
+                );
             }
             addresses = ready_addresses.unwrap_or(addresses);
             tokio::select! {
@@ -83,7 +89,9 @@ pub fn child_command_builder() -> Result<impl Fn(&[String]) -> Command> {
     let program = std::env::current_exe().context("can't find the path of this executable")?;
     Ok(move |addresses: &[String]| {
         let mut command = Command::new(&program);
-        command.args(std::env::args_os().skip(1)).arg("--supervised");
+        command
+            .args(std::env::args_os().skip(1))
+            .arg("--supervised");
         for address in addresses {
             command.args(["--previous-listener", address]);
         }
@@ -110,7 +118,9 @@ impl ChildExit {
         match self.status.code() {
             Some(code) => Ok(u8::try_from(code).unwrap_or(1)),
             // The forwarded signal arrived before the child had installed its handlers.
-            None if self.is_signal_forwarded && stop_signals.contains(&self.status.signal()) => Ok(0),
+            None if self.is_signal_forwarded && stop_signals.contains(&self.status.signal()) => {
+                Ok(0)
+            }
             None => bail!("the gateway process ended: {}", self.status),
         }
     }
@@ -145,7 +155,8 @@ impl ChildProcess {
         signals: &mut StopSignals,
         is_restart: bool,
     ) -> Result<(ChildExit, Option<Vec<String>>)> {
-        let (mut is_signal_forwarded, mut ready_addresses, mut is_socket_read) = (false, None, false);
+        let (mut is_signal_forwarded, mut ready_addresses, mut is_socket_read) =
+            (false, None, false);
         let status = loop {
             tokio::select! {
                 // Read the socket first, so that a line sent just before the exit is not lost.
@@ -164,7 +175,13 @@ impl ChildProcess {
                 status = self.process.wait() => break status?,
             }
         };
-        Ok((ChildExit { status, is_signal_forwarded }, ready_addresses))
+        Ok((
+            ChildExit {
+                status,
+                is_signal_forwarded,
+            },
+            ready_addresses,
+        ))
     }
 
     fn print_restart_notice(&self) {
@@ -175,7 +192,11 @@ impl ChildProcess {
 
     /// Sends `signal` to the child, unless it has already exited.
     fn forward_signal(&self, signal: Signal) {
-        if let Some(pid) = self.process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+        if let Some(pid) = self
+            .process
+            .id()
+            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        {
             let _ = kill_process(pid, signal);
         }
     }
@@ -194,13 +215,15 @@ impl SupervisorSocket {
         let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         socket.peer_addr()?;
         let mut reader = socket.try_clone()?;
-        std::thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
-            // The supervisor never writes, so this returns only when its end is closed.
-            let _ = reader.read(&mut [0]);
-            tracing::error!("the supervisor is gone");
-            telemetry::shutdown();
-            std::process::exit(1);
-        })?;
+        std::thread::Builder::new()
+            .name("supervisor".to_owned())
+            .spawn(move || {
+                // The supervisor never writes, so this returns only when its end is closed.
+                let _ = reader.read(&mut [0]);
+                tracing::error!("the supervisor is gone");
+                telemetry::shutdown();
+                std::process::exit(1);
+            })?;
         Ok(Self(socket))
     }
 
@@ -260,8 +283,13 @@ mod tests {
         assert_eq!(starts.len(), FAILED_STARTS_MAX as usize);
         // With one failed start fewer, the supervisor keeps going.
         let kill_count = FAILED_STARTS_MAX - 1;
-        let script = format!("if [ \"$(wc -l < \"$0\")\" -le {kill_count} ]; then kill -KILL $$; fi; exit 3");
+        let script = format!(
+            "if [ \"$(wc -l < \"$0\")\" -le {kill_count} ]; then kill -KILL $$; fi; exit 3"
+        );
         let (result, starts) = supervise_script(&script);
-        assert_eq!((result.unwrap(), starts.len()), (3, FAILED_STARTS_MAX as usize));
+        assert_eq!(
+            (result.unwrap(), starts.len()),
+            (3, FAILED_STARTS_MAX as usize)
+        );
     }
 }

@@ -21,8 +21,14 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
     // audit failed.
     let store = OfflineStore::open(directory).map_err(usage_failure)?;
     let hubs = store.hubs(hub_filter).map_err(usage_failure)?;
-    let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>()?;
-    let (progress, mut results) = (progress::new_bar("reading", bytes * (1 + FOLD_PASSES)), Vec::new());
+    let bytes = hubs
+        .iter()
+        .map(|hub| store.file_bytes(hub))
+        .sum::<Result<u64, _>>()?;
+    let (progress, mut results) = (
+        progress::new_bar("reading", bytes * (1 + FOLD_PASSES)),
+        Vec::new(),
+    );
     for hub in &hubs {
         let report = store.scan(hub, |item| {
             if let ScanItem::Progress(bytes) = item {
@@ -48,7 +54,12 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
         return Err(usage_failure(format!("there is no hub {hub} in NATS")));
     }
     for hub in &hubs {
-        results.push(print_audit(hub, nats::fold_hub(&store, config, hub).await.map(|(shards, _)| shards))?);
+        results.push(print_audit(
+            hub,
+            nats::fold_hub(&store, config, hub)
+                .await
+                .map(|(shards, _)| shards),
+        )?);
         store.close_hub(hub, Default::default()).await?;
     }
     finish(&results)
@@ -59,16 +70,27 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
 fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
     let (is_ok, text) = match shards.map(|shards| (DeliveryAudit::of_shards(&shards), shards)) {
         Err(error) => (false, format!("can't be read: {error}")),
-        Ok((None, _)) => (true, "no audit, because its feature level is too low".to_owned()),
+        Ok((None, _)) => (
+            true,
+            "no audit, because its feature level is too low".to_owned(),
+        ),
         Ok((Some(audit), shards)) => {
             let verdict = match audit.imbalance() {
                 0 => "balanced".to_owned(),
                 imbalance => format!("NOT balanced, by {imbalance}"),
             };
             let sums = audit.sums().map(|(name, sum)| format!("\n  {name}: {sum}"));
-            let subscriptions = shards.iter().take(1).flat_map(|shard| shard.subscriptions(None, usize::MAX));
-            let subscriptions: String = subscriptions.map(|status| format_subscription(&status)).collect();
-            (audit.is_balanced(), verdict + &sums.concat() + &subscriptions)
+            let subscriptions = shards
+                .iter()
+                .take(1)
+                .flat_map(|shard| shard.subscriptions(None, usize::MAX));
+            let subscriptions: String = subscriptions
+                .map(|status| format_subscription(&status))
+                .collect();
+            (
+                audit.is_balanced(),
+                verdict + &sums.concat() + &subscriptions,
+            )
         }
     };
     print(&format!("hub {hub}: {text}")).map(|()| is_ok)
@@ -76,7 +98,13 @@ fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool
 
 /// Formats a subscription's line: the messages that it has received, and what has become of them.
 fn format_subscription(status: &SubscriptionStatus) -> String {
-    let SubscriptionStatus { name, waiting, outstanding, counts, .. } = status;
+    let SubscriptionStatus {
+        name,
+        waiting,
+        outstanding,
+        counts,
+        ..
+    } = status;
     format!(
         "\n  subscription {name}: received {}, waiting {waiting}, outstanding {outstanding}, completed {}, \
          deadLettered {}, skipped {}",

@@ -7,7 +7,8 @@ use anyhow::{Context as _, anyhow};
 use indicatif::{HumanBytes, HumanCount, ProgressBar};
 use oncewire::admin::control::{HubBackupResult, request_backup};
 use oncewire::store::{
-    HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
+    HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch,
+    remove_hub,
 };
 use oncewire_protocol::hub::Shard;
 use oncewire_protocol::wire::HubName;
@@ -60,21 +61,39 @@ fn verify(
     }
     let shards = fold_hub(store, hub, report, progress);
     match shards.map(|shards| shards.iter().map(Shard::session_count).sum::<usize>()) {
-        Ok(sessions) => (format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)), None),
-        Err(error) => (format!("{summary}: damaged"), Some(format!("the checkpoints of hub {hub}: {error}"))),
+        Ok(sessions) => (
+            format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)),
+            None,
+        ),
+        Err(error) => (
+            format!("{summary}: damaged"),
+            Some(format!("the checkpoints of hub {hub}: {error}")),
+        ),
     }
 }
 
 /// Starts a new epoch for the selected hubs and deletes their data. With `keep_data`, the data stays and the
 /// epoch changes when a gateway next starts.
-fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bool) -> Result<(), Failure> {
+fn start_new_epoch(
+    directory: &Path,
+    hub_filter: Option<&HubName>,
+    keep_data: bool,
+) -> Result<(), Failure> {
     let hubs = new_epoch(directory, hub_filter, keep_data)?;
     let deferred_message = "the next start begins a new epoch; earlier sessions can't resume";
-    let message = if keep_data { deferred_message } else { NEW_EPOCH_MESSAGE };
+    let message = if keep_data {
+        deferred_message
+    } else {
+        NEW_EPOCH_MESSAGE
+    };
     for hub in &hubs {
         print(&format!("hub {hub}: {message}"))?;
     }
-    if hubs.is_empty() { print("there are no hubs") } else { Ok(()) }
+    if hubs.is_empty() {
+        print("there are no hubs")
+    } else {
+        Ok(())
+    }
 }
 
 /// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
@@ -86,14 +105,18 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     let mut skipped_hubs = 0;
     let mut report_hub = |hub: &str, outcome: HubBackupResult| {
         let message = match outcome {
-            HubBackupResult::BackedUp(records) => format!("backed up, {} records", HumanCount(records)),
+            HubBackupResult::BackedUp(records) => {
+                format!("backed up, {} records", HumanCount(records))
+            }
             HubBackupResult::Skipped(reason) => {
                 skipped_hubs += 1;
                 format!("skipped: {reason}")
             }
         };
         // A failure to print must not abort the backup.
-        let _ = progress.bar.suspend(|| print(&format!("hub {hub}: {message}")));
+        let _ = progress
+            .bar
+            .suspend(|| print(&format!("hub {hub}: {message}")));
     };
     match OfflineStore::open(directory) {
         Ok(store) => {
@@ -105,7 +128,10 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
                 report_hub(hub.as_str(), result);
             })?;
         }
-        Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => {
+        Err(StoreError {
+            cause: StoreErrorCause::Locked(_),
+            ..
+        }) => {
             request_backup(directory, &destination, &mut report_hub)?;
         }
         Err(error) => return Err(error.into()),
@@ -124,13 +150,20 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
 ///
 /// - Without `should_fold` (`log inspect`), prints a description of each hub's files.
 /// - With `should_fold` (`log verify`), also folds each hub's log, and prints only a summary and any damage.
-fn scan_hubs(directory: &Path, hub_filter: Option<&HubName>, should_fold: bool) -> Result<(), Failure> {
+fn scan_hubs(
+    directory: &Path,
+    hub_filter: Option<&HubName>,
+    should_fold: bool,
+) -> Result<(), Failure> {
     let store = OfflineStore::open(directory)?;
     let hubs = store.hubs(hub_filter)?;
     if hubs.is_empty() {
         return print("there are no hubs");
     }
-    let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>()?;
+    let bytes = hubs
+        .iter()
+        .map(|hub| store.file_bytes(hub))
+        .sum::<Result<u64, _>>()?;
     let passes = if should_fold { 1 + FOLD_PASSES } else { 1 };
     let progress = progress::new_bar("reading", bytes * passes);
     let mut damage_count = 0;
@@ -146,11 +179,18 @@ fn scan_hubs(directory: &Path, hub_filter: Option<&HubName>, should_fold: bool) 
         } else {
             (describe(hub, &kinds, &report), None)
         };
-        let problems: Vec<_> = report.problems.iter().map(ToString::to_string).chain(error).collect();
+        let problems: Vec<_> = report
+            .problems
+            .iter()
+            .map(ToString::to_string)
+            .chain(error)
+            .collect();
         damage_count += problems.len();
         progress.suspend(|| {
             print(&summary)?;
-            problems.iter().try_for_each(|damage| print(&format!("  damaged: {damage}")))
+            problems
+                .iter()
+                .try_for_each(|damage| print(&format!("  damaged: {damage}")))
         })?;
     }
     progress.finish_and_clear();
@@ -162,16 +202,29 @@ fn scan_hubs(directory: &Path, hub_filter: Option<&HubName>, should_fold: bool) 
 
 /// Describes a hub's epoch, checkpoints, records and segments.
 fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
-    let mut text = format!("hub {hub}: {}", if report.problems.is_empty() { "ok" } else { "damaged" });
+    let mut text = format!(
+        "hub {hub}: {}",
+        if report.problems.is_empty() {
+            "ok"
+        } else {
+            "damaged"
+        }
+    );
     // Writing to a `String` cannot fail.
     if let Some(epoch) = report.epoch {
         let _ = write!(text, "\n  epoch {:032x}", epoch.0);
     }
     if report.is_backup {
-        let _ = write!(text, "\n  backup: the next start begins a new epoch and ends all sessions");
+        let _ = write!(
+            text,
+            "\n  backup: the next start begins a new epoch and ends all sessions"
+        );
     }
     if report.is_unsynced {
-        let _ = write!(text, "\n  may contain unsynced data: the hub starts empty after a power loss");
+        let _ = write!(
+            text,
+            "\n  may contain unsynced data: the hub starts empty after a power loss"
+        );
     }
     let _ = write!(
         text,
@@ -180,7 +233,11 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
         HumanBytes(report.checkpoint_bytes),
         HumanBytes(report.meta_file_bytes)
     );
-    let _ = write!(text, "\n  records: {}{kinds}", HumanCount(record_count(report)));
+    let _ = write!(
+        text,
+        "\n  records: {}{kinds}",
+        HumanCount(record_count(report))
+    );
     for segment in &report.segments {
         let _ = write!(
             text,
@@ -197,5 +254,9 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
 }
 
 fn record_count(report: &HubReport) -> u64 {
-    report.segments.iter().map(|segment| segment.end.0 - segment.first.0).sum()
+    report
+        .segments
+        .iter()
+        .map(|segment| segment.end.0 - segment.first.0)
+        .sum()
 }

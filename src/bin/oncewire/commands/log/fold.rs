@@ -28,11 +28,21 @@ pub fn fold_hub(
     report: &HubReport,
     progress: &ProgressBar,
 ) -> anyhow::Result<Vec<Shard>> {
-    let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
-    let RestoredHub { mut shards, applied, .. } = restore(store, hub, end, progress)?;
+    let end = report
+        .segments
+        .last()
+        .map_or(Offset(0), |segment| segment.end);
+    let RestoredHub {
+        mut shards,
+        applied,
+        ..
+    } = restore(store, hub, end, progress)?;
     let first = report.segments.first().map_or(0, |segment| segment.first.0);
     let first_needed = applied.map_or(0, |applied| applied.0 + 1);
-    anyhow::ensure!(first <= first_needed, "the log starts at offset {first}, but {first_needed} is needed");
+    anyhow::ensure!(
+        first <= first_needed,
+        "the log starts at offset {first}, but {first_needed} is needed"
+    );
     store.scan(hub, |item| match item {
         ScanItem::Record(offset, record) if Some(offset) > applied => {
             fold_record(&mut shards, offset, &Arc::from(record))
@@ -46,7 +56,10 @@ pub fn fold_hub(
 /// Folds one record into each shard.
 pub fn fold_record(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
     for shard in shards {
-        shard.handle(record.time, Input::Records(vec![(offset, Arc::clone(record))]));
+        shard.handle(
+            record.time,
+            Input::Records(vec![(offset, Arc::clone(record))]),
+        );
         while shard.has_pending_records() {
             shard.handle(record.time, Input::Continue);
         }
@@ -65,8 +78,12 @@ fn restore(
     progress: &ProgressBar,
 ) -> Result<RestoredHub, CheckpointError> {
     // The default configuration suffices, because applying a record enforces no configured limit (R5).
-    let (config, budget) = (shard_config(&Config::default(), hub), Arc::new(MemoryBudget::new(usize::MAX)));
-    let into_resolver = |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);
+    let (config, budget) = (
+        shard_config(&Config::default(), hub),
+        Arc::new(MemoryBudget::new(usize::MAX)),
+    );
+    let into_resolver =
+        |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);
     let (mut loader, mut resolver, mut outcome) = (CheckpointLoader::default(), None, Ok(()));
     store.scan(hub, |item| match item {
         ScanItem::Progress(bytes) => progress.inc(bytes),
@@ -77,11 +94,15 @@ fn restore(
         ScanItem::Record(offset, record) => {
             // The store yields all checkpoints before the first record, so at the first record the loader is
             // complete and can become the resolver.
-            if let Ok(resolver) = resolver.get_or_insert_with(|| into_resolver(std::mem::take(&mut loader))) {
+            if let Ok(resolver) =
+                resolver.get_or_insert_with(|| into_resolver(std::mem::take(&mut loader)))
+            {
                 resolver.read(offset, &record);
             }
         }
     });
     outcome?;
-    resolver.unwrap_or_else(|| into_resolver(loader))?.finish(CheckpointConfig::default())
+    resolver
+        .unwrap_or_else(|| into_resolver(loader))?
+        .finish(CheckpointConfig::default())
 }

@@ -35,8 +35,10 @@ pub enum LogCommand {
     )]
     NewEpoch(NewEpochArgs),
     /// Back up a data directory, even while a gateway is using it.
-    #[command(after_help = "A gateway that starts from the backup keeps the hubs but ends their sessions.\n\
-                            It refuses to start from an unfinished backup.")]
+    #[command(
+        after_help = "A gateway that starts from the backup keeps the hubs but ends their sessions.\n\
+                            It refuses to start from an unfinished backup."
+    )]
     Backup(BackupArgs),
     /// Delete a hub with all its sessions and messages, even if it is damaged.
     Remove(RemoveArgs),
@@ -136,7 +138,9 @@ impl LocationArgs {
                     self.cluster.config.as_deref(),
                     &self.defaults,
                 )?;
-                directory.map(Location::Disk).ok_or_else(|| usage_failure(message))
+                directory
+                    .map(Location::Disk)
+                    .ok_or_else(|| usage_failure(message))
             }
             config => Ok(Location::Nats(Box::new(config.map_err(usage_failure)?))),
         }
@@ -157,7 +161,9 @@ fn data_directory(
 ) -> Result<Option<PathBuf>, Failure> {
     match (given, file) {
         (Some(directory), _) => Ok(Some(directory.to_owned())),
-        (None, Some(file)) => Config::load_data_dir(file, defaults.defaults()).map_err(usage_failure),
+        (None, Some(file)) => {
+            Config::load_data_dir(file, defaults.defaults()).map_err(usage_failure)
+        }
         (None, None) => Ok(defaults.defaults().data_dir),
     }
 }
@@ -183,7 +189,12 @@ impl Operation {
 }
 
 /// Runs `oncewire audit`.
-pub fn audit(HubsArgs { location, hub_filter }: &HubsArgs) -> Result<(), Failure> {
+pub fn audit(
+    HubsArgs {
+        location,
+        hub_filter,
+    }: &HubsArgs,
+) -> Result<(), Failure> {
     telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
     match location.resolve()? {
         Location::Disk(directory) => audit::on_disk(&directory, hub_filter.as_ref()),
@@ -198,14 +209,25 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
     let (location, hub_filter, operation) = match command {
         LogCommand::Inspect(hubs) => (&hubs.location, hubs.hub_filter.as_ref(), Operation::Inspect),
         LogCommand::Verify(hubs) => (&hubs.location, hubs.hub_filter.as_ref(), Operation::Verify),
-        LogCommand::NewEpoch(NewEpochArgs { hubs, keep_data }) => {
-            (&hubs.location, hubs.hub_filter.as_ref(), Operation::NewEpoch { keep_data: *keep_data })
-        }
+        LogCommand::NewEpoch(NewEpochArgs { hubs, keep_data }) => (
+            &hubs.location,
+            hubs.hub_filter.as_ref(),
+            Operation::NewEpoch {
+                keep_data: *keep_data,
+            },
+        ),
         LogCommand::Remove(args) => (&args.location, Some(&args.hub), Operation::Remove),
         LogCommand::Backup(args) => {
-            let directory = data_directory(args.data_dir.as_deref(), args.config.as_deref(), &args.defaults)?;
+            let directory = data_directory(
+                args.data_dir.as_deref(),
+                args.config.as_deref(),
+                &args.defaults,
+            )?;
             let message = "a backup needs the disk store: use --data-dir or --config";
-            return disk::back_up(&directory.ok_or_else(|| usage_failure(message))?, &args.destination);
+            return disk::back_up(
+                &directory.ok_or_else(|| usage_failure(message))?,
+                &args.destination,
+            );
         }
     };
     match location.resolve()? {

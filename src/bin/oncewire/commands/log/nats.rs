@@ -37,10 +37,14 @@ pub(super) async fn run(
     let mut hubs = store.hubs().await?;
     hubs.retain(|hub| hub_filter.is_none_or(|hub_filter| hub == hub_filter));
     if hubs.is_empty() {
-        let Some(hub) = hub_filter else { return print("there are no hubs") };
+        let Some(hub) = hub_filter else {
+            return print("there are no hubs");
+        };
         return Err(anyhow!("there is no hub {hub} in NATS").into());
     }
-    if operation.is_destructive() && store.has_gateways().await && !have_all_lost_history(&store, &hubs).await
+    if operation.is_destructive()
+        && store.has_gateways().await
+        && !have_all_lost_history(&store, &hubs).await
     {
         let message = "a gateway is connected to this cluster: stop all gateways first, or name a hub that \
                        has lost history with --hub";
@@ -53,20 +57,33 @@ pub(super) async fn run(
             Operation::Verify => verify(&store, config, hub).await,
             // Removing the hub is enough: a gateway creates it again, in a new epoch, when a client next
             // connects to it.
-            Operation::NewEpoch { .. } => remove(&store, hub).await.map(|()| NEW_EPOCH_MESSAGE.to_owned()),
+            Operation::NewEpoch { .. } => remove(&store, hub)
+                .await
+                .map(|()| NEW_EPOCH_MESSAGE.to_owned()),
             Operation::Remove => remove(&store, hub).await.map(|()| "removed".to_owned()),
         };
         failures += usize::from(outcome.is_err());
-        print(&format!("hub {hub}: {}", outcome.unwrap_or_else(|error| format!("failed: {error}"))))?;
+        print(&format!(
+            "hub {hub}: {}",
+            outcome.unwrap_or_else(|error| format!("failed: {error}"))
+        ))?;
         store.close_hub(hub, Default::default()).await?;
     }
-    if failures > 0 { Err(anyhow!("hubs that failed: {failures}").into()) } else { Ok(()) }
+    if failures > 0 {
+        Err(anyhow!("hubs that failed: {failures}").into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns true if all these hubs have lost history, so that no gateway can serve them.
 async fn have_all_lost_history(store: &NatsStore, hubs: &[HubName]) -> bool {
     for hub in hubs {
-        if !store.open(hub).await.is_err_and(|error| error.is_history_lost()) {
+        if !store
+            .open(hub)
+            .await
+            .is_err_and(|error| error.is_history_lost())
+        {
             return false;
         }
     }
@@ -87,7 +104,12 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
         "ok\n  epoch {:032x}\n  checkpoints: {}, {}\n  records: {}{kinds}\n  offsets {}..{}",
         log.epoch().await?.0,
         HumanCount(checkpoints.len() as u64),
-        HumanBytes(checkpoints.iter().map(|(_, checkpoint)| checkpoint.bytes.len() as u64).sum()),
+        HumanBytes(
+            checkpoints
+                .iter()
+                .map(|(_, checkpoint)| checkpoint.bytes.len() as u64)
+                .sum()
+        ),
         HumanCount(record_count),
         first.0,
         end.0
@@ -98,7 +120,11 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
 async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Result<String> {
     let (shards, record_count) = fold_hub(store, config, hub).await?;
     let sessions: usize = shards.iter().map(Shard::session_count).sum();
-    Ok(format!("{} records, {} sessions: ok", HumanCount(record_count), HumanCount(sessions as u64)))
+    Ok(format!(
+        "{} records, {} sessions: ok",
+        HumanCount(record_count),
+        HumanCount(sessions as u64)
+    ))
 }
 
 /// Restores a hub and folds its log as at gateway startup. Returns its shards and the number of records read.
@@ -107,10 +133,23 @@ pub(super) async fn fold_hub(
     config: &Config,
     hub: &HubName,
 ) -> anyhow::Result<(Vec<Shard>, u64)> {
-    let (log, budget) = (store.open(hub).await?, Arc::new(MemoryBudget::new(usize::MAX)));
-    let RestoredHub { mut shards, applied, .. } =
-        restore(&*log, &shard_config(config, hub), 1, BootId(0), &budget, CheckpointConfig::default())
-            .await?;
+    let (log, budget) = (
+        store.open(hub).await?,
+        Arc::new(MemoryBudget::new(usize::MAX)),
+    );
+    let RestoredHub {
+        mut shards,
+        applied,
+        ..
+    } = restore(
+        &*log,
+        &shard_config(config, hub),
+        1,
+        BootId(0),
+        &budget,
+        CheckpointConfig::default(),
+    )
+    .await?;
     // Read all stored records to check that they are readable, but fold only those from `first_needed` on,
     // which the checkpoints don't cover. If `first_needed` has already been trimmed from the log, the read
     // starts there anyway, so that it fails and the gap is reported.
@@ -137,7 +176,10 @@ async fn read_to_end(
     let progress = progress::new_bar("reading", end.0.saturating_sub(from.0));
     while next_offset < end {
         progress.set_position(next_offset.0 - from.0);
-        let batch = tokio::time::timeout(READ_TIMEOUT, tail.next()).await.ok().flatten();
+        let batch = tokio::time::timeout(READ_TIMEOUT, tail.next())
+            .await
+            .ok()
+            .flatten();
         for (offset, record) in batch.ok_or_else(|| anyhow!("NATS stopped responding"))?? {
             (next_offset, record_count) = (Offset(offset.0 + 1), record_count + 1);
             on_record(offset, record);

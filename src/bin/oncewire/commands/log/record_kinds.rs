@@ -22,7 +22,12 @@ impl KindCounts {
 impl fmt::Display for KindCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(kind, (count, bytes))| {
-            write!(f, "\n    {kind}: {}, {} bytes", HumanCount(*count), HumanCount(*bytes))
+            write!(
+                f,
+                "\n    {kind}: {}, {} bytes",
+                HumanCount(*count),
+                HumanCount(*bytes)
+            )
         })
     }
 }

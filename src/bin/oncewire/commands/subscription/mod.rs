@@ -34,7 +34,9 @@ Examples:
 #[derive(Debug, Subcommand)]
 pub enum SubscriptionCommand {
     /// Create a subscription, or replace the settings of an existing one.
-    #[command(after_help = "A setting that is not given gets its default, also in an existing subscription.")]
+    #[command(
+        after_help = "A setting that is not given gets its default, also in an existing subscription."
+    )]
     Create(CreateArgs),
     /// List the subscriptions of a hub, with their backlogs.
     List(ListArgs),
@@ -158,23 +160,48 @@ pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
     })
 }
 
-async fn create(CreateArgs { settings, from, subscription }: &CreateArgs) -> Result<(), Failure> {
-    let (ShowArgs { name, json, .. }, client) = (subscription, RestClient::new(&subscription.rest)?);
-    let body = serde_json::to_string(&CreateBody { settings, from: from.as_deref() })?;
-    let response = client.call(Method::PUT, &["subscriptions", name.as_str()], body).await?;
+async fn create(
+    CreateArgs {
+        settings,
+        from,
+        subscription,
+    }: &CreateArgs,
+) -> Result<(), Failure> {
+    let (ShowArgs { name, json, .. }, client) =
+        (subscription, RestClient::new(&subscription.rest)?);
+    let body = serde_json::to_string(&CreateBody {
+        settings,
+        from: from.as_deref(),
+    })?;
+    let response = client
+        .call(Method::PUT, &["subscriptions", name.as_str()], body)
+        .await?;
     if *json {
         return print_json(&parse::<Box<RawValue>>(response.body())?);
     }
-    let verb = if response.status() == StatusCode::CREATED { "created" } else { "updated" };
+    let verb = if response.status() == StatusCode::CREATED {
+        "created"
+    } else {
+        "updated"
+    };
     let details = format_details(&parse(response.body())?);
-    print(&format!("{verb} subscription {name} in hub {}\n{details}", client.hub))
+    print(&format!(
+        "{verb} subscription {name} in hub {}\n{details}",
+        client.hub
+    ))
 }
 
 async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
     let client = RestClient::new(rest)?;
-    let body = client.call(Method::GET, &["subscriptions"], String::new()).await?.into_body();
+    let body = client
+        .call(Method::GET, &["subscriptions"], String::new())
+        .await?
+        .into_body();
     if *json {
-        return parse::<List<&RawValue>>(&body)?.value.into_iter().try_for_each(print_json);
+        return parse::<List<&RawValue>>(&body)?
+            .value
+            .into_iter()
+            .try_for_each(print_json);
     }
     let subscriptions = parse::<List<Subscription>>(&body)?.value;
     if subscriptions.is_empty() {
@@ -200,17 +227,34 @@ async fn show(ShowArgs { name, json, rest }: &ShowArgs) -> Result<(), Failure> {
     if *json {
         return print_json(parse(&body)?);
     }
-    print(&format!("subscription {name} in hub {}\n{}", client.hub, format_details(&parse(&body)?)))
+    print(&format!(
+        "subscription {name} in hub {}\n{}",
+        client.hub,
+        format_details(&parse(&body)?)
+    ))
 }
 
 async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
     let client = RestClient::new(rest)?;
     // Fetch the subscription first, which fails if it does not exist. `DELETE` succeeds even then, and would
     // hide a wrong hub or name.
-    let Subscription { waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;
-    client.call(Method::DELETE, &["subscriptions", name.as_str()], String::new()).await?;
+    let Subscription {
+        waiting,
+        outstanding,
+        ..
+    } = parse(&fetch(&client, name).await?)?;
+    client
+        .call(
+            Method::DELETE,
+            &["subscriptions", name.as_str()],
+            String::new(),
+        )
+        .await?;
     let unfinished = HumanCount(waiting + outstanding);
-    print(&format!("deleted subscription {name} in hub {}; unfinished messages: {unfinished}", client.hub))
+    print(&format!(
+        "deleted subscription {name} in hub {}; unfinished messages: {unfinished}",
+        client.hub
+    ))
 }
 
 /// Checks that the subscription `args.name` collects only dead letters, and then replays them. Each of its
@@ -224,12 +268,25 @@ async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
 async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
     let (client, name) = (RestClient::new(&args.rest)?, &args.name);
     let collector: Subscription = parse(&fetch(&client, name).await?)?;
-    let patterns: Vec<_> =
-        collector.settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect();
-    let body = client.call(Method::GET, &["subscriptions"], String::new()).await?.into_body();
+    let patterns: Vec<_> = collector
+        .settings
+        .groups
+        .iter()
+        .filter_map(|text| GroupPattern::parse(text))
+        .collect();
+    let body = client
+        .call(Method::GET, &["subscriptions"], String::new())
+        .await?
+        .into_body();
     let others = parse::<List<Subscription>>(&body)?.value.into_iter();
-    let dead_letter_groups: Vec<_> = others.filter_map(|other| other.settings.dead_letter_group).collect();
-    if !patterns.iter().all(|pattern| dead_letter_groups.iter().any(|group| pattern.matches_name(group))) {
+    let dead_letter_groups: Vec<_> = others
+        .filter_map(|other| other.settings.dead_letter_group)
+        .collect();
+    if !patterns.iter().all(|pattern| {
+        dead_letter_groups
+            .iter()
+            .any(|group| pattern.matches_name(group))
+    }) {
         return Err(anyhow!(
             "{name} takes a group that is no subscription's --dead-letter-group. Name the subscription that holds \
              the dead letters, not the one that they failed in"
@@ -248,7 +305,14 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
 
 /// Requests a subscription's settings and counters as JSON. Fails if the subscription does not exist.
 async fn fetch(client: &RestClient, name: &SubscriptionName) -> Result<bytes::Bytes, Failure> {
-    Ok(client.call(Method::GET, &["subscriptions", name.as_str()], String::new()).await?.into_body())
+    Ok(client
+        .call(
+            Method::GET,
+            &["subscriptions", name.as_str()],
+            String::new(),
+        )
+        .await?
+        .into_body())
 }
 
 fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
@@ -278,9 +342,15 @@ fn table_row(subscription: &Subscription) -> [String; 9] {
 fn format_details(subscription: &Subscription) -> String {
     fn list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
         let values: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
-        if values.is_empty() { "none".to_owned() } else { values.join(", ") }
+        if values.is_empty() {
+            "none".to_owned()
+        } else {
+            values.join(", ")
+        }
     }
-    let (settings, count) = (&subscription.settings, |count| HumanCount(count).to_string());
+    let (settings, count) = (&subscription.settings, |count| {
+        HumanCount(count).to_string()
+    });
     let lines = [
         ("groups", list(&settings.groups)),
         ("ack-wait-seconds", list(settings.ack_wait_seconds)),
@@ -292,7 +362,10 @@ fn format_details(subscription: &Subscription) -> String {
         ("backlog-max", list(settings.backlog_max)),
         ("on-backlog-full", list(&settings.on_backlog_full)),
         ("position", subscription.position.clone()),
-        ("backlog", HumanBytes(subscription.backlog_bytes).to_string()),
+        (
+            "backlog",
+            HumanBytes(subscription.backlog_bytes).to_string(),
+        ),
         ("workers", count(subscription.workers)),
         ("waiting", count(subscription.waiting)),
         ("outstanding", count(subscription.outstanding)),
@@ -301,5 +374,7 @@ fn format_details(subscription: &Subscription) -> String {
         ("dead-lettered", count(subscription.dead_lettered)),
         ("skipped", count(subscription.skipped)),
     ];
-    lines.map(|(name, value)| format!("  {name}: {}", escape_controls(&value))).join("\n")
+    lines
+        .map(|(name, value)| format!("  {name}: {}", escape_controls(&value)))
+        .join("\n")
 }

@@ -122,7 +122,8 @@ pub(super) async fn run(
     let backlog = collector.waiting + collector.outstanding;
     let has_extra_attempt = change_attempts(client, args, 1).await?;
     // In the worst case one message has had all redeliveries, and its first attempt. The pull adds one more.
-    let may_be_last_attempt = !has_extra_attempt && collector.redelivered + 2 >= u64::from(DELIVERIES_MAX);
+    let may_be_last_attempt =
+        !has_extra_attempt && collector.redelivered + 2 >= u64::from(DELIVERIES_MAX);
     if may_be_last_attempt && collector.settings.dead_letter_group.is_none() {
         return Err(anyhow!(
             "a message in {} may be at the last of its {DELIVERIES_MAX} attempts, and would be dropped if the \
@@ -144,7 +145,9 @@ pub(super) async fn run(
     }
     if !outcome? && replayed < backlog {
         let left = backlog - replayed;
-        return Err(anyhow!("dead letters that are leased or in backoff: {left}. Try again later").into());
+        return Err(
+            anyhow!("dead letters that are leased or in backoff: {left}. Try again later").into(),
+        );
     }
     Ok(())
 }
@@ -152,61 +155,111 @@ pub(super) async fn run(
 /// Replays the oldest available dead letter. Returns false if none becomes available within `PULL_SECONDS`.
 async fn replay_next(client: &RestClient, args: &ReplayArgs) -> Result<bool, Failure> {
     let path = ["subscriptions", args.name.as_str(), ":pull"];
-    let response = client.send(Method::POST, &path, &[("waitSeconds", PULL_SECONDS)], String::new()).await?;
+    let response = client
+        .send(
+            Method::POST,
+            &path,
+            &[("waitSeconds", PULL_SECONDS)],
+            String::new(),
+        )
+        .await?;
     let Pulled { value } = serde_json::from_slice(client.check_status(response)?.body())
         .context("the response to a pull is invalid")?;
-    let Some(letter) = value.first() else { return Ok(false) };
+    let Some(letter) = value.first() else {
+        return Ok(false);
+    };
     let outcome = republish(client, args, letter).await;
     if outcome.is_err() {
         // Give the dead letter back to the subscription. An error here is harmless. Either the lease will
         // expire by itself, or it has already ended, because the transaction took effect and only its
         // response was lost.
-        let _ = settle(client, args, json!({"delivery": letter.delivery.id, "outcome": "abandon"})).await;
+        let _ = settle(
+            client,
+            args,
+            json!({"delivery": letter.delivery.id, "outcome": "abandon"}),
+        )
+        .await;
     }
     outcome.map(|()| true)
 }
 
 /// Adds `change` to the collecting subscription's limit on attempts. Returns false, and changes nothing, if the
 /// result would be outside the allowed range.
-async fn change_attempts(client: &RestClient, args: &ReplayArgs, change: i32) -> Result<bool, Failure> {
+async fn change_attempts(
+    client: &RestClient,
+    args: &ReplayArgs,
+    change: i32,
+) -> Result<bool, Failure> {
     let path = ["subscriptions", args.name.as_str()];
     let response = client.call(Method::GET, &path, String::new()).await?;
     let mut settings: Settings = serde_json::from_slice(response.body())?;
-    let attempts = settings.deliveries_max.and_then(|attempts| attempts.checked_add_signed(change));
+    let attempts = settings
+        .deliveries_max
+        .and_then(|attempts| attempts.checked_add_signed(change));
     settings.deliveries_max = attempts.filter(|attempts| (1..=DELIVERIES_MAX).contains(attempts));
     if settings.deliveries_max.is_some() {
-        client.call(Method::PUT, &path, serde_json::to_string(&settings)?).await?;
+        client
+            .call(Method::PUT, &path, serde_json::to_string(&settings)?)
+            .await?;
     }
     Ok(settings.deliveries_max.is_some())
 }
 
 /// Publishes and completes a dead letter in one transaction. Retries up to `RETRIES_MAX` times while a
 /// subscription of the target group has a full backlog.
-async fn republish(client: &RestClient, args: &ReplayArgs, letter: &DeadLetter) -> Result<(), Failure> {
-    let (DeadLetter { delivery, data_type, data, metadata }, name) = (letter, args.name.as_str());
+async fn republish(
+    client: &RestClient,
+    args: &ReplayArgs,
+    letter: &DeadLetter,
+) -> Result<(), Failure> {
+    let (
+        DeadLetter {
+            delivery,
+            data_type,
+            data,
+            metadata,
+        },
+        name,
+    ) = (letter, args.name.as_str());
     let source_group = metadata.get(SOURCE_GROUP_KEY).with_context(|| {
         format!(
             "the next message in {name} is not a dead letter: name the subscription of the dead-letter group"
         )
     })?;
-    let source_group =
-        percent_decode_str(source_group).decode_utf8().context("a dead letter's source-group is invalid")?;
-    let metadata = metadata.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let metadata =
-        metadata.filter(|(key, _)| *key != SOURCE_GROUP_KEY && !OTHER_KEYS.contains(key)).collect();
+    let source_group = percent_decode_str(source_group)
+        .decode_utf8()
+        .context("a dead letter's source-group is invalid")?;
+    let metadata = metadata
+        .iter()
+        .map(|(key, value)| (key.as_str(), value.as_str()));
+    let metadata = metadata
+        .filter(|(key, _)| *key != SOURCE_GROUP_KEY && !OTHER_KEYS.contains(key))
+        .collect();
     let group = args.to.as_ref().map_or(&*source_group, GroupName::as_str);
     let transaction = serde_json::to_string(&Transaction {
-        messages: [Message { group, data_type, data, metadata }],
+        messages: [Message {
+            group,
+            data_type,
+            data,
+            metadata,
+        }],
         settle: [json!({"subscription": name, "delivery": delivery.id, "outcome": "complete"})],
     })?;
     let mut retries = 0;
     loop {
-        let response = client.send(Method::POST, &[":transaction"], &[], transaction.clone()).await?;
+        let response = client
+            .send(Method::POST, &[":transaction"], &[], transaction.clone())
+            .await?;
         if response.status() != StatusCode::TOO_MANY_REQUESTS || retries == RETRIES_MAX {
             return client.check_status(response).map(drop);
         }
         retries += 1;
-        settle(client, args, json!({"delivery": delivery.id, "outcome": "renew"})).await?;
+        settle(
+            client,
+            args,
+            json!({"delivery": delivery.id, "outcome": "renew"}),
+        )
+        .await?;
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
@@ -217,5 +270,8 @@ async fn settle(
     settlement: serde_json::Value,
 ) -> Result<(), Failure> {
     let path = ["subscriptions", args.name.as_str(), ":settle"];
-    client.call(Method::POST, &path, settlement.to_string()).await.map(drop)
+    client
+        .call(Method::POST, &path, settlement.to_string())
+        .await
+        .map(drop)
 }

@@ -25,7 +25,10 @@ use crate::failure::{Failure, usage_failure};
 const API_VERSION: &str = "2024-12-01";
 /// The timeout and the maximum response size of each request. The largest response is a full list of
 /// subscriptions with long patterns.
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(60), body_bytes_max: 64 << 20 };
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(60),
+    body_bytes_max: 64 << 20,
+};
 /// The lifetime of each request's token, in seconds.
 const TOKEN_SECONDS: u64 = 300;
 
@@ -70,16 +73,25 @@ struct ErrorBody {
 impl RestClient {
     /// Creates a client from the flags. Does not connect yet.
     pub fn new(args: &RestArgs) -> Result<Self, Failure> {
-        let Gateway::AccessKey { endpoint, keys, is_dev } =
-            parse_gateway(args.connect.as_ref(), args.dev_address)?
+        let Gateway::AccessKey {
+            endpoint,
+            keys,
+            is_dev,
+        } = parse_gateway(args.connect.as_ref(), args.dev_address)?
         else {
             return Err(usage_failure(
                 "--connect or ONCEWIRE_CONNECT: a client URL can't manage subscriptions; give a connection string",
             ));
         };
-        let client =
-            HttpClient::new(endpoint.scheme() == "https", args.tls_ca.as_deref()).map_err(usage_failure)?;
-        Ok(Self { client, endpoint, keys, is_dev, hub: args.hub.clone() })
+        let client = HttpClient::new(endpoint.scheme() == "https", args.tls_ca.as_deref())
+            .map_err(usage_failure)?;
+        Ok(Self {
+            client,
+            endpoint,
+            keys,
+            is_dev,
+            hub: args.hub.clone(),
+        })
     }
 
     /// Like [`send`](Self::send), but fails unless the status is 2xx.
@@ -106,8 +118,12 @@ impl RestClient {
             .map_err(|()| usage_failure("Endpoint must be an http or https URL"))?
             .pop_if_empty()
             .extend(["api", "hubs", self.hub.as_str()].iter().chain(path));
-        let token = self.keys.sign_rest_token(&url, wall_clock().unix_seconds(), TOKEN_SECONDS)?;
-        url.query_pairs_mut().append_pair("api-version", API_VERSION).extend_pairs(query);
+        let token = self
+            .keys
+            .sign_rest_token(&url, wall_clock().unix_seconds(), TOKEN_SECONDS)?;
+        url.query_pairs_mut()
+            .append_pair("api-version", API_VERSION)
+            .extend_pairs(query);
         let request = Request::builder()
             .method(method)
             .uri(url.as_str())
@@ -116,8 +132,11 @@ impl RestClient {
             .body(body.into())?;
         self.client.fetch(request, LIMITS).await.map_err(|error| {
             let origin = self.endpoint.origin().ascii_serialization();
-            let advice =
-                if self.is_dev { ". Start `oncewire dev`, or name a gateway with --connect" } else { "" };
+            let advice = if self.is_dev {
+                ". Start `oncewire dev`, or name a gateway with --connect"
+            } else {
+                ""
+            };
             anyhow!("no response from {origin}: {error}{advice}").into()
         })
     }

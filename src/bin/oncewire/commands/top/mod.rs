@@ -73,7 +73,10 @@ async fn run_interactive(
     loop {
         let (height, width) = terminal.size();
         let lines = screen::render(&snapshot, view, (height.saturating_sub(1), width));
-        terminal.draw(&lines, &screen::render_footer(view, is_paused, last_error.as_deref()))?;
+        terminal.draw(
+            &lines,
+            &screen::render_footer(view, is_paused, last_error.as_deref()),
+        )?;
         tokio::select! {
             _ = signals.next() => return Ok(()),
             event = terminal.events.recv() => match event {

@@ -27,10 +27,16 @@ impl Snapshot {
         Ok(Self {
             overview: client.call(Method::GET, "overview", &[]).await?,
             connections: client
-                .call(Method::GET, "connections", &[&list_query[..], &[("order", "outbox")]].concat())
+                .call(
+                    Method::GET,
+                    "connections",
+                    &[&list_query[..], &[("order", "outbox")]].concat(),
+                )
                 .await?,
             groups: client.call(Method::GET, "groups", &list_query).await?,
-            ended_sessions: client.call(Method::GET, "ended-sessions", &list_query).await?,
+            ended_sessions: client
+                .call(Method::GET, "ended-sessions", &list_query)
+                .await?,
         })
     }
 }

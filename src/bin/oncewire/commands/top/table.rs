@@ -20,12 +20,19 @@ pub struct Cell {
 
 /// Returns a left-aligned cell.
 pub fn text_cell(text: &str) -> Cell {
-    Cell { text: escape_controls(text), style: Style::new(), alignment: Alignment::Left }
+    Cell {
+        text: escape_controls(text),
+        style: Style::new(),
+        alignment: Alignment::Left,
+    }
 }
 
 /// Returns a right-aligned cell.
 pub fn number_cell(number: impl ToString) -> Cell {
-    Cell { alignment: Alignment::Right, ..text_cell(&number.to_string()) }
+    Cell {
+        alignment: Alignment::Right,
+        ..text_cell(&number.to_string())
+    }
 }
 
 /// Returns a right-aligned cell with thousands separators.
@@ -53,12 +60,17 @@ impl Table {
     pub fn render(&self, rows_max: usize, width: usize) -> Vec<String> {
         let rows = &self.rows[..rows_max.min(self.rows.len())];
         let column_width = |(column, title): (usize, &String)| {
-            let cells = rows.iter().map(|row| measure_text_width(&row[column].text).min(CELL_WIDTH_MAX));
+            let cells = rows
+                .iter()
+                .map(|row| measure_text_width(&row[column].text).min(CELL_WIDTH_MAX));
             cells.fold(title.len(), usize::max)
         };
         let mut widths: Vec<_> = self.header.iter().enumerate().map(column_width).collect();
-        let total_width =
-            widths.iter().map(|width| width + COLUMN_GAP.len()).sum::<usize>() - COLUMN_GAP.len();
+        let total_width = widths
+            .iter()
+            .map(|width| width + COLUMN_GAP.len())
+            .sum::<usize>()
+            - COLUMN_GAP.len();
         for _ in width..total_width {
             // Take one character from the column that exceeds the width of its title by the most. A column
             // that is only as wide as its title does not shrink.
@@ -71,16 +83,27 @@ impl Table {
         let render_row = |cells: &[Cell]| {
             let cells = cells.iter().zip(&widths).map(|(cell, width)| {
                 let truncated = truncate_str(&cell.text, *width, "…");
-                cell.style.apply_to(pad_str(&truncated, *width, cell.alignment, None)).to_string()
+                cell.style
+                    .apply_to(pad_str(&truncated, *width, cell.alignment, None))
+                    .to_string()
             });
             cells.collect::<Vec<_>>().join(COLUMN_GAP)
         };
-        let alignment = |column: usize| rows.first().map_or(Alignment::Left, |row| row[column].alignment);
-        let title_cell =
-            |(column, title): (usize, &String)| Cell { alignment: alignment(column), ..text_cell(title) };
+        let alignment = |column: usize| {
+            rows.first()
+                .map_or(Alignment::Left, |row| row[column].alignment)
+        };
+        let title_cell = |(column, title): (usize, &String)| Cell {
+            alignment: alignment(column),
+            ..text_cell(title)
+        };
         let header: Vec<_> = self.header.iter().enumerate().map(title_cell).collect();
-        let header = style(pad_str(&render_row(&header), width, Alignment::Left, None)).reverse().to_string();
+        let header = style(pad_str(&render_row(&header), width, Alignment::Left, None))
+            .reverse()
+            .to_string();
         let rows = rows.iter().map(|row| render_row(row).trim_end().to_owned());
-        std::iter::once(header.trim_end().to_owned()).chain(rows).collect()
+        std::iter::once(header.trim_end().to_owned())
+            .chain(rows)
+            .collect()
     }
 }

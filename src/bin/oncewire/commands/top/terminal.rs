@@ -22,10 +22,17 @@ impl Terminal {
         terminal::enable_raw_mode()?;
         // From here on, an error drops `full_screen`, which restores the terminal.
         let full_screen = Self { events };
-        execute!(stdout(), terminal::EnterAlternateScreen, cursor::Hide, DisableLineWrap)?;
+        execute!(
+            stdout(),
+            terminal::EnterAlternateScreen,
+            cursor::Hide,
+            DisableLineWrap
+        )?;
         let forward_events =
             move || while event::read().is_ok_and(|event| event_tx.blocking_send(event).is_ok()) {};
-        std::thread::Builder::new().name("terminal-events".to_owned()).spawn(forward_events)?;
+        std::thread::Builder::new()
+            .name("terminal-events".to_owned())
+            .spawn(forward_events)?;
         Ok(full_screen)
     }
 
@@ -39,10 +46,21 @@ impl Terminal {
     /// output is buffered and written at once, to avoid flicker.
     pub fn draw(&self, lines: &[String], footer: &str) -> io::Result<()> {
         let (height, width) = self.size();
-        let lines = lines.iter().map(String::as_str).chain(std::iter::repeat(""));
+        let lines = lines
+            .iter()
+            .map(String::as_str)
+            .chain(std::iter::repeat(""));
         let mut buffer = Vec::new();
-        for (line, row) in lines.take(height.saturating_sub(1)).chain([footer]).zip(0..) {
-            queue!(buffer, cursor::MoveTo(0, row), Clear(ClearType::UntilNewLine))?;
+        for (line, row) in lines
+            .take(height.saturating_sub(1))
+            .chain([footer])
+            .zip(0..)
+        {
+            queue!(
+                buffer,
+                cursor::MoveTo(0, row),
+                Clear(ClearType::UntilNewLine)
+            )?;
             buffer.write_all(truncate_str(line, width, "").as_bytes())?;
         }
         stdout().write_all(&buffer)?;
@@ -53,7 +71,12 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         // These fail only if the terminal is gone.
-        let _ = execute!(stdout(), EnableLineWrap, cursor::Show, terminal::LeaveAlternateScreen);
+        let _ = execute!(
+            stdout(),
+            EnableLineWrap,
+            cursor::Show,
+            terminal::LeaveAlternateScreen
+        );
         let _ = terminal::disable_raw_mode();
     }
 }
