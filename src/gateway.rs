@@ -119,7 +119,8 @@ impl Listeners {
     /// Answers health probes on the plain HTTP and admin listeners. Run it alongside `Gateway::open`, which
     /// may wait a long time for NATS. Runs until dropped, and completes only if a listener can't be used.
     pub fn serve_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
-        let (http, admin) = (self.http.as_ref(), self.admin.as_ref());
+        let http = self.http.as_ref();
+        let admin = self.admin.as_ref();
         Box::pin(edge::serve_during_startup(
             Arc::new(config.clone()),
             http,
@@ -296,7 +297,8 @@ impl Gateway {
             return self;
         }
         let config = self.engine.current_config().clone();
-        let (keys, events) = (self.access_keys.clone(), self.events.clone());
+        let keys = self.access_keys.clone();
+        let events = self.events.clone();
         let reloader =
             ConfigReloader::new(file.map(Path::to_owned), overrides, config, keys, events);
         Self {
@@ -359,7 +361,8 @@ impl Gateway {
         let admin_task = listeners.admin.map(|listener| {
             let (api, sampler) = admin::api::router(health.clone());
             let router = probes.clone().merge(metrics.clone()).merge(api);
-            let (config, admission) = (Arc::clone(&config), Arc::clone(&admission));
+            let config = Arc::clone(&config);
+            let admission = Arc::clone(&admission);
             let counters = Arc::clone(engine.counters());
             spawn(join(
                 edge::serve_admin(config, admission, listener, router, counters),

@@ -60,8 +60,10 @@ pub struct LineChart {
 
 /// Draws the charts one below the other. A bar ends at the median, and a thin line shows the range.
 pub fn bars(charts: &[BarChart]) -> String {
-    let (left, length) = (210.0, WIDTH - 280.0);
-    let (mut svg, mut y) = (String::new(), 4.0);
+    let left = 210.0;
+    let length = WIDTH - 280.0;
+    let mut svg = String::new();
+    let mut y = 4.0;
     for chart in charts {
         y += ROW_HEIGHT;
         svg += &text(12.0, y, r#"class="title""#, &chart.title);
@@ -97,8 +99,11 @@ pub fn bars(charts: &[BarChart]) -> String {
 
 /// Draws the charts one below the other. A line joins the medians, and a vertical stroke shows each range.
 pub fn lines(charts: &[LineChart]) -> String {
-    let (left, right, height) = (70.0, WIDTH - 210.0, 180.0);
-    let (mut svg, mut bottom) = (String::new(), -48.0);
+    let left = 70.0;
+    let right = WIDTH - 210.0;
+    let height = 180.0;
+    let mut svg = String::new();
+    let mut bottom = -48.0;
     // A name has the same colour in all charts.
     let mut colours = BTreeMap::new();
     for chart in charts {

@@ -161,9 +161,11 @@ mod tests {
             .write_all(&vec![0; length])
             .unwrap();
         socket.set_nonblocking(true).unwrap();
-        let (mut poller, mut buffer) = (Poller::new().unwrap(), ReadBuffer(Box::new([0; 16])));
+        let mut poller = Poller::new().unwrap();
+        let mut buffer = ReadBuffer(Box::new([0; 16]));
         poller.add(&socket, 7).unwrap();
-        let (mut ready, mut received) = (Vec::new(), 0);
+        let mut ready = Vec::new();
+        let mut received = 0;
         loop {
             poller
                 .wait(Some(Duration::from_secs(60)), &mut ready)

@@ -102,10 +102,8 @@ pub fn write_row(
 /// # Errors
 /// Fails if the file can't be read or written, or lacks a marker.
 pub fn replace_section(file: &Path, name: &str, text: &str) -> Result<()> {
-    let (begin, end) = (
-        format!("<!-- {name}: begin -->"),
-        format!("<!-- {name}: end -->"),
-    );
+    let begin = format!("<!-- {name}: begin -->");
+    let end = format!("<!-- {name}: end -->");
     let page =
         std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let missing = |marker: &str| format!("{} has no {marker}", file.display());

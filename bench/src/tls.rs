@@ -30,7 +30,8 @@ impl Identity {
     /// Fails if the files can't be written.
     pub fn create(directory: &Path) -> Result<Self> {
         let made = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()])?;
-        let (certificate, key) = (directory.join("certificate.pem"), directory.join("key.pem"));
+        let certificate = directory.join("certificate.pem");
+        let key = directory.join("key.pem");
         std::fs::write(&certificate, made.cert.pem())?;
         std::fs::write(&key, made.signing_key.serialize_pem())?;
         let mut roots = RootCertStore::empty();

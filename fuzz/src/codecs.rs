@@ -143,7 +143,8 @@ fn check_all_encodings(request: &Upstream) {
     else {
         return;
     };
-    let (payload, metadata) = (payload.clone(), metadata.clone());
+    let payload = payload.clone();
+    let metadata = metadata.clone();
     let sender = match request {
         Upstream::SendToGroup { group, .. } => Sender::Group {
             group: group.clone(),

@@ -19,7 +19,8 @@ pub struct Frame {
 /// the last ping.
 pub fn split_off_pings(mut sent: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
     const PING: u8 = 0x89;
-    let (mut others, mut last_ping) = (Vec::new(), None);
+    let mut others = Vec::new();
+    let mut last_ping = None;
     while !sent.is_empty() {
         let (header_bytes, payload_bytes) = frame_lengths(sent);
         let (frame, rest) = sent.split_at(header_bytes + payload_bytes);

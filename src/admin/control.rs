@@ -500,10 +500,8 @@ mod tests {
                 .permissions()
                 .mode();
             assert_eq!(mode & 0o777, 0o600);
-            let (directory, destination) = (
-                server.directory.clone(),
-                server.temp_dir.path().join("backup"),
-            );
+            let directory = server.directory.clone();
+            let destination = server.temp_dir.path().join("backup");
             let client_task = tokio::task::spawn_blocking(move || {
                 request_backup(&directory, &destination, |_, _| {}).unwrap();
                 let again = request_backup(&directory, &destination, |_, _| {}).unwrap_err();

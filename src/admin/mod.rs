@@ -118,7 +118,8 @@ impl Health {
             engine,
             start_with_damaged_hubs,
         } = self;
-        let (stage, damaged) = (*readiness.0.borrow(), engine.damaged_hubs());
+        let stage = *readiness.0.borrow();
+        let damaged = engine.damaged_hubs();
         let (code, report) = evaluate_health(
             stage,
             engine.membership(),

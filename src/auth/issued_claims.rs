@@ -146,7 +146,8 @@ impl fmt::Display for IssuedClaims {
             .into_iter()
             .flat_map(|claims| claims.keys())
             .collect();
-        let (aud, client_id) = (for_log(&self.0.get("aud")), for_log(&self.client_id()));
+        let aud = for_log(&self.0.get("aud"));
+        let client_id = for_log(&self.client_id());
         write!(
             f,
             "aud={aud} client_id={client_id} names={}",

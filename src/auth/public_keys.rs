@@ -143,10 +143,8 @@ impl Jwk {
     }
 
     fn rsa_key(&self) -> Option<DecodingKey> {
-        let (modulus, exponent) = (
-            decode_integer(self.n.as_deref()?)?,
-            decode_integer(self.e.as_deref()?)?,
-        );
+        let modulus = decode_integer(self.n.as_deref()?)?;
+        let exponent = decode_integer(self.e.as_deref()?)?;
         (modulus.len() >= RSA_BYTES_MIN)
             .then(|| DecodingKey::from_rsa_raw_components(&modulus, &exponent))
     }

@@ -38,7 +38,8 @@ impl TokenRefusalReporter {
         self.counters
             .tokens_refused
             .inc(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
-        let (endpoint, now) = (self.endpoint, Instant::now());
+        let endpoint = self.endpoint;
+        let now = Instant::now();
         match error {
             Some(TokenError::BadSignature) if self.wrong_key_throttle.should_log(now) => {
                 tracing::warn!(

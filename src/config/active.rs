@@ -43,7 +43,8 @@ impl ActiveConfig {
 
     /// Makes `config` the active configuration. It should come from [`ReloadOutcome::config`].
     pub fn set(&self, config: Config) {
-        let (hash, config) = (config.rules_hash(), Arc::new(config));
+        let hash = config.rules_hash();
+        let config = Arc::new(config);
         *self.rules_hash.lock() = (Arc::clone(&config), hash);
         self.config.send_replace(config);
     }

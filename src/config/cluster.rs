@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn defaults_depend_on_the_store() {
-        let (standalone, node) = (Config::default(), read("node_name = 'gw-1'"));
+        let standalone = Config::default();
+        let node = read("node_name = 'gw-1'");
         assert_eq!(
             (standalone.node(), standalone.drain_duration()),
             (None, Duration::ZERO)

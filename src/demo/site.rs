@@ -280,7 +280,8 @@ mod tests {
             "https://chat.example.com/wps",
             "http://other.example.com:8080",
         ];
-        let (host, origin) = ("chat.example.com", "https://chat.example.com");
+        let host = "chat.example.com";
+        let origin = "https://chat.example.com";
         let base = Ok("https://chat.example.com/wps".to_owned());
         for scheme in [Scheme::Http, Scheme::Https] {
             assert_eq!(get(&public, scheme, host), base);

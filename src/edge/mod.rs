@@ -181,7 +181,8 @@ pub async fn serve(
             &shared.admission,
             router.clone(),
         );
-        let (tasks, shutdown_token) = (shared.tasks.clone(), shared.shutdown_token.clone());
+        let tasks = shared.tasks.clone();
+        let shutdown_token = shared.shutdown_token.clone();
         accept_tasks.spawn(
             Listener {
                 tls,

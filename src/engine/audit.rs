@@ -196,11 +196,13 @@ impl Engine {
     /// Audits the open hubs once a minute, and warns about those that do not balance. Also warns when
     /// hub-wide state, such as message ids, has outgrown the memory that is set aside for it. Never returns.
     pub async fn run_delivery_audit(self) {
-        let (mut warnings, mut was_overfull) = (Warnings::default(), false);
+        let mut warnings = Warnings::default();
+        let mut was_overfull = false;
         loop {
             sleep(CHECK_INTERVAL).await;
             let budget = self.memory_budget();
-            let (bytes, bytes_max) = (budget.hub_state_bytes(), budget.hub_state_bytes_max());
+            let bytes = budget.hub_state_bytes();
+            let bytes_max = budget.hub_state_bytes_max();
             if !std::mem::replace(&mut was_overfull, bytes > bytes_max) && was_overfull {
                 tracing::warn!(
                     bytes,
@@ -247,10 +249,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_hub_is_warned_about_once_an_hour() {
-        let (mut warnings, [a, b]) = (
-            Warnings::default(),
-            ["a", "b"].map(|name| HubName::new(name).unwrap()),
-        );
+        let mut warnings = Warnings::default();
+        let [a, b] = ["a", "b"].map(|name| HubName::new(name).unwrap());
         assert!(warnings.try_record(&a));
         sleep(WARNING_INTERVAL - CHECK_INTERVAL).await;
         assert_eq!(

@@ -86,7 +86,8 @@ impl BootClock {
 
     /// Creates the clock of a hub that is being opened. It is not valid until [`HubClock::start`] is called.
     pub(super) fn hub_clock(&self, hub: &HubName) -> HubClock {
-        let (hub, boot) = (hub.clone(), self.clone());
+        let hub = hub.clone();
+        let boot = self.clone();
         HubClock(Arc::new(HubClockState {
             hub,
             boot,

@@ -257,7 +257,8 @@ impl Engine {
 
     /// Returns the level and rules that a hub would get if this were its only gateway.
     fn own_rules(&self, config: &Config, name: &HubName, log_bytes_max: u64) -> WantedRules {
-        let (level, mut rules) = (config.feature_level(), config.rules(name.as_str()));
+        let level = config.feature_level();
+        let mut rules = config.rules(name.as_str());
         if let Some(retention) = &mut rules.log_retention {
             retention.bytes_max = self.retained_bytes_max(config, name, log_bytes_max);
         }

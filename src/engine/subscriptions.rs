@@ -88,7 +88,8 @@ impl Engine {
         {
             return Err(CommandError::Subscription(SubscriptionError::NotFound).into());
         }
-        let (id, shard) = (CommandId(hub.next_id()), &hub.0.shards[0]);
+        let id = CommandId(hub.next_id());
+        let shard = &hub.0.shards[0];
         let request = PullRequest {
             id,
             subscription,

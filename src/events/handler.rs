@@ -330,7 +330,8 @@ impl Handler {
         failure: &dyn fmt::Display,
     ) {
         self.context.counters.events_failed.inc(cause);
-        let (hub, handler) = (&self.hub, &self.settings.url_template);
+        let hub = &self.hub;
+        let handler = &self.settings.url_template;
         if self.failure_throttle.should_log(Instant::now()) {
             tracing::warn!(%hub, %handler, event, %failure, "an event handler call failed");
         } else {
@@ -416,7 +417,9 @@ impl Handler {
         )
         .await;
         let elapsed_ms = started_at.elapsed().as_millis() as u64;
-        let (hub, handler, event) = (&self.hub, &self.settings.url_template, event.kind.name());
+        let hub = &self.hub;
+        let handler = &self.settings.url_template;
+        let event = event.kind.name();
         let status = outcome
             .as_ref()
             .ok()

@@ -272,7 +272,8 @@ impl EventHandlers for Webhooks {
     }
 
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {
-        let (webhooks, hub) = (self.clone(), hub.clone());
+        let webhooks = self.clone();
+        let hub = hub.clone();
         async move {
             let handler = webhooks
                 .routes()
@@ -313,10 +314,8 @@ impl EventHandlers for Webhooks {
                     .to_string()
                     .into(),
             );
-            let (kind, id_and_time) = (
-                EventKind::Presence(event.kind),
-                (event.event_id(), event.time),
-            );
+            let kind = EventKind::Presence(event.kind);
+            let id_and_time = (event.event_id(), event.time);
             handler
                 .notify_presence(&Event::for_session(
                     kind,

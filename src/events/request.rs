@@ -250,8 +250,11 @@ fn ascii_header(name: &'static str, value: String) -> Result<HeaderValue, BadHea
 /// Formats a time as RFC 3339, in UTC and whole seconds. Returns `None` if the time is out of range.
 fn timestamp(time: Time) -> Option<String> {
     let utc = OffsetDateTime::from_unix_timestamp(i64::try_from(time.unix_seconds()).ok()?).ok()?;
-    let (date, (hour, minute, second)) = (utc.date(), utc.to_hms());
-    let (year, month, day) = (date.year(), u8::from(date.month()), date.day());
+    let date = utc.date();
+    let (hour, minute, second) = utc.to_hms();
+    let year = date.year();
+    let month = u8::from(date.month());
+    let day = date.day();
     Some(format!(
         "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z"
     ))
@@ -293,10 +296,8 @@ mod tests {
 
     /// Returns the headers of a user event from this session.
     fn headers(subject: &EventSubject, metadata: &[(&str, &str)]) -> Result<HeaderMap, BadHeader> {
-        let (hub, name) = (
-            HubName::new("Lobby").unwrap(),
-            EventName::new("Chat.say").unwrap(),
-        );
+        let hub = HubName::new("Lobby").unwrap();
+        let name = EventName::new("Chat.say").unwrap();
         let event_metadata = Metadata::new(metadata.iter().copied()).unwrap();
         let id = (EventId::FromAckId(7), Time(1_769_851_800_999));
         let body = (TEXT, Bytes::from_static(b"hi"));
@@ -356,7 +357,8 @@ mod tests {
     #[test]
     fn a_system_event_has_its_own_type() {
         let hub = HubName::new("h").unwrap();
-        let (subject, id_and_time) = (subject(), (EventId::CONNECT, Time(0)));
+        let subject = subject();
+        let id_and_time = (EventId::CONNECT, Time(0));
         for (event, name) in [
             (SystemEvent::Connect, "connect"),
             (SystemEvent::Connected, "connected"),
@@ -427,7 +429,8 @@ mod tests {
 
     #[test]
     fn request_ids_are_derived_from_the_event() {
-        let (hub, name) = (HubName::new("h").unwrap(), EventName::new("e").unwrap());
+        let hub = HubName::new("h").unwrap();
+        let name = EventName::new("e").unwrap();
         let id = |connection: &str, id: EventId| {
             let mut subject = subject();
             subject.identity.connection_id = ConnectionId::new(connection);

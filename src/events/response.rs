@@ -276,10 +276,8 @@ mod tests {
 
     #[test]
     fn metadata_limits_are_enforced() {
-        let (key, value) = (
-            format!("{METADATA_PREFIX}{}", "k".repeat(256)),
-            "v".repeat(1024),
-        );
+        let key = format!("{METADATA_PREFIX}{}", "k".repeat(256));
+        let value = "v".repeat(1024);
         assert!(parse(&[(&key, &value)], b"").is_ok());
         assert_eq!(
             parse(&[(&format!("{key}k"), "v")], b""),

@@ -49,7 +49,8 @@ mod tests {
     /// the time of each attempt, in seconds.
     async fn run(delays: &[Duration], results: &[Option<u16>]) -> (Option<u16>, Vec<u64>) {
         let start = Instant::now();
-        let (mut attempt_seconds, mut remaining) = (Vec::new(), results.iter());
+        let mut attempt_seconds = Vec::new();
+        let mut remaining = results.iter();
         let result = send_with_retries(delays, || {
             attempt_seconds.push(start.elapsed().as_secs());
             ready(match remaining.next().expect("an attempt too many") {

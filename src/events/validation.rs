@@ -236,7 +236,8 @@ impl Validator {
         }
         let (result_tx, result_rx) = watch::channel(None);
         state.in_flight = Some(result_rx.clone());
-        let (validation, state) = ((self.validate)(), Arc::clone(&self.state));
+        let validation = (self.validate)();
+        let state = Arc::clone(&self.state);
         tokio::spawn(async move {
             let is_allowed = validation.await;
             state.lock().record_outcome(is_allowed);
@@ -280,11 +281,10 @@ mod tests {
 
     impl Fixture {
         fn new(is_allowed: bool) -> Self {
-            let (validations, is_allowed) = (
-                Arc::<AtomicUsize>::default(),
-                Arc::new(AtomicBool::new(is_allowed)),
-            );
-            let (counter, decision) = (Arc::clone(&validations), Arc::clone(&is_allowed));
+            let validations = Arc::<AtomicUsize>::default();
+            let is_allowed = Arc::new(AtomicBool::new(is_allowed));
+            let counter = Arc::clone(&validations);
+            let decision = Arc::clone(&is_allowed);
             let validator = Validator::new(move || {
                 counter.fetch_add(1, Ordering::SeqCst);
                 let decision = Arc::clone(&decision);

@@ -139,10 +139,8 @@ impl Caller {
         settings: &Oidc,
         claims: &IssuedClaims,
     ) -> Result<Self, TokenError> {
-        let (claim, prefix) = (
-            settings.rights_claim.as_str(),
-            settings.rights_prefix.as_deref(),
-        );
+        let claim = settings.rights_claim.as_str();
+        let prefix = settings.rights_prefix.as_deref();
         let rights = claims.list_with_prefix(claim, prefix);
         if rights.is_empty() {
             tracing::debug!(rights_claim = claim, rights_prefix = prefix, %claims, "an issuer's token lists no rights");

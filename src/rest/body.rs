@@ -427,10 +427,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_does_not_keep_the_read_buffer_allocated() {
-        let (buffer, budget) = (
-            Bytes::from(vec![b'x'; 8_192]),
-            Arc::new(MemoryBudget::new(usize::MAX)),
-        );
+        let buffer = Bytes::from(vec![b'x'; 8_192]);
+        let budget = Arc::new(MemoryBudget::new(usize::MAX));
         let charge = MemoryCharge::new(&budget, &HubName::new("chat").unwrap());
         let body = read(
             &HeaderMap::new(),

@@ -227,10 +227,8 @@ pub(super) fn idempotency_key(
             );
             RestError::bad_request(CLIENT_REQUEST_ID_HEADER, message)
         })?;
-    let (digest, is_strict) = (
-        digest(id, None),
-        settings.idempotency == Idempotency::Strict,
-    );
+    let digest = digest(id, None);
+    let is_strict = settings.idempotency == Idempotency::Strict;
     Ok(Some(IdempotencyKey {
         digest,
         window_seconds,

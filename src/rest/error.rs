@@ -145,10 +145,8 @@ impl RestError {
 
     /// Creates a 405 response. `allowed` is the value of its `Allow` header.
     pub(super) fn method_not_allowed(allowed: &str) -> Self {
-        let (status, message) = (
-            StatusCode::METHOD_NOT_ALLOWED,
-            "The method is not allowed here.",
-        );
+        let status = StatusCode::METHOD_NOT_ALLOWED;
+        let message = "The method is not allowed here.";
         let header = HeaderValue::from_str(allowed)
             .ok()
             .map(|allowed| Box::new((ALLOW, allowed)));
@@ -195,10 +193,8 @@ impl RestError {
     }
 
     pub(super) fn unsupported_content_encoding() -> Self {
-        let (status, message) = (
-            StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "The body must not be encoded.",
-        );
+        let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        let message = "The body must not be encoded.";
         Self::new(
             status,
             "Error.UnsupportedMediaType",
@@ -227,10 +223,8 @@ impl RestError {
     }
 
     pub(super) fn unavailable() -> Self {
-        let (status, message) = (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "The hub is not available now.",
-        );
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let message = "The hub is not available now.";
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 

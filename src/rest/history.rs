@@ -50,7 +50,8 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     let page_size = query.number("maxpagesize", 1..=PAGE_MESSAGES_MAX)?;
     // The query parameter `top` limits the number of messages over all pages.
     let top = query.number("top", 1..=i32::MAX as u32)?;
-    let (group, tokens) = (call.group()?, ContinuationTokens::new(TOKEN_KEY));
+    let group = call.group()?;
+    let tokens = ContinuationTokens::new(TOKEN_KEY);
     let mut start = parse_start(query)?;
     if let Some(token) = query.get("continuationToken")? {
         let cursor = tokens.verify(token, call.hub.as_str(), group.as_str());
@@ -144,8 +145,8 @@ fn parse_time(text: &str) -> Option<Time> {
 /// Formats a time as RFC 3339, in UTC and with milliseconds.
 fn format_time(Time(ms): Time) -> String {
     let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
-    let ((year, month, day), (hour, minute, second, ms)) =
-        (time.to_calendar_date(), time.to_hms_milli());
+    let (year, month, day) = time.to_calendar_date();
+    let (hour, minute, second, ms) = time.to_hms_milli();
     format!(
         "{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z",
         u8::from(month)

@@ -169,10 +169,8 @@ async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request)
             .inc(metric_label(response.status()));
     }
     if let Some((method, path)) = method_and_path {
-        let (status, elapsed_ms) = (
-            response.status().as_u16(),
-            started_at.elapsed().as_millis() as u64,
-        );
+        let status = response.status().as_u16();
+        let elapsed_ms = started_at.elapsed().as_millis() as u64;
         let (error, target) = error_summary
             .map(|ErrorSummary { code, target }| (code, target))
             .unzip();

@@ -79,7 +79,8 @@ impl Query {
             .parse()
             .ok()
             .filter(|number| is_digits && range.contains(number));
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         let invalid = || {
             RestError::bad_request(
                 name,

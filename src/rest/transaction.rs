@@ -65,7 +65,8 @@ pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement
         settle,
         sequence_id,
     } = parse_fields(json).map_err(RestError::invalid_body)?;
-    let (messages, settle) = (messages.unwrap_or_default(), settle.unwrap_or_default());
+    let messages = messages.unwrap_or_default();
+    let settle = settle.unwrap_or_default();
     if sequence_id.is_some() {
         return Err(RestError::bad_request(
             "sequenceId",

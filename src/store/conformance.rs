@@ -66,7 +66,8 @@ pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
 
 /// Appends records and returns their offsets.
 async fn append_and_get_offsets(log: &dyn Log, records: Vec<Arc<Record>>) -> Vec<Offset> {
-    let (count, end) = (records.len(), log.fetch_end().await.unwrap());
+    let count = records.len();
+    let end = log.fetch_end().await.unwrap();
     log.append(records).await.unwrap();
     read(&mut log.tail(end), count)
         .await

@@ -26,7 +26,8 @@ pub(super) fn unknown_version<V: Into<u64>>(
     stored: V,
     supported: V,
 ) -> StoreError {
-    let (stored_version, supported_version) = (stored.into(), supported.into());
+    let stored_version = stored.into();
+    let supported_version = supported.into();
     definite(StoreErrorCause::UnknownVersion {
         location: location.to_string(),
         stored_version,

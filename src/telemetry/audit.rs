@@ -42,7 +42,8 @@ impl AuditEntry {
         action: &'static str,
         object: impl Display,
     ) -> Self {
-        let (caller, object) = (truncate_field(caller), truncate_field(object));
+        let caller = truncate_field(caller);
+        let object = truncate_field(object);
         Self {
             caller,
             address,

@@ -541,8 +541,9 @@ mod tests {
                     .bytes()
                     .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         };
-        let (counters, mut registry, mut text) =
-            (Counters::default(), Registry::default(), String::new());
+        let counters = Counters::default();
+        let mut registry = Registry::default();
+        let mut text = String::new();
         counters.register(&mut registry);
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         let mut names = std::collections::BTreeSet::new();

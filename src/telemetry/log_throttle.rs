@@ -46,7 +46,8 @@ impl LogThrottle {
     /// Creates a throttle. `description` describes the failure, and `subject` names what it affects, such as
     /// a hub, or is empty. Both are logged, so they must not contain secrets.
     pub fn new(description: &'static str, subject: impl Into<String>) -> Self {
-        let (subject, tracker) = (subject.into(), EpisodeTracker::default());
+        let subject = subject.into();
+        let tracker = EpisodeTracker::default();
         Self(Arc::new(Mutex::new(State {
             description,
             subject,

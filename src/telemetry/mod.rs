@@ -87,7 +87,8 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(LogFilter::parse(filter)?.0);
     let filter = filter.and(library_level_caps());
     let log = LossyWriter::default();
-    let (layer_log, thread_log) = (log.clone(), log.clone());
+    let layer_log = log.clone();
+    let thread_log = log.clone();
     let layer = fmt::layer().with_writer(move || layer_log.clone());
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Text => layer

@@ -161,7 +161,8 @@ impl Transport {
                 .headers_mut()
                 .insert(AUTHORIZATION, authorization.clone());
         }
-        let (client, limits) = (self.client.clone(), self.limits);
+        let client = self.client.clone();
+        let limits = self.limits;
         let fetch = self
             .runtime
             .spawn(async move { client.fetch(request, limits).await });

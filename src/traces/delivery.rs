@@ -30,7 +30,8 @@ pub(super) fn trace_delivery(
     deliver_span.set_attribute("oncewire.connection_id", receiver.connection_id.to_string());
     let is_reliable = receiver.subprotocol.is_reliable();
     tokio::spawn(async move {
-        let (_permit, parent) = (permit, deliver_span.as_parent());
+        let _permit = permit;
+        let parent = deliver_span.as_parent();
         if let Some(time) = end_span(deliver_span, transmitted_rx)
             .await
             .filter(|_| is_reliable)

@@ -89,7 +89,8 @@ impl MessageTracer {
     ///
     /// Returns the keys of the sampled records, to pass to `on_append_failed` if the append fails.
     pub fn on_append_start(&self, records: &[Arc<Record>]) -> Vec<AppendKey> {
-        let (mut traced_records, mut sampled_keys) = (self.records.lock(), Vec::new());
+        let mut traced_records = self.records.lock();
+        let mut sampled_keys = Vec::new();
         for record in records {
             let hash = self.hash(&record.key.append);
             let traced = match self.sample_publish(record, hash) {

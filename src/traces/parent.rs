@@ -36,12 +36,10 @@ impl SpanIds {
             )
             .ok()
         };
-        let (version, trace_id, span_id, flags) = (
-            next_hex_field(2)?,
-            next_hex_field(32)?,
-            next_hex_field(16)? as u64,
-            next_hex_field(2)?,
-        );
+        let version = next_hex_field(2)?;
+        let trace_id = next_hex_field(32)?;
+        let span_id = next_hex_field(16)? as u64;
+        let flags = next_hex_field(2)?;
         // Header versions after 0 may have more fields. Version 0xff is invalid.
         let is_valid_version = version != 0xff && (version > 0 || fields.next().is_none());
         (is_valid_version && trace_id != 0 && span_id != 0)

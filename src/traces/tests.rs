@@ -33,7 +33,8 @@ impl SpanExporter for InMemoryExporter {
 }
 
 fn tracer(sample_one_in: u64) -> (&'static Tracer, InMemoryExporter, Arc<Counters>) {
-    let (exported, counters) = (InMemoryExporter::default(), Arc::<Counters>::default());
+    let exported = InMemoryExporter::default();
+    let counters = Arc::<Counters>::default();
     let tracer = Tracer::new(exported.clone(), sample_one_in, Arc::clone(&counters));
     (Box::leak(Box::new(tracer)), exported, counters)
 }

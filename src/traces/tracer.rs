@@ -193,7 +193,8 @@ impl Drop for Span {
             return self.tracer.counters.spans.inc(SpanResult::QueueFull);
         };
         permit.forget();
-        let (trace_id, span_id) = (self.ids.trace_id.into(), self.ids.span_id.into());
+        let trace_id = self.ids.trace_id.into();
+        let span_id = self.ids.span_id.into();
         self.tracer.processor.on_end(SpanData {
             span_context: SpanContext::new(
                 trace_id,

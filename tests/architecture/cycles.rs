@@ -44,7 +44,8 @@ pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String>
 /// Keeps only the imports that are part of a cycle.
 fn only_cycles(import_graph: ImportGraph) -> ImportGraph {
     let is_reachable = |from: &Module, to: &Module| {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![from];
         while let Some(module) = open.pop() {
             open.extend(
                 import_graph

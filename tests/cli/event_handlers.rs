@@ -62,10 +62,8 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
         );
         std::fs::write(&file, text).unwrap();
     };
-    let (first, second) = (
-        start_handler("402 Payment Required"),
-        start_handler("403 Forbidden"),
-    );
+    let first = start_handler("402 Payment Required");
+    let second = start_handler("403 Forbidden");
     handler(&format!(
         "http://{first}/hook-s3cret/{{event}}?code={{env:HOOK_CODE}}&more=s3cret"
     ));

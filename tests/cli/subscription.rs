@@ -40,7 +40,8 @@ impl Dev {
 
     /// Sends a REST request to the hub `chat`, expects success, and returns the response's body.
     fn post(&self, path: &str, body: &str) -> String {
-        let (host, path) = (address(&self.endpoint), format!("/api/hubs/chat/{path}"));
+        let host = address(&self.endpoint);
+        let path = format!("/api/hubs/chat/{path}");
         let url = format!("{}{path}", self.endpoint).parse().unwrap();
         let keys = AccessKeys::new(DEVELOPMENT_KEY, None).unwrap();
         let token = keys.sign_rest_token(&url, now_unix_seconds(), 600).unwrap();

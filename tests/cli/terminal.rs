@@ -24,7 +24,8 @@ impl Terminal {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut output, (sender, lines)) = (child.stdout.take().unwrap(), channel());
+        let mut output = child.stdout.take().unwrap();
+        let (sender, lines) = channel();
         std::thread::spawn(move || {
             let mut piece = [0; 4096];
             while let Ok(length @ 1..) = output.read(&mut piece) {

@@ -145,8 +145,10 @@ async fn worker_crash_between_commit_and_ack(hub: &mut Hub) {
 
 /// A producer, a worker that uses transactions, and a consumer with a database.
 async fn a_pipeline_whose_processes_are_killed_at_random(hub: &mut Hub) {
-    let (count, rounds) = (size(200, 1_000), size(8, 100));
-    let (mut consumer, mut transformer) = (hub.spawn("consumer"), hub.spawn("transformer"));
+    let count = size(200, 1_000);
+    let rounds = size(8, 100);
+    let mut consumer = hub.spawn("consumer");
+    let mut transformer = hub.spawn("transformer");
     consumer.wait_for("ready").await;
     transformer.wait_for("ready").await;
     for round in 1..=rounds {

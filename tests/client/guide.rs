@@ -67,7 +67,8 @@ fn the_short_samples_print_what_the_guide_says() {
 fn the_payments_add_up_although_their_consumers_are_killed() {
     run(Setup::Json, async |hub| {
         let observer = hub.bystander(&["receipts"]).await;
-        let (mut ledger, mut receipts) = (hub.spawn("sample ledger"), hub.spawn("sample receipts"));
+        let mut ledger = hub.spawn("sample ledger");
+        let mut receipts = hub.spawn("sample receipts");
         ledger.wait_for("balance 0").await;
         receipts.wait_for("waiting for payments").await;
         let mut producer = hub.spawn("sample producer");
@@ -81,7 +82,8 @@ fn the_payments_add_up_although_their_consumers_are_killed() {
             "published 0 payments"
         );
 
-        let (mut ledger, _receipts) = (hub.spawn("sample ledger"), hub.spawn("sample receipts"));
+        let mut ledger = hub.spawn("sample ledger");
+        let _receipts = hub.spawn("sample receipts");
         ledger.wait_for("balance 5050").await;
         for amount in 1..=100 {
             let receipt = soon(observer.next_message()).await.unwrap();

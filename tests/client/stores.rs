@@ -32,7 +32,8 @@ impl Store for TestStore {
 #[test]
 fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
     run(Setup::Json, async |hub| {
-        let (store, sent) = (TestStore::default(), Arc::new(Mutex::new(Vec::new())));
+        let store = TestStore::default();
+        let sent = Arc::new(Mutex::new(Vec::new()));
         let frames = Arc::clone(&sent);
         let builder = hub
             .builder()

@@ -253,7 +253,8 @@ async fn a_restarted_worker_hands_its_jobs_back(hub: &mut Hub) {
 
 async fn killed_workers_publish_one_output_for_each_job(hub: &mut Hub) {
     create(hub, json!({"ackWaitSeconds": 2, "outstandingMax": 100})).await;
-    let (rounds, observer) = (size(5, 40), hub.bystander(&["out"]).await);
+    let rounds = size(5, 40);
+    let observer = hub.bystander(&["out"]).await;
     for round in 0..rounds {
         hub.publish("in", numbers(round * 10..round * 10 + 10))
             .await;

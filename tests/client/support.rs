@@ -148,7 +148,8 @@ impl Hub {
             releases: Semaphore::new(0),
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (handler_address, serving) = (listener.local_addr().unwrap(), Arc::clone(&handler));
+        let handler_address = listener.local_addr().unwrap();
+        let serving = Arc::clone(&handler);
         let router =
             axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
         tokio::spawn(axum::serve(listener, router).into_future());
@@ -343,8 +344,8 @@ impl Hub {
         );
         soon(async {
             loop {
-                let (mut stream, mut response) =
-                    (TcpStream::connect(address).await.unwrap(), String::new());
+                let mut stream = TcpStream::connect(address).await.unwrap();
+                let mut response = String::new();
                 stream.write_all(request.as_bytes()).await.unwrap();
                 stream.read_to_string(&mut response).await.unwrap();
                 if !response.starts_with("HTTP/1.1 503") {

@@ -66,7 +66,8 @@ async fn streams_get_max_bytes_if_required_and_a_full_one_refuses_and_loses_noth
         PATIENT,
     );
     let a = cluster.node("a").await;
-    let (mut ann, away) = (a.reliable("ann").await, a.reliable("away").await.identity());
+    let mut ann = a.reliable("ann").await;
+    let away = a.reliable("away").await.identity();
     for name in ["H_chat", "CHECKPOINTS", "KEYS"] {
         let config = stream_config(&cluster, name);
         assert!(
@@ -76,7 +77,8 @@ async fn streams_get_max_bytes_if_required_and_a_full_one_refuses_and_loses_noth
     }
 
     ann.request_ok(publish_no_echo(1, "before")).await;
-    let (text, mut ack_id) = ("x".repeat(300_000), 2);
+    let text = "x".repeat(300_000);
+    let mut ack_id = 2;
     while ann.request_ack(publish("nobody", ack_id, &text)).await == success(ack_id) {
         ack_id += 1;
         assert!(ack_id < 1_000, "nothing was refused");
@@ -252,7 +254,8 @@ async fn a_max_bytes_that_deletes_old_messages_is_refused() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_hub_beyond_the_limits_of_a_tier_is_refused_with_advice() {
-    let (operator, credentials) = (Operator::new(), NamedTempFile::new().unwrap());
+    let operator = Operator::new();
+    let credentials = NamedTempFile::new().unwrap();
     std::fs::write(credentials.path(), operator.credentials(0)).unwrap();
     let cluster_with = |tier: &str, mebibytes: u64, streams: i64| {
         let limits = json!({ "disk_storage": mebibytes << 20, "streams": streams, "max_bytes_required": true });
@@ -309,7 +312,8 @@ async fn a_lowered_max_payload_refuses_large_messages_for_good_and_a_raised_one_
     ] {
         let mut cluster = Cluster::on(Nats::start_with(1, &extra).unwrap(), PATIENT);
         let a = cluster.node("a").await;
-        let (mut ann, mut bob) = (a.reliable("ann").await, a.reliable("bob").await);
+        let mut ann = a.reliable("ann").await;
+        let mut bob = a.reliable("bob").await;
         assert_eq!(
             send_json(
                 &a,

@@ -7,11 +7,10 @@ use crate::support::*;
 #[ignore = "needs nats-server and libfaketime"]
 async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
     let library = libfaketime();
-    let (cluster, directory) = (Cluster::start(), tempfile::tempdir().unwrap());
-    let (clock, next) = (
-        directory.path().join("clock"),
-        directory.path().join("next"),
-    );
+    let cluster = Cluster::start();
+    let directory = tempfile::tempdir().unwrap();
+    let clock = directory.path().join("clock");
+    let next = directory.path().join("next");
     let set_clock = |offset| {
         std::fs::write(&next, offset)
             .and_then(|()| std::fs::rename(&next, &clock))

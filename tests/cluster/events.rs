@@ -21,10 +21,8 @@ struct Handler(Arc<Mutex<Vec<[String; 3]>>>);
 
 impl Handler {
     async fn with_cluster(cluster: fn(&str) -> Cluster, settings: &str) -> (Self, Cluster) {
-        let (handler, listener) = (
-            Self::default(),
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        );
+        let handler = Self::default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let cluster = cluster(&format!(
             "{settings}\n[[hubs.chat.event_handlers]]\nurl_template = 'http://{}/'\nabuse_protection = false\n\
              timeout_seconds = 60\nuser_event_pattern = '*'\nsystem_events = ['connect', 'connected', 'disconnected']",
@@ -93,11 +91,9 @@ async fn each_session_end_is_notified_once_by_whichever_gateway_is_responsible()
         Handler::with_cluster(Cluster::with, "session_retention_seconds = 1").await;
     let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));
     let _lost = (a.reliable("orphan").await, a.session("plain", JSON).await);
-    let (leaving, _closed, _staying) = (
-        b.reliable("leaving").await,
-        c.reliable("closed").await,
-        c.reliable("staying").await,
-    );
+    let leaving = b.reliable("leaving").await;
+    let _closed = c.reliable("closed").await;
+    let _staying = c.reliable("staying").await;
     leaving.close(1000).await;
     assert_eq!(
         a.status("POST", "users/closed/:closeConnections").await,
@@ -159,7 +155,8 @@ async fn a_rolling_restart_loses_nothing_and_notifies_no_session_end() {
 async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
     let cluster = Cluster::start();
     let a = Node::start(cluster.serve("a").args(["--drain-seconds", "3600"])).await;
-    let (first, mut second) = (a.reliable("ann").await, a.reliable("bob").await);
+    let first = a.reliable("ann").await;
+    let mut second = a.reliable("bob").await;
     let ann = first.identity();
     a.signal(Signal::TERM);
     first.expect_close(1001).await;

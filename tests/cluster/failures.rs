@@ -14,7 +14,8 @@ use crate::support::*;
 async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
     let cluster = Cluster::with("hub_shards = 2");
     let (a, b) = cluster.pair().await;
-    let (mut ann, _away) = (a.reliable("ann").await, a.reliable("cy").await);
+    let mut ann = a.reliable("ann").await;
+    let _away = a.reliable("cy").await;
     // No client has used this hub on b.
     b.wait_for_gauge("sessions_remote", 2).await;
     let mut bob = b.reliable("bob").await;
@@ -54,7 +55,8 @@ async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
 async fn a_frozen_gateway_is_declared_gone_and_does_no_harm_when_it_wakes() {
     let cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
-    let (mut old, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let mut old = a.reliable("ann").await;
+    let mut bob = b.reliable("bob").await;
     a.freeze().await;
     old.send(publish_no_echo(1, "once")).await;
 
@@ -79,7 +81,8 @@ async fn an_isolated_gateway_sends_its_clients_to_the_others() {
         "isolation_close_seconds = 12\nsession_retention_seconds = 300\nhandshake_timeout_seconds = 300",
     );
     let ((a, link), b) = tokio::join!(cluster.node_behind_proxy("a"), cluster.node("b"));
-    let (mut bob, socket) = (b.reliable("bob").await, a.reliable("ann").await);
+    let mut bob = b.reliable("bob").await;
+    let socket = a.reliable("ann").await;
     let ann = socket.identity();
     Direction::BOTH
         .into_iter()
@@ -109,7 +112,8 @@ async fn an_isolated_gateway_sends_its_clients_to_the_others() {
 async fn gateways_keep_their_sockets_through_a_full_nats_outage() {
     let mut cluster = Cluster::with("isolation_close_seconds = 600");
     let (a, b) = cluster.pair().await;
-    let (mut ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let mut bob = b.reliable("bob").await;
     cluster.nats.kill(0);
     for node in [&a, &b] {
         node.wait_for_line("/api/health", r#"{"status":"isolated"}"#)
@@ -132,7 +136,8 @@ async fn gateways_keep_their_sockets_through_a_full_nats_outage() {
 async fn sessions_do_not_expire_during_a_full_nats_outage() {
     let mut cluster = Cluster::with("isolation_close_seconds = 12\nsession_retention_seconds = 20");
     let (a, b) = cluster.pair().await;
-    let (mut socket, _bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let mut socket = a.reliable("ann").await;
+    let _bob = b.reliable("bob").await;
     let ann = socket.identity();
     socket.request_ok(publish_no_echo(1, "before")).await;
     cluster.nats.kill(0);
@@ -153,11 +158,9 @@ async fn sessions_do_not_expire_during_a_full_nats_outage() {
 async fn everything_waits_for_an_election_and_nothing_fails() {
     let mut cluster = Cluster::on(Nats::start(3).unwrap(), "");
     let (a, b) = cluster.pair().await;
-    let (mut ann, mut bob, cy) = (
-        a.reliable("ann").await,
-        b.reliable("bob").await,
-        a.reliable("cy").await,
-    );
+    let mut ann = a.reliable("ann").await;
+    let mut bob = b.reliable("bob").await;
+    let cy = a.reliable("cy").await;
     cluster.nats.wait_until_healthy().unwrap();
     let began = Instant::now();
     cluster

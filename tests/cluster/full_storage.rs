@@ -51,7 +51,8 @@ async fn fills_and_heals(limits: &str, may_overshoot: bool) {
         "session_retention_seconds = 600",
     );
     let (a, b) = cluster.pair().await;
-    let (mut ann, away) = (a.reliable("ann").await, a.reliable("away").await.identity());
+    let mut ann = a.reliable("ann").await;
+    let away = a.reliable("away").await.identity();
     let mut bob = Connector::new(b.address)
         .hub("other")
         .token(&Token::user("bob"))

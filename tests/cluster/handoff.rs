@@ -16,7 +16,8 @@ use crate::support::*;
 async fn a_session_moves_with_its_groups_its_messages_and_its_ack_ids() {
     let cluster = Cluster::with("hub_shards = 3");
     let (a, b) = cluster.pair().await;
-    let (mut ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let mut bob = b.reliable("bob").await;
     ann.request_ok(publish_no_echo(1, "hello")).await;
     bob.expect(message(1, "room", "ann", "hello")).await;
     bob.request_ok(publish_no_echo(1, "one")).await;
@@ -51,7 +52,8 @@ async fn a_user_at_its_limit_loses_its_oldest_session_without_a_socket_at_any_ga
     for identity in &reloaded[..4] {
         a.recover(identity).await.expect_close(1008).await;
     }
-    let (mut first, mut second) = (a.recover(&reloaded[4]).await, a.recover(&reloaded[5]).await);
+    let mut first = a.recover(&reloaded[4]).await;
+    let mut second = a.recover(&reloaded[5]).await;
     for socket in [&mut first, &mut second, &mut kept] {
         socket.request_ok(join("other", 1)).await;
     }
@@ -63,8 +65,10 @@ async fn a_user_at_its_limit_loses_its_oldest_session_without_a_socket_at_any_ga
 async fn a_client_that_has_seen_more_than_the_rolled_back_stores_is_closed_and_the_hub_goes_on() {
     let mut cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
-    let (ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
-    let (data, folder) = (cluster.nats.data_directory(0), tempfile::tempdir().unwrap());
+    let ann = a.reliable("ann").await;
+    let mut bob = b.reliable("bob").await;
+    let data = cluster.nats.data_directory(0);
+    let folder = tempfile::tempdir().unwrap();
     let copy = |from: &Path, to: &Path| {
         assert!(
             Command::new("cp")
@@ -163,7 +167,8 @@ async fn a_request_that_needs_nats_is_503_while_it_is_unreachable() {
 async fn a_restart_under_the_same_name_takes_the_place_of_a_killed_gateway() {
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
-    let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let bob = a.reliable("bob").await;
     ann.request_ok(publish_no_echo(1, "before")).await;
     a.kill().await;
 

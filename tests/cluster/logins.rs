@@ -40,10 +40,8 @@ impl Files {
             CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
         self.write("ca", &authority.pem());
         for (name, host) in [("server", "127.0.0.1"), ("client", "gateway")] {
-            let (mut params, key) = (
-                CertificateParams::new([host.to_owned()]).unwrap(),
-                KeyPair::generate().unwrap(),
-            );
+            let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+            let key = KeyPair::generate().unwrap();
             params.distinguished_name.push(DnType::CommonName, name);
             self.write(name, &params.signed_by(&key, &authority).unwrap().pem());
             self.write(&format!("{name}-key"), &key.serialize_pem());
@@ -75,7 +73,8 @@ impl Files {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survived() {
-    let (operator, files) = (Operator::new(), Files::new());
+    let operator = Operator::new();
+    let files = Files::new();
     let nats = Nats::start_with(1, &operator.configuration(json!({ "disk_storage": -1 }))).unwrap();
     let mut cluster = Cluster::on(
         nats,
@@ -84,7 +83,8 @@ async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survi
     let valid = operator.credentials(0);
     files.write("creds", &valid);
     let a = cluster.node("a").await;
-    let (mut ann, mut bob) = (a.reliable("ann").await, a.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let mut bob = a.reliable("bob").await;
 
     files.write("creds", &valid[..valid.find("\nSU").unwrap() + 20]);
     cluster.nats.restart_all().unwrap();
@@ -94,10 +94,8 @@ async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survi
     files.write("creds", &operator.credentials(now_unix_seconds() + 2));
     cluster.nats.restart_all().unwrap();
     wait_until(async || cluster.nats.log(0).matches("authentication error").count() >= 5).await;
-    let (url, status) = (
-        &cluster.nats.urls()[0],
-        &mut cluster.command(&["cluster", "status"]),
-    );
+    let url = &cluster.nats.urls()[0];
+    let status = &mut cluster.command(&["cluster", "status"]);
     expect_output(status, 1, &[url, "may have expired"]).await;
     files.write("creds", &operator.credentials(0));
     publish_until_stored(&mut ann, 2, "renewed").await;
@@ -197,10 +195,8 @@ async fn a_renewed_authority_and_client_certificate_are_read_and_half_written_on
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn the_documented_permissions_suffice_and_fewer_get_advice() {
-    let (publish, subscribe) = (
-        r#""ow.>", "$JS.API.>", "_INBOX.>""#,
-        r#""ow.>", "_INBOX.>""#,
-    );
+    let publish = r#""ow.>", "$JS.API.>", "_INBOX.>""#;
+    let subscribe = r#""ow.>", "_INBOX.>""#;
     let user = |name, publish, subscribe| {
         format!(
             "{{ user: {name}, password: p, permissions: {{ publish: [{publish}], subscribe: [{subscribe}] }} }}\n"
@@ -259,14 +255,10 @@ async fn a_failed_connect_names_the_servers() {
 #[ignore = "needs nats-server"]
 async fn a_cluster_works_on_ipv6_alone() {
     let mut cluster = Cluster::start();
-    let (client, monitor) = (
-        cluster.nats.address(0),
-        cluster.nats.monitor_urls()[0].replace("http://", ""),
-    );
-    let (url, monitor_port) = (
-        format!("nats://[::1]:{}", client.port()),
-        monitor.rsplit_once(':').unwrap().1,
-    );
+    let client = cluster.nats.address(0);
+    let monitor = cluster.nats.monitor_urls()[0].replace("http://", "");
+    let url = format!("nats://[::1]:{}", client.port());
+    let monitor_port = monitor.rsplit_once(':').unwrap().1;
     cluster
         .nats
         .edit_configuration(
@@ -280,10 +272,8 @@ async fn a_cluster_works_on_ipv6_alone() {
         .edit_configuration(0, &monitor, &format!("\"[::]:{monitor_port}\""))
         .unwrap();
     cluster.nats.restart_all().unwrap();
-    let (monitor_url, admin_port) = (
-        format!("http://[::1]:{monitor_port}"),
-        Port::free().unwrap(),
-    );
+    let monitor_url = format!("http://[::1]:{monitor_port}");
+    let admin_port = Port::free().unwrap();
     let [admin, wildcard] =
         ["[::1]", "0.0.0.0"].map(|host| format!("{host}:{}", admin_port.address.port()));
     let nats = ["--nats-url", &url, "--nats-monitor-url", &monitor_url];

@@ -19,10 +19,8 @@ async fn session_in(node: &Node, hub: &str) -> Socket {
 }
 
 async fn expect_reported(cluster: &Cluster) {
-    let (mut status, mut verify) = (
-        cluster.command(&["cluster", "status"]),
-        cluster.command(&["log", "verify"]),
-    );
+    let mut status = cluster.command(&["cluster", "status"]);
+    let mut verify = cluster.command(&["log", "verify"]);
     tokio::join!(
         expect_output(&mut status, 1, &LOSS),
         expect_output(&mut verify, 1, &LOSS)
@@ -52,11 +50,9 @@ async fn expect_back_in_service(node: &Node, old: &Identity) {
 async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_new_epoch() {
     let cluster = Cluster::with("hub_shards = 2");
     let (a, b) = cluster.pair().await;
-    let (ann, bob, mut bystander) = (
-        a.reliable("ann").await,
-        b.reliable("bob").await,
-        session_in(&a, "other").await,
-    );
+    let ann = a.reliable("ann").await;
+    let bob = b.reliable("bob").await;
+    let mut bystander = session_in(&a, "other").await;
     let identity = ann.identity();
     cluster
         .nats
@@ -108,7 +104,8 @@ async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_new_epo
 async fn a_rollback_under_a_running_gateway_stays_detected_in_every_hub_across_restarts() {
     let mut cluster = Cluster::start();
     let a = cluster.node("a").await;
-    let (mut ann, _idle) = (a.reliable("ann").await, session_in(&a, "idle").await);
+    let mut ann = a.reliable("ann").await;
+    let _idle = session_in(&a, "idle").await;
     let identity = ann.identity();
     cluster
         .nats
@@ -191,7 +188,8 @@ async fn a_gateway_that_slept_through_a_rollback_records_it_although_the_stream_
 async fn a_client_reveals_a_rollback_that_no_gateway_saw_and_only_its_session_ends() {
     let mut cluster = Cluster::start();
     let a = cluster.node("a").await;
-    let (mut ann, mut bob) = (a.reliable("ann").await, a.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let mut bob = a.reliable("bob").await;
     cluster
         .nats
         .back_up()
@@ -230,7 +228,8 @@ async fn a_client_reveals_a_rollback_even_if_its_gateway_stays_down_and_publishi
 {
     let mut cluster = Cluster::start();
     let a = cluster.node("a").await;
-    let (mut ann, mut bob) = (a.reliable("ann").await, a.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let mut bob = a.reliable("bob").await;
     cluster
         .nats
         .back_up()
@@ -287,12 +286,14 @@ async fn sessions_end_when_no_gateway_can_restore_their_hub() {
 async fn a_stream_leader_whose_files_were_deleted_is_not_mistaken_for_lost_history() {
     let mut cluster = Cluster::on(Nats::start(3).unwrap(), "");
     let a = cluster.node("a").await;
-    let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await.identity());
+    let mut ann = a.reliable("ann").await;
+    let bob = a.reliable("bob").await.identity();
     ann.request_ok(publish_no_echo(1, "kept")).await;
     drop(ann);
     a.stop().await;
 
-    let (nats, streams) = (&mut cluster.nats, ["OW_H_chat", "OW_KEYS", "OW_CLUSTER"]);
+    let nats = &mut cluster.nats;
+    let streams = ["OW_H_chat", "OW_KEYS", "OW_CLUSTER"];
     nats.wait_until_healthy().unwrap();
     nats.stop(1).unwrap();
     for stream in streams {

@@ -42,7 +42,8 @@ impl Cluster {
 
     /// Creates a cluster on `nats`, with every stream replicated to all servers.
     pub fn on(nats: Nats, settings: &str) -> Self {
-        let (urls, monitors) = (nats.urls(), nats.monitor_urls());
+        let urls = nats.urls();
+        let monitors = nats.monitor_urls();
         let text = format!(
             "store = 'nats'\nnats_urls = {urls:?}\nnats_monitor_urls = {monitors:?}\nnats_replicas = {}\n\
              allow_single_replica = true\nhub_log_bytes_max = 268435456\ndrain_seconds = 0\n\

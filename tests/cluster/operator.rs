@@ -23,10 +23,8 @@ impl Operator {
         for name in ["subs", "data", "payload", "conn"] {
             limits[name] = json!(-1);
         }
-        let (system, account) = (
-            KeyPair::new_account().public_key(),
-            self.account.public_key(),
-        );
+        let system = KeyPair::new_account().public_key();
+        let account = self.account.public_key();
         format!(
             "operator: {:?}\nsystem_account: {system}\nresolver: MEMORY\nauthorization {{ timeout: 180 }}\n\
              resolver_preload {{ {system}: {:?}, {account}: {:?} }}\n",

@@ -21,7 +21,8 @@ async fn the_same_request_at_two_gateways_at_once_is_executed_once() {
     let cluster = Cluster::for_scaled_test("");
     let (a, b) = cluster.pair().await;
     let mut ann = a.reliable("ann").await;
-    let (requests, began) = (scaled_count(50, 1_000), Instant::now());
+    let requests = scaled_count(50, 1_000);
+    let began = Instant::now();
     for id in 0..requests {
         let [at_a, at_b] = [&a, &b].map(|node| send(node, id, &id.to_string()));
         let (first, second) = tokio::join!(at_a.send(), at_b.send());
@@ -47,7 +48,8 @@ async fn of_two_requests_under_one_strict_id_one_is_refused() {
     let (a, b) = cluster.pair().await;
     let mut ann = a.reliable("ann").await;
     for id in 0..20 {
-        let (at_a, at_b) = (send(&a, id, "a"), send(&b, id, "b"));
+        let at_a = send(&a, id, "a");
+        let at_b = send(&b, id, "b");
         let (first, second) = tokio::join!(at_a.send(), at_b.send());
         let expected = if ann.read().await["data"] == "a" {
             (202, 409)
@@ -66,7 +68,8 @@ async fn what_is_written_at_one_gateway_is_read_at_the_next() {
     let nodes: [Node; 3] =
         tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
     let _ann = nodes[0].reliable("ann").await;
-    let (writes, began) = (scaled_count(100, 10_000), Instant::now());
+    let writes = scaled_count(100, 10_000);
+    let began = Instant::now();
     for write in 0..writes {
         let (method, done, found) = [("PUT", 200, 200), ("DELETE", 204, 404)][write % 2];
         assert_eq!(
@@ -195,10 +198,8 @@ async fn three_gateways_publish_transactions_and_message_ids_once_and_agree_on_t
     let cluster = Cluster::with("hub_shards = 2\nmessage_id_metadata = 'id'");
     let nodes: [Node; 3] =
         tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
-    let (mut ann, mut bob) = (
-        nodes[0].reliable("ann").await,
-        nodes[1].session("bob", JSON).await,
-    );
+    let mut ann = nodes[0].reliable("ann").await;
+    let mut bob = nodes[1].session("bob", JSON).await;
     let mut expected = Vec::new();
     for id in (0..10).map(|id| id.to_string()) {
         let body = json!({"messages": [{"group": "room", "data": format!("{id}a")}, {"data": format!("{id}b")}]});

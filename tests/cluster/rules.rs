@@ -173,10 +173,8 @@ async fn an_operator_confirms_the_file_as_it_is_now_and_not_as_it_was_last_loade
 #[tokio::test]
 async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level() {
     let directory = TempDir::new().unwrap();
-    let (file, held_back) = (
-        ConfigFile::on_disk(&directory),
-        format!("{IDS}feature_level_max = 2"),
-    );
+    let file = ConfigFile::on_disk(&directory);
+    let held_back = format!("{IDS}feature_level_max = 2");
     let node = file.start(&held_back).await;
     assert!(!deduplicates(&node).await);
     wait_for_log(&node, "rules need feature level 3").await;

@@ -160,12 +160,11 @@ async fn a_gateway_that_can_not_read_the_log_does_not_start() {
 async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
-    let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await.identity());
+    let mut ann = a.reliable("ann").await;
+    let bob = a.reliable("bob").await.identity();
     ann.request_ok(publish_no_echo(1, "kept")).await;
-    let (published, identity) = (
-        hub_stream(&cluster)["state"]["last_seq"].as_u64(),
-        ann.identity(),
-    );
+    let published = hub_stream(&cluster)["state"]["last_seq"].as_u64();
+    let identity = ann.identity();
     drop(ann);
     a.stop().await;
 

@@ -9,7 +9,8 @@ async fn a_message_is_one_trace_and_each_gateway_counts_its_own_part() {
     let collector = Collector::start().await;
     let cluster = Cluster::with(&collector.settings(1));
     let (a, b) = cluster.pair().await;
-    let (mut ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let mut ann = a.reliable("ann").await;
+    let mut bob = b.reliable("bob").await;
     ann.request_ok(publish_no_echo(1, "across")).await;
     bob.expect(message(1, "room", "ann", "across")).await;
     bob.send(sequence_ack(1)).await;

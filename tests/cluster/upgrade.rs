@@ -73,8 +73,11 @@ impl Load {
         assert!(matches!(driver.next().await, Output::Connected { .. }));
         self.connected.set(self.connected.get() + 1);
         wait_until(async || self.connected.get() == CLIENTS).await;
-        let (mut sent, mut in_flight, mut has_sent_last) = (0, 0, false);
-        let (mut received, mut ended) = ([0; CLIENTS], 0);
+        let mut sent = 0;
+        let mut in_flight = 0;
+        let mut has_sent_last = false;
+        let mut received = [0; CLIENTS];
+        let mut ended = 0;
         while ended < CLIENTS || in_flight > 0 {
             while in_flight < WINDOW && !has_sent_last {
                 has_sent_last = self.is_ending.get();
@@ -135,7 +138,9 @@ impl Load {
 #[tokio::test]
 #[ignore = "needs nats-server and the previous release"]
 async fn manual_a_rolling_upgrade_loses_nothing_and_stops_no_old_gateway() {
-    let (cluster, old, load) = (Cluster::start(), previous_binary(), Load::default());
+    let cluster = Cluster::start();
+    let old = previous_binary();
+    let load = Load::default();
     let files = ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
     let mut nodes = join_all(
         files
@@ -197,7 +202,9 @@ async fn manual_a_rolling_upgrade_loses_nothing_and_stops_no_old_gateway() {
 #[tokio::test]
 #[ignore = "needs the previous release"]
 async fn manual_a_single_gateway_can_be_rolled_back_while_its_level_is_held() {
-    let (directory, old, load) = (TempDir::new().unwrap(), previous_binary(), Load::default());
+    let directory = TempDir::new().unwrap();
+    let old = previous_binary();
+    let load = Load::default();
     let file = ConfigFile::on_disk(&directory);
     let mut node = Node::start(&mut file.serve(&old, "")).await;
     let addresses = [node.address];

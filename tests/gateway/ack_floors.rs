@@ -34,8 +34,8 @@ struct Pair {
 impl Pair {
     async fn open(fixture: &CrashFixture) -> Self {
         let (subscriber, publisher) = fixture.pair().await;
-        let (subscriber_identity, publisher_identity) =
-            (subscriber.identity(), publisher.identity());
+        let subscriber_identity = subscriber.identity();
+        let publisher_identity = publisher.identity();
         Self {
             subscriber,
             publisher,

@@ -42,7 +42,8 @@ async fn a_request_that_was_forbidden_is_executed_under_the_same_ack_id_once_per
     let connection_id = ConnectionId::new(&publisher.identity().connection_id);
     let group = GroupName::new("g").unwrap();
     let rule = |allow| {
-        let (connection_id, group) = (connection_id.clone(), group.clone());
+        let connection_id = connection_id.clone();
+        let group = group.clone();
         Action::ChangePermission {
             connection_id,
             permission: Permission::SendToGroup,

@@ -83,7 +83,8 @@ async fn exactly_once(
     messages: u64,
     seed: u64,
 ) {
-    let (to_publisher, to_subscriber) = (proxy(gateway).await, proxy(gateway).await);
+    let to_publisher = proxy(gateway).await;
+    let to_subscriber = proxy(gateway).await;
     // This tests delivery, not the length of the retry delays.
     let settings = ClientSettings {
         connect_retry_ms: 20,

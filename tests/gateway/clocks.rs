@@ -189,7 +189,8 @@ async fn a_message_does_not_outlive_its_ttl_because_the_clock_was_ahead_when_it_
     let mut jumping = FakeClockGateway::start("+3h", "").await;
     let subscriber = jumping.reliable(Token::user("s").group("g")).await;
     let mut publisher = jumping.reliable(Token::user("p")).await;
-    let (to_subscriber, to_publisher) = (subscriber.identity(), publisher.identity());
+    let to_subscriber = subscriber.identity();
+    let to_publisher = publisher.identity();
     subscriber.cut();
     publisher
         .request_ok(publish_with_ttl(1, "for a second", 1))

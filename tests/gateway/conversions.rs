@@ -171,8 +171,8 @@ async fn check_text(
 #[tokio::test]
 async fn text_arrives_as_text() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) =
-        (publishers(&gateway).await, Receivers::of(&gateway).await);
+    let mut publishers = publishers(&gateway).await;
+    let mut receivers = Receivers::of(&gateway).await;
     for text in [
         "hi",
         "",
@@ -198,8 +198,8 @@ async fn text_arrives_as_text() {
 #[tokio::test]
 async fn json_arrives_byte_for_byte() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) =
-        (publishers(&gateway).await, Receivers::of(&gateway).await);
+    let mut publishers = publishers(&gateway).await;
+    let mut receivers = Receivers::of(&gateway).await;
     for data in [
         ODD_JSON,
         r#""hi""#,
@@ -230,8 +230,8 @@ async fn json_arrives_byte_for_byte() {
 #[tokio::test]
 async fn bytes_arrive_as_bytes() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) =
-        (publishers(&gateway).await, Receivers::of(&gateway).await);
+    let mut publishers = publishers(&gateway).await;
+    let mut receivers = Receivers::of(&gateway).await;
     let every_byte: Vec<u8> = (0..=255).collect();
     for (bytes, base64) in [
         (&b""[..], "\"\""),
@@ -273,8 +273,8 @@ async fn bytes_arrive_as_bytes() {
 #[tokio::test]
 async fn an_any_arrives_whole_and_unchanged() {
     let gateway = Gateway::start().await;
-    let (mut publishers, mut receivers) =
-        (publishers(&gateway).await, Receivers::of(&gateway).await);
+    let mut publishers = publishers(&gateway).await;
+    let mut receivers = Receivers::of(&gateway).await;
     // The second Any has its fields in reverse order, and an unknown field.
     let odd = [
         field(2, b"\x08\x01"),

@@ -123,7 +123,8 @@ fn on_disk(directory: &TempDir, more: &[&str]) -> Vec<String> {
 async fn producer_crash_before_send() {
     let mut fixture = CrashFixture::start().await;
     let (subscriber, mut publisher) = fixture.pair().await;
-    let (to_subscriber, to_publisher) = (subscriber.identity(), publisher.identity());
+    let to_subscriber = subscriber.identity();
+    let to_publisher = publisher.identity();
     // Send only the start of a frame header.
     publisher.send_raw(&[0x81, 0xfe, 0x00]).await;
     fixture.crash().await;
@@ -160,7 +161,8 @@ async fn network_drop_between_transmission_and_ack() {
     let (mut subscriber, mut publisher) = fixture.pair().await;
     publisher.send(publish("g", 7, "once")).await;
     subscriber.expect(message(1, "g", "p", "once")).await;
-    let (to_subscriber, to_publisher) = (subscriber.identity(), publisher.identity());
+    let to_subscriber = subscriber.identity();
+    let to_publisher = publisher.identity();
     // The ack is never read.
     publisher.cut();
     fixture.crash().await;

@@ -201,7 +201,8 @@ async fn a_negotiated_url_opens_a_session_only_in_the_demo_hub() {
 #[tokio::test]
 async fn over_tls_the_negotiated_url_uses_tls() {
     let secured = TlsFixture::with(|config| config.demo = true).await;
-    let (tls, address) = (&secured.client, secured.gateway.tls_address());
+    let tls = &secured.client;
+    let address = secured.gateway.tls_address();
     let ask = HttpRequest::new(address, "POST", "/demo/negotiate")
         .with_tls(tls)
         .header("content-type", "application/json")

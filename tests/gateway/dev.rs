@@ -89,7 +89,8 @@ impl Dev {
     /// Waits for the supervisor to exit. Returns its status, its remaining output and its log.
     async fn end(&mut self) -> (ExitStatus, String, String) {
         let status = with_timeout(self.supervisor.wait()).await.unwrap();
-        let (mut stdout, mut stderr) = (String::new(), String::new());
+        let mut stdout = String::new();
+        let mut stderr = String::new();
         // The pipes close when the last process that holds them exits.
         with_timeout(self.lines.get_mut().read_to_string(&mut stdout))
             .await
@@ -228,10 +229,8 @@ async fn the_demo_page_kills_the_gateway_and_it_restarts() {
         (&before["canRestart"], &before["store"]),
         (&json!(true), &json!("disk"))
     );
-    let (process, subscriber) = (
-        dev.child_pid(),
-        dev.reliable(Token::user("s").group("g")).await,
-    );
+    let process = dev.child_pid();
+    let subscriber = dev.reliable(Token::user("s").group("g")).await;
     let identity = subscriber.identity();
     let restart = HttpRequest::new(dev.address, "POST", "/demo/restart")
         .header("origin", &format!("http://{}", dev.address))
@@ -255,7 +254,8 @@ async fn a_signal_to_the_supervisor_stops_both_processes_cleanly() {
     for name in ["TERM", "INT"] {
         let directory = tempfile::tempdir().unwrap();
         let mut dev = Dev::start(directory.path()).await;
-        let (process, socket) = (dev.child_pid(), dev.reliable(Token::user("s")).await);
+        let process = dev.child_pid();
+        let socket = dev.reliable(Token::user("s")).await;
         signal(name, dev.supervisor.id().unwrap());
         socket.expect_close(1001).await;
         let (status, stdout, stderr) = dev.end().await;
@@ -278,7 +278,8 @@ async fn the_supervisor_exits_when_its_child_exits_cleanly() {
 async fn no_process_outlives_a_supervisor_that_is_killed() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;
-    let (process, socket) = (dev.child_pid(), dev.reliable(Token::user("s")).await);
+    let process = dev.child_pid();
+    let socket = dev.reliable(Token::user("s")).await;
     signal("KILL", dev.supervisor.id().unwrap());
     socket.expect_cut().await;
     wait_for_exit(process).await;

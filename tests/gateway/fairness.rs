@@ -89,7 +89,8 @@ async fn expect_attacker_pays(subscriber: Party, attacker: impl Fn(usize) -> Par
     fill(&gateway, HUB, "g", 4).await;
     let mut dropped = Vec::new();
     for n in 0..50 {
-        let (party, group) = (attacker(n), format!("own{n}"));
+        let party = attacker(n);
+        let group = format!("own{n}");
         let socket = party.open(&gateway, &group).await.unwrap();
         dropped.push(party.connector(&gateway).recover(&socket.identity()));
         socket.cut();
@@ -146,7 +147,8 @@ async fn dropped_sessions_from_one_ipv6_network_in_many_hubs_do_not_evict_subscr
 async fn one_token_in_many_groups_does_not_make_connects_and_joins_fail_for_others() {
     let (gateway, _file) = start_gateway().await;
     let mut sockets = Vec::new();
-    let (attacker, mut is_refused) = (Party::user(HUB, "mallory"), false);
+    let attacker = Party::user(HUB, "mallory");
+    let mut is_refused = false;
     while !is_refused {
         let Some(mut socket) = attacker.open(&gateway, "own").await else {
             break;

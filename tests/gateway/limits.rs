@@ -79,7 +79,8 @@ async fn one_message_more_than_the_outbox_holds_ends_the_session() {
     let detached = gateway
         .session(RELIABLE, &Token::user("d").group("g"))
         .await;
-    let (attached_identity, detached_identity) = (attached.identity(), detached.identity());
+    let attached_identity = attached.identity();
+    let detached_identity = detached.identity();
     detached.cut();
     let mut publisher = gateway.reliable("p").await;
     publisher

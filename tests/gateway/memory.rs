@@ -49,7 +49,8 @@ async fn flood(
 
 /// Asserts that peak resident memory is at most twice the budget plus 100 MiB.
 fn expect_bounded(gateway: &GatewayProcess) {
-    let (held, bound) = (gateway.resident_mib_max(), 2 * MEMORY_MIB + 100);
+    let held = gateway.resident_mib_max();
+    let bound = 2 * MEMORY_MIB + 100;
     assert!(held <= bound, "{held} MiB where {bound} are allowed");
 }
 
@@ -172,7 +173,8 @@ async fn partial_request_bodies_are_bounded_and_complete_ones_are_answered() {
         send.body("x".repeat(body_bytes))
     };
     let mut publisher = gateway.reliable("p").await.unwrap();
-    let (mut in_part, mut refused) = (Vec::new(), 0);
+    let mut in_part = Vec::new();
+    let mut refused = 0;
     for ack_id in 1..=250 {
         let mut begun = send(1_000_000).send_partial(900_000).await;
         match begun.early_response().await {

@@ -99,10 +99,8 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
 #[tokio::test]
 async fn a_restart_does_not_count_the_log_again() {
     let directory = tempfile::tempdir().unwrap();
-    let (data, file) = (
-        directory.path().join("data"),
-        directory.path().join("oncewire.toml"),
-    );
+    let data = directory.path().join("data");
+    let file = directory.path().join("oncewire.toml");
     std::fs::write(&file, "metrics = true").unwrap();
     let arguments = [
         "--config",

@@ -61,7 +61,8 @@ async fn a_forwarded_socket_counts_against_its_clients_address_until_it_ends() {
 
 #[tokio::test]
 async fn the_proxy_protocol_comes_before_tls_and_names_the_address_that_counts() {
-    let (directory, pair) = (tempfile::tempdir().unwrap(), CertificatePair::new());
+    let directory = tempfile::tempdir().unwrap();
+    let pair = CertificatePair::new();
     let settings = one_per_address(ClientAddressFrom::ProxyProtocol, "127.0.0.1");
     let gateway = Gateway::with_tls(&pair.write(directory.path()), settings).await;
     let first = connect_for("192.0.2.1", gateway.tls_address()).await;

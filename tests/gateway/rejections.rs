@@ -87,7 +87,8 @@ async fn clients_refused_for_lack_of_descriptors_are_logged() {
     }
     // On some systems the gateway counts its descriptors only once a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (mut inside, mut refused) = (Vec::new(), 0);
+    let mut inside = Vec::new();
+    let mut refused = 0;
     while refused < REFUSED {
         match Connector::new(address)
             .token(&Token::user(&format!("user{}", inside.len())))

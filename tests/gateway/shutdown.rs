@@ -49,7 +49,8 @@ async fn what_was_acknowledged_before_goes_out_before_the_close() {
 async fn a_publish_in_flight_gets_its_ack_before_the_close() {
     let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
-    let (mut publisher, idle) = (gateway.reliable("p").await, gateway.reliable("i").await);
+    let mut publisher = gateway.reliable("p").await;
+    let idle = gateway.reliable("i").await;
     store.pause();
     publisher.send(publish("g", 1, "x")).await;
     store.wait_for_paused_appends(1).await;

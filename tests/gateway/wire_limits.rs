@@ -153,7 +153,8 @@ async fn json_of_128_levels_is_published_and_of_129_closes_with_1007() {
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     // The message's own object is one level.
     let nested = |depth: usize| {
-        let (open, close) = ("[".repeat(depth - 1), "]".repeat(depth - 1));
+        let open = "[".repeat(depth - 1);
+        let close = "]".repeat(depth - 1);
         format!(r#"{{"type":"sendToGroup","group":"g","ackId":1,"data":{open}{close}}}"#)
     };
     let mut socket = gateway.reliable("a").await;

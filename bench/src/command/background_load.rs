@@ -212,7 +212,8 @@ fn measure(
     };
     let load = SteadyLoad::start(&subject.endpoint, steady)?;
     std::thread::sleep(LOAD_WARMUP);
-    let (before, cpu) = (load.acknowledged(), CpuTime::of_process(subject.pid)?);
+    let before = load.acknowledged();
+    let cpu = CpuTime::of_process(subject.pid)?;
     std::thread::sleep(LOAD_MEASURED);
     let cpu_ns = CpuTime::of_process(subject.pid)?.since(&cpu).as_nanos() as f64;
     let published = load.acknowledged() - before;
@@ -220,7 +221,8 @@ fn measure(
         published > 0,
         "no publish to the loaded hub was acknowledged"
     );
-    let (before, started_at) = (load.acknowledged(), Instant::now());
+    let before = load.acknowledged();
+    let started_at = Instant::now();
     let measurement = fanout::run(&subject, &plan)?;
     let publishes_per_second =
         (load.acknowledged() - before) as f64 / started_at.elapsed().as_secs_f64();

@@ -103,7 +103,8 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
     }
     bench.sessions()?;
 
-    let (mut out, mut figures) = (io::stderr(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    let mut out = io::stderr();
+    let mut figures = BTreeMap::<_, BTreeMap<_, _>>::new();
     report::write_titles(
         &mut out,
         "cluster: gateways over three NATS servers",
@@ -156,7 +157,8 @@ impl Bench<'_> {
             / groups.len() as f64;
         let raw = sum_in_parallel(count, |index| {
             let mut client = Client::connect(self.nats.address(index), STALL_TIMEOUT)?;
-            let (started_at, mut records) = (Instant::now(), 0);
+            let started_at = Instant::now();
+            let mut records = 0;
             for group in groups
                 .iter()
                 .cycle()
@@ -248,11 +250,14 @@ impl Bench<'_> {
     }
 
     fn sessions(&mut self) -> Result<()> {
-        let (gateways, sessions) = (self.new_cluster(2)?, self.args.sessions as usize);
-        let (endpoint, reader) = (&gateways[0].endpoint, &gateways[1]);
+        let gateways = self.new_cluster(2)?;
+        let sessions = self.args.sessions as usize;
+        let endpoint = &gateways[0].endpoint;
+        let reader = &gateways[1];
         let before = resident_bytes(reader.pid())?;
         for first in (0..sessions).step_by(SESSIONS_AT_ONCE) {
-            let (mut clients, count) = (Clients::new()?, SESSIONS_AT_ONCE.min(sessions - first));
+            let mut clients = Clients::new()?;
+            let count = SESSIONS_AT_ONCE.min(sessions - first);
             clients.open_all(
                 count,
                 endpoint,
@@ -282,7 +287,8 @@ impl Bench<'_> {
     /// Records how long a new gateway takes to serve the hub. Returns the size of the checkpoints at its
     /// start.
     fn fresh_gateway(&mut self, index: usize, when: &str) -> Result<u64> {
-        let (stored, started_at) = (self.checkpoint_bytes()?, Instant::now());
+        let stored = self.checkpoint_bytes()?;
+        let started_at = Instant::now();
         let _gateway = self.start(index)?;
         let figures = [
             ("seconds", started_at.elapsed().as_secs_f64()),
@@ -348,7 +354,8 @@ impl Bench<'_> {
                 .as_u64()
                 .with_context(|| format!("no stream: {info}"))
         };
-        let (first, last) = (sequence("first_seq")?, sequence("last_seq")?);
+        let first = sequence("first_seq")?;
+        let last = sequence("last_seq")?;
         let groups = (first.midpoint(last)..=last)
             .take(SAMPLE_BATCHES)
             .map(|sequence| {
@@ -427,7 +434,8 @@ fn sum_in_parallel(count: usize, work: impl Fn(usize) -> Result<f64> + Sync) -> 
 }
 
 fn records_in(batch: &[u8]) -> usize {
-    let (mut at, mut records) = (BATCH_HEADER_BYTES, 0);
+    let mut at = BATCH_HEADER_BYTES;
+    let mut records = 0;
     while let Some(length) = batch.get(at..).and_then(<[u8]>::first_chunk) {
         at += 4 + u32::from_le_bytes(*length) as usize;
         records += 1;

@@ -135,7 +135,8 @@ pub fn run(args: &ExactlyOnceArgs) -> Result<()> {
     let mut loads: Vec<Load> = RATIOS.iter().flat_map(|ratio| [ratio.2, ratio.3]).collect();
     loads.sort();
     loads.dedup();
-    let (mut rounds, mut sizes) = (Vec::<Round>::new(), Vec::new());
+    let mut rounds = Vec::<Round>::new();
+    let mut sizes = Vec::new();
     for index in 0..args.schedule.rounds {
         let measure = |load: &Load| {
             Ok((
@@ -310,9 +311,12 @@ fn publish_all(
         &subject.endpoint.client_target(ClientRole::Publish)?,
         RELIABLE_JSON,
     )?;
-    let (mut text, mut acknowledged) = (Vec::new(), 0);
+    let mut text = Vec::new();
+    let mut acknowledged = 0;
     while acknowledged < count {
-        let (mut frames, end, started_at) = (Vec::new(), acknowledged + BURST, Instant::now());
+        let mut frames = Vec::new();
+        let end = acknowledged + BURST;
+        let started_at = Instant::now();
         for number in acknowledged..end {
             write(
                 number,
@@ -353,7 +357,9 @@ fn wait_until_idle(subject: &Subject) -> Result<()> {
 
 /// Returns the bytes of the message ids in the hub's checkpoint, and those of the audit per session.
 fn read_checkpoint(data: &Path) -> Result<(usize, f64)> {
-    let (mut id_bytes, mut chunks, mut is_complete) = (0, Vec::new(), false);
+    let mut id_bytes = 0;
+    let mut chunks = Vec::new();
+    let mut is_complete = false;
     OfflineStore::open(data)?.scan(&HubName::new(HUB)?, |item| {
         let ScanItem::Checkpoint(key, part) = item else {
             return;
@@ -366,7 +372,8 @@ fn read_checkpoint(data: &Path) -> Result<(usize, f64)> {
         }
     });
     ensure!(is_complete, "the gateway has written no checkpoint");
-    let (mut audit_bytes, mut sessions) = (0, 0);
+    let mut audit_bytes = 0;
+    let mut sessions = 0;
     for bytes in chunks {
         let mut chunk = ChunkCheckpoint::decode(bytes.clone())?;
         sessions += chunk.sessions.len();

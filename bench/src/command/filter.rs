@@ -209,7 +209,8 @@ impl Publisher {
     /// Publishes one message, and returns the time until its ack.
     fn publish(&mut self) -> Result<Duration> {
         self.ack_id += 1;
-        let (mut text, mut frames) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut frames = Vec::new();
         message::write_publish(
             self.ack_id,
             Stamp {

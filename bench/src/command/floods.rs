@@ -392,7 +392,8 @@ impl Row {
 
     fn ratios(&self) -> [f64; 3] {
         let figures = |latency: &Latency| [latency.median_ms, latency.p99_ms, latency.maximum_ms];
-        let (before, during) = (figures(&self.before), figures(&self.during));
+        let before = figures(&self.before);
+        let during = figures(&self.during);
         [0, 1, 2].map(|at| during[at] / before[at])
     }
 }

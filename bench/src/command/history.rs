@@ -107,14 +107,16 @@ struct Bench<'a> {
 /// Fails if the gateway can't be started or pinned, refuses a request, or loses or duplicates a message.
 pub fn run(args: &HistoryArgs) -> Result<()> {
     process::allow_descriptors(2_048)?;
-    let (machine, window) = (Machine::describe()?, args.schedule.set_up_generator()?);
+    let machine = Machine::describe()?;
+    let window = args.schedule.set_up_generator()?;
     let bench = Bench {
         args,
         scratch: ScratchDirectory::for_run(&std::env::temp_dir(), "history"),
     };
     fs::create_dir_all(bench.scratch.path())?;
 
-    let (mut order, mut rounds) = (Vec::from_iter(LOADS.into_iter().enumerate()), Vec::new());
+    let mut order = Vec::from_iter(LOADS.into_iter().enumerate());
+    let mut rounds = Vec::new();
     for number in 1..=args.schedule.rounds {
         let mut round = [0.0; LOADS.len()];
         for &(index, (load, has_history)) in &order {

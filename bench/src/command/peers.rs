@@ -87,7 +87,8 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
     fs::create_dir_all(&args.directory)?;
     let directory = args.directory.canonicalize()?;
     let machine = Machine::describe()?;
-    let (mut servers, mut failures) = (Vec::<Installed>::new(), Vec::new());
+    let mut servers = Vec::<Installed>::new();
+    let mut failures = Vec::new();
     let mut fail = |failure: String| {
         failures.push(failure.clone());
         writeln!(io::stderr(), "{failure}")

@@ -96,7 +96,8 @@ pub fn run(args: &RestArgs) -> Result<()> {
             status,
             ..to_user()
         };
-        let (add, remove) = (member("PUT", 200), member("DELETE", 204));
+        let add = member("PUT", 200);
+        let remove = member("DELETE", 204);
         let membership = [add, remove].map(|request| Request {
             path: "users/one/groups/room",
             body: None,

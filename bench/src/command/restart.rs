@@ -372,7 +372,8 @@ fn checkpoint_usage(directory: &Path) -> Result<(u64, u64)> {
             .open(&HubName::new(HUB)?)
             .await?
             .load_checkpoints("chunk/");
-        let (mut bytes, mut messages) = (0, BTreeSet::new());
+        let mut bytes = 0;
+        let mut messages = BTreeSet::new();
         while let Some(portion) = chunks.next().await {
             for (_, chunk) in portion? {
                 bytes += chunk.bytes.len() as u64;

@@ -117,7 +117,8 @@ fn receive(
         .iter()
         .enumerate()
         .try_for_each(|(token, socket)| poller.add(socket, token))?;
-    let (mut ready, mut buffer) = (Vec::new(), vec![0; message_bytes]);
+    let mut ready = Vec::new();
+    let mut buffer = vec![0; message_bytes];
     loop {
         let mut missing_bytes = sockets.len() * message_bytes;
         while missing_bytes > 0 {

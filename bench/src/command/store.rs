@@ -98,7 +98,9 @@ pub fn run(args: &StoreArgs) -> Result<()> {
     let machine = Machine::describe()?;
     let mut points = Vec::new();
     for &in_flight in &args.in_flight {
-        let (mut raw, mut disk, mut memory) = (Vec::new(), Vec::new(), Vec::new());
+        let mut raw = Vec::new();
+        let mut disk = Vec::new();
+        let mut memory = Vec::new();
         for round in 0..args.rounds {
             writeln!(
                 io::stderr(),

@@ -124,15 +124,13 @@ pub fn run(args: &SubscriptionsArgs) -> Result<()> {
         .contains(&Store::Nats)
         .then(|| Nats::start(SERVERS))
         .transpose()?;
-    let (bench, mut figures) = (
-        Bench {
-            args,
-            scratch,
-            config,
-            cluster,
-        },
-        Figures::default(),
-    );
+    let bench = Bench {
+        args,
+        scratch,
+        config,
+        cluster,
+    };
+    let mut figures = Figures::default();
     if args.rounds > 0 {
         bench.completions(&mut figures)?;
     }
@@ -311,7 +309,8 @@ impl Contenders<'_> {
         figures: &mut Figures,
     ) -> Result<()> {
         let title = format!("{}, {outstanding} outstanding", self.store.name());
-        let (mut websocket, mut baselines) = (0.0, Vec::new());
+        let mut websocket = 0.0;
+        let mut baselines = Vec::new();
         for &(load, name) in loads {
             let rate = self
                 .measure(plan, load, outstanding)
@@ -411,7 +410,8 @@ impl Figures {
     }
 
     fn report(&self, machine: &Machine) -> Result<()> {
-        let (mut out, mut figures) = (io::stderr(), json!({}));
+        let mut out = io::stderr();
+        let mut figures = json!({});
         report::write_titles(&mut out, "subscriptions: completions and backlog", machine)?;
         for (table, rows) in &self.0 {
             writeln!(out, "{table}")?;

@@ -20,7 +20,8 @@ pub fn run(subject: &Subject, in_flight: usize, window: Window) -> Result<Measur
     let mut meter = Meter::new(subject, window);
     let mut progress = Instant::now();
     let mut connected = Vec::new();
-    let (mut under_way, mut operations) = (0, 0);
+    let mut under_way = 0;
+    let mut operations = 0;
     loop {
         while under_way < in_flight {
             clients.open(&subject.endpoint, &target, JSON)?;

@@ -127,7 +127,8 @@ impl Clients {
         target: &str,
         subprotocol: &'static str,
     ) -> Result<()> {
-        let (mut opened, mut connected) = (0, 0);
+        let mut opened = 0;
+        let mut connected = 0;
         let mut progress = Instant::now();
         while connected < count {
             while opened < count && opened - connected < HANDSHAKES_IN_FLIGHT_MAX {

@@ -79,7 +79,8 @@ pub fn latencies(
 ) -> Result<(Vec<Duration>, Vec<Duration>)> {
     let mut sessions = Sessions::open(subject, 1, payload_bytes)?;
     let mut bare = BareCalls::open(handler, payload_bytes)?;
-    let (mut of_events, mut of_calls) = (Vec::new(), Vec::new());
+    let mut of_events = Vec::new();
+    let mut of_calls = Vec::new();
     for _ in 0..count {
         let started_at = Instant::now();
         sessions.send(0)?;
@@ -121,7 +122,8 @@ impl Sessions {
             &target,
             RELIABLE_JSON,
         )?;
-        let (sent, has_reply) = (vec![0; usize::from(count)], vec![false; usize::from(count)]);
+        let sent = vec![0; usize::from(count)];
+        let has_reply = vec![false; usize::from(count)];
         let write = message::write_event;
         Ok(Self {
             clients,
@@ -150,7 +152,8 @@ impl Sessions {
 
     /// Reads and acknowledges the available messages. Returns the sessions whose event is complete.
     fn poll(&mut self) -> Result<Vec<u16>> {
-        let (mut done, mut due) = (Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut due = Vec::new();
         let Self {
             clients,
             sent,

@@ -71,7 +71,8 @@ pub fn run(subject: &Subject, plan: &FanoutPlan) -> Result<Measurement> {
 }
 
 fn publish_burst(clients: &Clients, ledger: &mut Ledger, plan: &FanoutPlan) -> Result<()> {
-    let (mut text, mut frames) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut frames = Vec::new();
     for publisher in 0..plan.publishers {
         frames.clear();
         for _ in 0..plan.burst {

@@ -34,7 +34,8 @@ pub struct GroupsPlan {
 /// # Errors
 /// The server refuses, closes, stalls, or delivers anything but each publish once and in order.
 pub fn run(subject: &Subject, plan: &GroupsPlan) -> Result<Measurement> {
-    let (mut clients, publisher) = (Clients::new()?, plan.members);
+    let mut clients = Clients::new()?;
+    let publisher = plan.members;
     let target = subject
         .endpoint
         .target_with(&["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"], &[])?;
@@ -53,17 +54,17 @@ pub fn run(subject: &Subject, plan: &GroupsPlan) -> Result<Measurement> {
 
     let mut owed = vec![VecDeque::new(); plan.members + 1];
     let mut meter = Meter::new(subject, plan.window);
-    let (mut text, mut frames, mut published) = (Vec::new(), Vec::new(), 0);
+    let mut text = Vec::new();
+    let mut frames = Vec::new();
+    let mut published = 0;
     loop {
         frames.clear();
         for number in published..published + plan.burst {
-            let (group, stamp) = (
-                (number * STRIDE) as usize % plan.groups,
-                Stamp {
-                    publisher: 0,
-                    number,
-                },
-            );
+            let group = (number * STRIDE) as usize % plan.groups;
+            let stamp = Stamp {
+                publisher: 0,
+                number,
+            };
             message::write_publish_to(
                 &names[group],
                 number + 1,
@@ -118,7 +119,8 @@ fn receive(
     count: usize,
     mut each: impl FnMut(usize, Downstream) -> Result<()>,
 ) -> Result<()> {
-    let (started_at, mut received) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut received = 0;
     while received < count {
         ensure!(
             started_at.elapsed() < STALL_TIMEOUT,

@@ -120,7 +120,8 @@ fn measure(
     operations: u64,
     mut turn: impl FnMut(u64) -> Result<()>,
 ) -> Result<Measurement> {
-    let (mut meter, mut turns) = (Meter::new(subject, window), 0);
+    let mut meter = Meter::new(subject, window);
+    let mut turns = 0;
     loop {
         turn(turns)?;
         turns += 1;
@@ -132,14 +133,12 @@ fn measure(
 
 /// Returns the publish of message `number`, whose ack id is one higher.
 fn publish(group: &str, number: u64, payload_bytes: usize) -> String {
-    let (ack_id, data) = (
-        number + 1,
-        Stamp {
-            publisher: 0,
-            number,
-        }
-        .to_payload(payload_bytes),
-    );
+    let ack_id = number + 1;
+    let data = Stamp {
+        publisher: 0,
+        number,
+    }
+    .to_payload(payload_bytes);
     format!(
         r#"{{"type":"sendToGroup","group":"{group}","ackId":{ack_id},"dataType":"text","data":"{data}"}}"#
     )
@@ -153,14 +152,12 @@ fn stream_start(group: &str) -> String {
 
 /// Returns the stream part that holds message `number`.
 fn stream_part(number: u64) -> String {
-    let (part, data) = (
-        number + 1,
-        Stamp {
-            publisher: 0,
-            number,
-        }
-        .to_payload(PAYLOAD_BYTES),
-    );
+    let part = number + 1;
+    let data = Stamp {
+        publisher: 0,
+        number,
+    }
+    .to_payload(PAYLOAD_BYTES);
     let head = r#""type":"streamData","streamId":"s","dataType":"text""#;
     format!(r#"{{{head},"streamSequenceId":{part},"data":"{data}"}}"#)
 }
@@ -194,7 +191,8 @@ pub fn deliver(subject: &Subject, window: Window, rewinds: bool) -> Result<Measu
                 .progress
                 .iter_mut()
                 .for_each(|progress| progress.received = 0);
-            let (first, last) = (2 * turn + 1, 2 * turn + 2);
+            let first = 2 * turn + 1;
+            let last = 2 * turn + 2;
             let join = format!(
                 r#"{{"type":"joinGroup","group":"{GROUP}","ackId":{first},"rewind":"{REWOUND}"}}"#
             );
@@ -244,10 +242,8 @@ pub fn send(subject: &Subject, window: Window, streams: bool) -> Result<Measurem
 pub fn fill(subject: &Subject, groups: u64, messages: u64, payload_bytes: usize) -> Result<()> {
     let mut crowd = Crowd::open(subject, 1)?;
     (0..groups).try_for_each(|group| {
-        let (name, numbers) = (
-            format!("room.{group}"),
-            group * messages..(group + 1) * messages,
-        );
+        let name = format!("room.{group}");
+        let numbers = group * messages..(group + 1) * messages;
         crowd.request(0..1, numbers.end, |_| {
             numbers
                 .clone()
@@ -282,7 +278,8 @@ pub fn join_watched(subject: &Subject, count: usize) -> Result<()> {
 /// # Errors
 /// The server refuses, stalls, or delivers anything but each part once and in order.
 pub fn stream_steadily(subject: &Subject, duration: Duration) -> Result<f64> {
-    let (mut crowd, all) = (Crowd::open(subject, STEADY_STREAMS)?, 0..STEADY_STREAMS);
+    let mut crowd = Crowd::open(subject, STEADY_STREAMS)?;
+    let all = 0..STEADY_STREAMS;
     crowd.request(all.clone(), 1, |key| {
         [message::membership("joinGroup", &format!("g{key}"), 1)]
     })?;

@@ -46,7 +46,8 @@ pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> R
     let mut idle: Vec<u16> = (0..plan.publishers).collect();
     let mut meter = Meter::new(subject, plan.window);
     let mut progress = Instant::now();
-    let (mut text, mut frames) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut frames = Vec::new();
     let mut operations = 0;
     loop {
         for publisher in idle.drain(..) {

@@ -68,7 +68,8 @@ pub fn run(
     let prepared = prepared.collect::<Result<Vec<_>>>()?;
     let mut meter = Meter::new(subject, plan.window);
     let mut inboxes = vec![Inbox::default(); count];
-    let (mut operations, mut owed) = (0_u64, 0_u64);
+    let mut operations = 0_u64;
+    let mut owed = 0_u64;
     loop {
         // All requests of a turn are of one kind, because the next kind may depend on their effect.
         let prepared =

@@ -83,12 +83,10 @@ impl SteadyLoad {
         let acknowledged = Arc::new(AtomicU64::new(0));
         let is_stopped = Arc::new(AtomicBool::new(false));
         let waits: Arc<Mutex<AckLatencies>> = Arc::default();
-        let (endpoint, counter, flag, noted) = (
-            endpoint.clone(),
-            Arc::clone(&acknowledged),
-            Arc::clone(&is_stopped),
-            Arc::clone(&waits),
-        );
+        let endpoint = endpoint.clone();
+        let counter = Arc::clone(&acknowledged);
+        let flag = Arc::clone(&is_stopped);
+        let noted = Arc::clone(&waits);
         let thread = thread::spawn(move || {
             let mut clients = Clients::new()?;
             clients.open_all(1, &endpoint, &target, RELIABLE_JSON)?;
@@ -135,7 +133,9 @@ fn publish(
     waits: &Mutex<AckLatencies>,
     is_stopped: &AtomicBool,
 ) -> Result<()> {
-    let (mut text, mut frames, mut number) = (Vec::new(), Vec::new(), 0);
+    let mut text = Vec::new();
+    let mut frames = Vec::new();
+    let mut number = 0;
     let mut due = Instant::now();
     let mut progress = due;
     while !is_stopped.load(Ordering::Relaxed) {

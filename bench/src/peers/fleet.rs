@@ -134,7 +134,8 @@ impl Fleet {
     /// Makes each publisher send `burst` messages in one write.
     pub fn publish(&mut self, burst: u32) -> Result<()> {
         for group in 0..self.shape.groups {
-            let (index, mut out) = (self.subscribers() + usize::from(group), Output::default());
+            let index = self.subscribers() + usize::from(group);
+            let mut out = Output::default();
             for _ in 0..burst {
                 let stamp = self.ledger.publish(group);
                 let payload = stamp.to_payload(self.shape.payload_bytes);
@@ -172,7 +173,8 @@ impl Fleet {
     }
 
     fn wait_for(&mut self, what: &str, missing: impl Fn(&Self) -> u64) -> Result<()> {
-        let (mut left, mut progress) = (missing(self), Instant::now());
+        let mut left = missing(self);
+        let mut progress = Instant::now();
         while left > 0 {
             self.poll(POLL_TIMEOUT)?;
             if missing(self) < left {
@@ -188,7 +190,8 @@ impl Fleet {
 
     fn poll(&mut self, timeout: Duration) -> Result<()> {
         let subscribers = self.subscribers();
-        let (mut out, mut replies) = (Output::default(), Vec::new());
+        let mut out = Output::default();
+        let mut replies = Vec::new();
         self.sockets.poll_incoming(timeout, |key, incoming| {
             let index = self.owners[key];
             match incoming {

@@ -31,10 +31,8 @@ pub fn centrifugo(directory: &Path) -> Result<PathBuf> {
 /// Installs the version of nats-server that the tests use with pip, and returns its path.
 pub fn nats(directory: &Path) -> Result<PathBuf> {
     let environment = directory.join("nats");
-    let (mut venv, mut pip) = (
-        Command::new("python3"),
-        Command::new(environment.join("bin/python")),
-    );
+    let mut venv = Command::new("python3");
+    let mut pip = Command::new(environment.join("bin/python"));
     venv.args(["-m", "venv"]).arg(&environment);
     pip.args(["-m", "pip", "install", "--quiet"])
         .args(NATS.lines());

@@ -96,7 +96,8 @@ impl Scenario {
 
     fn measure(self, installed: &Installed, plan: Plan, outcome: &mut Outcome) -> Result<()> {
         let running = installed.start(plan.server_core, self == Self::Tls)?;
-        let (subject, shape) = (&running.subject, self.shape(plan.subscribers_max));
+        let subject = &running.subject;
+        let shape = self.shape(plan.subscribers_max);
         let mut fleet = Fleet::new(
             installed.server,
             &subject.endpoint,
@@ -140,7 +141,8 @@ fn cpu(
     burst: u32,
 ) -> Result<Vec<(Figure, f64)>> {
     subscribe(fleet)?;
-    let (bytes_before, deliveries_before) = (fleet.received_bytes, fleet.counts().expected);
+    let bytes_before = fleet.received_bytes;
+    let deliveries_before = fleet.counts().expected;
     let mut meter = Meter::new(subject, window);
     loop {
         fleet.publish(burst)?;
@@ -164,10 +166,8 @@ fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
     // `subscribe` has sent message 0, so the schedule starts with message 1.
     let due = |number: u64| start + PUBLISH_INTERVAL * number as u32;
     // The window is doubled, because the 99th percentile needs a few hundred messages.
-    let (measured_from, end) = (
-        start + window.warmup,
-        start + window.warmup + 2 * window.measured,
-    );
+    let measured_from = start + window.warmup;
+    let end = start + window.warmup + 2 * window.measured;
     for time in (1..).map(due).take_while(|time| *time <= end) {
         fleet.run_until(time)?;
         fleet.publish(1)?;
@@ -206,7 +206,8 @@ fn resume(fleet: &mut Fleet) -> Result<Vec<(Figure, f64)>> {
     fleet.run_until(Instant::now() + Duration::from_millis(500))?;
     fleet.publish(MISSED_MESSAGES)?;
     fleet.wait_for_acks()?;
-    let (subscribers, start) = (fleet.subscribers(), Instant::now());
+    let subscribers = fleet.subscribers();
+    let start = Instant::now();
     for part in 0..LIVE_MESSAGES {
         fleet.connect(
             subscribers * part / LIVE_MESSAGES..subscribers * (part + 1) / LIVE_MESSAGES,

@@ -191,7 +191,8 @@ impl Installed {
             .then(|| Identity::create(scratch.path()))
             .transpose()?;
         let ports = [Port::free()?, Port::free()?];
-        let (address, nats_address) = (ports[0].address, ports[1].address);
+        let address = ports[0].address;
+        let nats_address = ports[1].address;
         let mut command = self.command(address, nats_address, scratch.path(), identity.as_ref())?;
         let log_file = self.directory.join("server.log");
         let log = File::create(&log_file)?;
@@ -233,7 +234,8 @@ impl Installed {
         tls: Option<&Identity>,
     ) -> Result<Command> {
         let mut command = Command::new(&self.program);
-        let (port, config_file) = (address.port().to_string(), scratch.join("config.json"));
+        let port = address.port().to_string();
+        let config_file = scratch.join("config.json");
         let tls_files = tls.iter().flat_map(|tls| [&tls.certificate, &tls.key]);
         match self.server {
             Server::OncewireMemory | Server::OncewireDisk => {

@@ -77,7 +77,8 @@ impl Client {
     /// history, and `BadRequest` if the group has no history or the rewind is invalid or too large. The
     /// session has then not joined.
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
-        let (group, rewind) = (group_name(group)?, Some(rewind.into()));
+        let group = group_name(group)?;
+        let rewind = Some(rewind.into());
         self.request(Upstream::JoinGroup {
             group,
             ack_id: UNASSIGNED,

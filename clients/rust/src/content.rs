@@ -127,7 +127,9 @@ impl Content {
         group: &str,
         id_key: &str,
     ) -> Result<TransactionMessage, Error> {
-        let (group, no_echo, ttl_seconds) = (group_name(group)?, self.no_echo, self.ttl_seconds);
+        let group = group_name(group)?;
+        let no_echo = self.no_echo;
+        let ttl_seconds = self.ttl_seconds;
         let (payload, metadata) = self.into_parts(id_key)?;
         Ok(TransactionMessage {
             group,

@@ -28,10 +28,8 @@ pub struct StreamWriter {
 
 impl StreamWriter {
     pub(crate) async fn open(handle: &Arc<Handle>, options: StreamOptions) -> Result<Self, Error> {
-        let (id, options) = (
-            StreamId::new(&uuid::Uuid::new_v4().to_string()),
-            Box::new(options),
-        );
+        let id = StreamId::new(&uuid::Uuid::new_v4().to_string());
+        let options = Box::new(options);
         let action = StreamAction::Start(options.clone());
         handle.check(&Upstream::Stream {
             stream_id: id.clone(),

@@ -185,7 +185,8 @@ impl Model {
     }
 
     fn fold_subscriptions(&mut self, record: &Record, offset: Offset) {
-        let (time, index) = (self.last_time(), self.log.len() - 1);
+        let time = self.last_time();
+        let index = self.log.len() - 1;
         let leased = self.subscriptions.apply(offset, record, time, &self.rules);
         assert_eq!(leased.as_ref().err(), None, "{record:?}");
         for (worker, message) in leased.into_iter().flatten() {
@@ -250,7 +251,8 @@ impl Model {
                 messages,
                 ..
             }) => {
-                let (group, suspended) = (&messages[0].group, &mut self.suspended);
+                let group = &messages[0].group;
+                let suspended = &mut self.suspended;
                 if messages[0].is_suspended {
                     suspended.insert(group.clone())
                 } else {
@@ -292,7 +294,8 @@ impl Model {
 
     /// Delivers the rewind of the last record, unless the session is in the group already.
     fn rewind(&mut self, name: &str, group: &GroupName, plan: &RewindPlan) {
-        let (now, index) = (self.last_time(), self.log.len() - 1);
+        let now = self.last_time();
+        let index = self.log.len() - 1;
         let session = self
             .sessions
             .get_mut(name)
@@ -528,13 +531,11 @@ impl Model {
             }
             Body::HistoryDeleted(group) => _ = self.history.remove(group),
             Body::Streamed(streamed) => {
-                let (options, terminal) = (
-                    &streamed.stream.options,
-                    streamed.is_end().then_some(Payload {
-                        kind: PayloadKind::Text,
-                        bytes: Default::default(),
-                    }),
-                );
+                let options = &streamed.stream.options;
+                let terminal = streamed.is_end().then_some(Payload {
+                    kind: PayloadKind::Text,
+                    bytes: Default::default(),
+                });
                 for payload in streamed.parts().iter().chain(&terminal) {
                     self.publish(&options.group, payload, 0, options.no_echo.then_some(&name));
                 }

@@ -616,7 +616,8 @@ impl<'a> Arbitrary<'a> for Step {
                 }
             }
             11 | 12 => {
-                let (socket, budget) = (u.arbitrary()?, 4 * u16::from(u8::arbitrary(u)?));
+                let socket = u.arbitrary()?;
+                let budget = 4 * u16::from(u8::arbitrary(u)?);
                 Self::Read {
                     socket,
                     budget,
@@ -648,7 +649,8 @@ impl<'a> Arbitrary<'a> for Step {
                         5 => Selector::OtherMembers,
                         _ => Selector::Filtered,
                     };
-                    let (add, group) = (rule % 2 == 1, rule >> 1 & 3);
+                    let add = rule % 2 == 1;
+                    let group = rule >> 1 & 3;
                     let group = (add || group < 3).then_some(group);
                     return Ok(Self::ChangeMembership {
                         selector,
@@ -657,7 +659,8 @@ impl<'a> Arbitrary<'a> for Step {
                         add,
                     });
                 }
-                let (join_leave, allow) = (rule % 2 == 1, rule % 4 > 1);
+                let join_leave = rule % 2 == 1;
+                let allow = rule % 4 > 1;
                 Self::ChangePermission {
                     session: u.arbitrary()?,
                     join_leave,

@@ -299,8 +299,8 @@ impl World {
                 has_guard,
                 message_ids_max,
             } => {
-                let (metadata_key, messages_max) =
-                    (MESSAGE_ID_KEY.to_owned(), message_ids_max.into());
+                let metadata_key = MESSAGE_ID_KEY.to_owned();
+                let messages_max = message_ids_max.into();
                 let ids = MessageIdRules {
                     metadata_key,
                     window_seconds: 60,
@@ -329,7 +329,8 @@ impl World {
                     suffix: "!".to_owned(),
                     members_max,
                 };
-                let (history, presence) = (vec![history], vec![presence]);
+                let history = vec![history];
+                let presence = vec![presence];
                 self.configure(
                     4,
                     Rules {
@@ -367,7 +368,8 @@ impl World {
                 messages_max,
                 wait_ms,
             } => {
-                let (id, subscription) = (CommandId(self.id()), subscription_of(subscription));
+                let id = CommandId(self.id());
+                let subscription = subscription_of(subscription);
                 self.pulls.push(id);
                 let pull = PullRequest {
                     id,
@@ -531,10 +533,8 @@ impl World {
         self.model.check_streams();
         self.check_balance();
         // Of the deliveries before the level, the audit keeps only those that were still waiting then.
-        let (owed, all) = (
-            self.shard.audit_sessions(0).0.owed as usize,
-            self.model.owed(),
-        );
+        let owed = self.shard.audit_sessions(0).0.owed as usize;
+        let all = self.model.owed();
         assert!(
             (all - self.model.owed_before_level..=all).contains(&owed),
             "{owed} of {all} are owed"
@@ -1090,7 +1090,8 @@ impl World {
                     outcome,
                     delay_seconds,
                 } = self.settlement(lease)?;
-                let (subscription, delivery) = (subscription.to_string(), delivery.to_string());
+                let subscription = subscription.to_string();
+                let delivery = delivery.to_string();
                 let settle = Settle {
                     subscription,
                     delivery,
@@ -1160,7 +1161,8 @@ impl World {
         let socket_at = socket;
         let socket = &mut sockets[socket_at];
         let session = socket.attachment.session;
-        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut out = BytesMut::new();
+        let mut sent = Vec::new();
         let mut outbox = socket.attachment.outbox.lock();
         let progress = outbox.transmit(
             session.attach_id,

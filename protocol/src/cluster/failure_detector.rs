@@ -55,7 +55,8 @@ impl HubFailureDetector {
         live_boots: &[BootId],
         pending_releases: &[(BootId, Offset)],
     ) -> Vec<(BootId, Suspicion)> {
-        let (own_boot, heartbeats) = (liveness.own_boot(), liveness.heartbeats());
+        let own_boot = liveness.own_boot();
+        let heartbeats = liveness.heartbeats();
         let peers = live_boots.iter().copied().filter(|boot| *boot != own_boot);
         let mut to_declare: Vec<_> = peers
             .filter_map(|boot| Some((boot, liveness.check_peer(boot)?)))

@@ -114,11 +114,9 @@ impl World {
     }
 
     fn step_heartbeat(&mut self, index: usize) {
-        let (now, delay, copies) = (
-            self.now,
-            self.random_below(100),
-            1 + self.random_below(2) as usize,
-        );
+        let now = self.now;
+        let delay = self.random_below(100);
+        let copies = 1 + self.random_below(2) as usize;
         let node = &mut self.nodes[index];
         let is_connected = node.fault.is_none() && now >= node.connects_at;
         if let Some(number) = node.liveness.poll_heartbeat(Time(now)) {
@@ -147,7 +145,8 @@ impl World {
             return;
         }
         for boot in self.nodes[index].liveness.probe_targets() {
-            let (node, other) = (&self.nodes[index], &self.nodes[boot.0 as usize]);
+            let node = &self.nodes[index];
+            let other = &self.nodes[boot.0 as usize];
             let is_disconnected = matches!(other.fault, Some(Fault::Killed | Fault::InMinority))
                 || self.now < other.connects_at;
             let is_absent = node
@@ -206,10 +205,8 @@ fn the_oldest_healthy_gateway_declares_only_the_faulty_one_gone_in_time() {
         (Fault::Partitioned, Suspicion::Silent, 8_000, 12_500),
     ] {
         for mut world in (0..WORLDS).map(World::new) {
-            let (victim, case) = (
-                world.inject_fault(fault),
-                format!("{fault:?}, seed {}", world.seed),
-            );
+            let victim = world.inject_fault(fault);
+            let case = format!("{fault:?}, seed {}", world.seed);
             world.run(not_before_ms);
             assert_eq!(world.declared, [], "{case}");
             world.run(within_ms - not_before_ms);
@@ -256,11 +253,9 @@ fn declarations(
     heartbeats_per_check: u64,
     pending_release: impl Fn(u64) -> Option<Offset>,
 ) -> Vec<(u64, BootId, Suspicion)> {
-    let (mut liveness, mut detector, mut declarations) = (
-        Liveness::new(BootId(2)),
-        HubFailureDetector::default(),
-        Vec::new(),
-    );
+    let mut liveness = Liveness::new(BootId(2));
+    let mut detector = HubFailureDetector::default();
+    let mut declarations = Vec::new();
     for round in 0..40 {
         for _ in 0..heartbeats_per_check {
             let number = liveness.heartbeats() + 1;
@@ -292,10 +287,8 @@ fn the_third_oldest_gateway_waits_four_more_heartbeats_to_declare_a_peer_gone() 
 
 #[test]
 fn an_owner_is_stuck_if_the_same_release_stays_pending_while_heartbeats_arrive() {
-    let (all_boots, stuck) = (
-        [0, 1, 2, 3],
-        [(STUCK_HEARTBEATS, BootId(0), Suspicion::Stuck)],
-    );
+    let all_boots = [0, 1, 2, 3];
+    let stuck = [(STUCK_HEARTBEATS, BootId(0), Suspicion::Stuck)];
     assert_eq!(declarations(&all_boots, 1, |_| Some(Offset(7))), stuck);
     assert_eq!(
         declarations(&all_boots, 9, |_| Some(Offset(7))),

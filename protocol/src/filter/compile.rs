@@ -85,10 +85,8 @@ impl Compiler {
             }
             Expression::Compare(comparison, operands) => {
                 let [left, right] = &**operands;
-                let (left, right) = (
-                    self.compile_expression(left),
-                    self.compile_expression(right),
-                );
+                let left = self.compile_expression(left);
+                let right = self.compile_expression(right);
                 Value::Bool(self.compare(*comparison, left, right))
             }
             Expression::InList(element, items) => {

@@ -29,8 +29,10 @@ pub const USER_ID_BYTES_AT_ONCE: usize = SUBJECTS_MAX * PROPERTY_BYTES;
 /// Returns the bitmask of selected connections and the number of steps taken. There must be at most
 /// [`SUBJECTS_MAX`] connections.
 pub fn evaluate(program: &Program, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
-    let (mut selected_mask, mut steps) = (0, subjects.len());
-    let (mut mask, mut bytes) = (0, 0);
+    let mut selected_mask = 0;
+    let mut steps = subjects.len();
+    let mut mask = 0;
+    let mut bytes = 0;
     for (index, subject) in subjects.iter().enumerate() {
         mask |= 1 << index;
         bytes += subject.user_id().map_or(0, str::len);
@@ -205,7 +207,8 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         match leaf {
             BoolNode::TextEquals(a, b) => self.text(*a, index) == self.text(*b, index),
             BoolNode::Compare(comparison, a, b) => {
-                let (a, b) = (self.number(*a, index), self.number(*b, index));
+                let a = self.number(*a, index);
+                let b = self.number(*b, index);
                 comparison.evaluate(a, b)
             }
             BoolNode::InGroupNamed(text) => {
@@ -249,10 +252,8 @@ impl<'p, S: Subject> Evaluator<'p, S> {
     /// Searches the string `a` for `b`. Returns the offset in bytes, or `None` if `b` is absent or either is
     /// null. Runs in linear time for any input.
     fn find(&mut self, a: TextId, b: TextId, index: usize) -> Option<usize> {
-        let (text, part) = (
-            self.text(a, index)?.as_bytes(),
-            self.text(b, index)?.as_bytes(),
-        );
+        let text = self.text(a, index)?.as_bytes();
+        let part = self.text(b, index)?.as_bytes();
         self.steps += 1 + text.len() / BYTES_PER_STEP;
         match self.program.texts[b] {
             TextNode::Literal(_) => self.cache.finders[b]

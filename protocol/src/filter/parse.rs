@@ -155,7 +155,8 @@ fn in_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
         return Ok(left);
     }
     word(input)?;
-    let (offset, element) = (left.offset, Box::new(left.expression));
+    let offset = left.offset;
+    let element = Box::new(left.expression);
     let right_offset = position(input)?;
     let expression = match (consume(input, '('), Identifier::from_name(next_word(input))) {
         (true, _) => Expression::InList(element, nested(input, items)?),

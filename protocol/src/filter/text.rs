@@ -80,7 +80,8 @@ fn map_chars<I: Iterator<Item = char>>(
     };
     let mut mapped = String::with_capacity(text.len());
     for c in text.chars() {
-        let (page, index) = (c as usize / PAGE_CHARS, c as usize % PAGE_CHARS);
+        let page = c as usize / PAGE_CHARS;
+        let index = c as usize % PAGE_CHARS;
         // Surrogates are not characters, so their entries are never read.
         let entry =
             |index| char::from_u32((page * PAGE_CHARS + index) as u32).map_or('\0', map_char);
@@ -126,7 +127,8 @@ fn skip_units(text: &str, units: usize) -> Option<(usize, bool)> {
     if bytes.get(..units)?.is_ascii() {
         return Some((units, false));
     }
-    let (mut offset, mut skipped) = (0, 0);
+    let mut offset = 0;
+    let mut skipped = 0;
     for word in bytes.as_chunks().0 {
         let count = units_in_word(word);
         if skipped + count > units {

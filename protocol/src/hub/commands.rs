@@ -390,10 +390,8 @@ pub fn check_group_limits(
         |count: usize, bytes: usize| count <= groups_max && bytes <= 2 * GROUP_NAMES_BYTES_MAX;
     let exceeds_limits = |key| {
         let current = &sessions[key].groups;
-        let (count, bytes) = (
-            current.len() + requested.len(),
-            current.name_bytes() + requested_bytes,
-        );
+        let count = current.len() + requested.len();
+        let bytes = current.name_bytes() + requested_bytes;
         if fits(count, bytes) {
             return false;
         }

@@ -68,7 +68,8 @@ impl<'a> ApplyContext<'a> {
             gone_boot,
             ..
         } = *validated;
-        let (time, sessions) = (state.time(), table.uncovered_at(offset));
+        let time = state.time();
+        let sessions = table.uncovered_at(offset);
         Self {
             record,
             offset,

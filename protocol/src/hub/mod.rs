@@ -209,8 +209,8 @@ impl Shard {
         downtime_ms: u64,
         backup_epoch: Option<LogEpoch>,
     ) -> Record {
-        let (ends_all_sessions, ended_epoch_prefix) =
-            (backup_epoch.is_some(), backup_epoch.map(LogEpoch::prefix));
+        let ends_all_sessions = backup_epoch.is_some();
+        let ended_epoch_prefix = backup_epoch.map(LogEpoch::prefix);
         start_record(
             boot,
             now,

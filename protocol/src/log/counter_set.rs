@@ -66,7 +66,8 @@ mod tests {
     proptest! {
         #[test]
         fn counter_set_behaves_like_a_btree_set(initial in vec(0..30_u64, 0..9), steps in vec((0..9, 0..30_u64), 0..99)) {
-            let (mut set, mut tree) = (CounterSet::from_iter(initial.clone()), BTreeSet::from_iter(initial));
+            let mut set = CounterSet::from_iter(initial.clone());
+            let mut tree = BTreeSet::from_iter(initial);
             for (kind, counter) in steps {
                 match kind {
                     0 => {

@@ -94,7 +94,8 @@ impl Ownership {
     /// Takes the roles of holder and owner from `boot`, which the record at `offset` declares gone. If it was
     /// the owner, that role passes to the holder, if there is one. Returns true if the boot had either role.
     pub fn remove_boot(&mut self, boot: BootId, offset: Offset) -> bool {
-        let (was_holder, was_owner) = (self.is_held_by(boot), self.is_owned_by(boot));
+        let was_holder = self.is_held_by(boot);
+        let was_owner = self.is_owned_by(boot);
         if was_holder {
             self.holder = None;
         }

@@ -31,10 +31,8 @@ impl Position {
     /// Parses a position. Returns `None` unless `text` is exactly as `Display` writes it.
     pub fn parse(text: &str) -> Option<Self> {
         let (epoch, revision) = text.split_once('.')?;
-        let (epoch_prefix, offset) = (
-            u64::from_str_radix(epoch, 16).ok()?,
-            Offset(revision.parse().ok()?),
-        );
+        let epoch_prefix = u64::from_str_radix(epoch, 16).ok()?;
+        let offset = Offset(revision.parse().ok()?);
         Some(Self {
             epoch_prefix,
             offset,

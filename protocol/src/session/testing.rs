@@ -114,7 +114,8 @@ pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
             }
             other => panic!("a message that begins with opcode {other}"),
         };
-        let (mut message, mut is_last) = (payload.to_vec(), first & 0x80 != 0);
+        let mut message = payload.to_vec();
+        let mut is_last = first & 0x80 != 0;
         while !is_last {
             let (next_first, payload, remainder) = split_frame(rest);
             assert_eq!(next_first & 0x7f, 0, "a fragment");

@@ -104,7 +104,8 @@ mod tests {
     fn a_user_gets_permits_up_to_the_limit_and_dropping_one_frees_it() {
         let users = UserSessions::new(2);
         let [ada, bob] = ["ada", "bob"].map(UserId::new);
-        let (first, second) = (users.try_acquire(&ada), users.force_acquire(&ada));
+        let first = users.try_acquire(&ada);
+        let second = users.force_acquire(&ada);
         assert!(first.is_some() && users.try_acquire(&ada).is_none());
         let other = users.try_acquire(&bob);
         assert!(other.is_some(), "another user has places of its own");

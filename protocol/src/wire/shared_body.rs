@@ -185,7 +185,8 @@ impl SharedBody {
     /// Returns the whole message, split into frames of at most `FRAME_PAYLOAD_BYTES_MAX`, as a list of
     /// buffers. The shared body is not copied.
     fn pieces(&self, sequence_id: Option<SequenceId>) -> VecDeque<Bytes> {
-        let (mut prefix, mut suffix) = (BytesMut::new(), BytesMut::new());
+        let mut prefix = BytesMut::new();
+        let mut suffix = BytesMut::new();
         self.write_prefix(sequence_id, &mut prefix);
         self.write_suffix(sequence_id, &mut suffix);
         let shared = self.bytes.slice(self.skipped_bytes(sequence_id)..);

@@ -51,7 +51,8 @@ pub struct StreamOptions {
 impl StreamOptions {
     /// Returns the default options for a stream to `group`.
     pub fn new(group: GroupName) -> Self {
-        let (metadata, idle_timeout_ms) = (Metadata::default(), STREAM_IDLE_MS_DEFAULT);
+        let metadata = Metadata::default();
+        let idle_timeout_ms = STREAM_IDLE_MS_DEFAULT;
         Self {
             group,
             no_echo: false,

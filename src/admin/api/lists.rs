@@ -49,7 +49,8 @@ pub(super) async fn connections(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
 ) -> Json<List<Connection>> {
-    let (mut throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
+    let mut throttle = lists.throttle.lock().await;
+    let mut top_rows = TopRows::new(query.limit);
     let is_complete = scan_with_timeout(async {
         for (name, hub) in lists.hubs(&query) {
             let visit = |session: SessionSummary| {
@@ -83,7 +84,8 @@ pub(super) async fn connections(
 
 /// Handles `GET /admin/api/groups`. The largest group comes first.
 pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Group>> {
-    let (mut throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
+    let mut throttle = lists.throttle.lock().await;
+    let mut top_rows = TopRows::new(query.limit);
     let is_complete = scan_with_timeout(async {
         for (name, hub) in lists.hubs(&query) {
             let visit = |group: GroupName, members| {
@@ -111,7 +113,8 @@ pub(super) async fn subscriptions(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
 ) -> Json<List<Subscription>> {
-    let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
+    let _throttle = lists.throttle.lock().await;
+    let mut top_rows = TopRows::new(query.limit);
     let is_complete = scan_with_timeout(async {
         for (hub, _, subscriptions) in lists.engine.subscriptions().await {
             for status in subscriptions {
@@ -136,7 +139,8 @@ pub(super) async fn audits(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
 ) -> Json<List<HubAudit>> {
-    let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
+    let _throttle = lists.throttle.lock().await;
+    let mut top_rows = TopRows::new(query.limit);
     let is_complete = scan_with_timeout(async {
         let names = lists
             .engine
@@ -173,7 +177,8 @@ pub(super) async fn ended_sessions(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
 ) -> Json<List<EndedSession>> {
-    let (now, mut top_rows) = (wall_clock(), TopRows::new(query.limit));
+    let now = wall_clock();
+    let mut top_rows = TopRows::new(query.limit);
     for (index, end) in lists.engine.recent_ends().into_iter().enumerate() {
         if query.matches_hub(&end.hub)
             && query.reason.is_none_or(|reason| reason == end.reason)

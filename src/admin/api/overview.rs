@@ -68,11 +68,10 @@ impl Sampler {
     /// `by_hub`. `meter` computes this gateway's throughput over all hubs from the message counts at the
     /// previous call, so the caller must pass the same one each time.
     fn take_sample(&self, meter: &mut ThroughputMeter) {
-        let (engine, now) = (
-            &self.health.engine,
-            Time(self.started_at.elapsed().as_millis() as u64),
-        );
-        let (hubs, metrics) = (engine.hub_counts(), &engine.counters().metrics);
+        let engine = &self.health.engine;
+        let now = Time(self.started_at.elapsed().as_millis() as u64);
+        let hubs = engine.hub_counts();
+        let metrics = &engine.counters().metrics;
         let local_throughput =
             meter.update(now, metrics.messages_in.get(), metrics.messages_out.get());
         self.history.lock().truncate(SAMPLES_MAX - 1);
@@ -187,7 +186,8 @@ fn node_row(
         is_silent,
     }: NodeReport,
 ) -> Node {
-    let (name, version) = (name.to_string(), status.version);
+    let name = name.to_string();
+    let version = status.version;
     if is_silent {
         let health = if status.health == "stopping" {
             "stopped"

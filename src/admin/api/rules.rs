@@ -33,7 +33,8 @@ pub(super) async fn changes(
     if engine.is_isolated() {
         return Err(AdminError::Unavailable);
     }
-    let (caller, is_dry_run) = ("key:admin".to_owned(), method != Method::POST);
+    let caller = "key:admin".to_owned();
+    let is_dry_run = method != Method::POST;
     Ok(Json(
         RulesRequest {
             caller,

@@ -143,7 +143,8 @@ async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
 #[tokio::test(start_paused = true)]
 async fn an_audit_in_several_batches_counts_each_session_once() {
     let fixture = Fixture::new(9000, 2).await;
-    let (payload, metadata) = (Payload::text("x".into()).unwrap(), Metadata::default());
+    let payload = Payload::text("x".into()).unwrap();
+    let metadata = Metadata::default();
     let sent = Sent {
         selection: Selection::unfiltered(Audience::All),
         ttl_seconds: 0,

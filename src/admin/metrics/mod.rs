@@ -103,7 +103,8 @@ impl Exporter {
         {
             return Ok(text.clone());
         }
-        let (registry, mut text) = (self.collect().await, String::new());
+        let registry = self.collect().await;
+        let mut text = String::new();
         encode(&mut text, &registry)?;
         Ok(self
             .cached_response
@@ -113,7 +114,8 @@ impl Exporter {
     }
 
     async fn collect(&mut self) -> Registry {
-        let (engine, data_dir) = (&self.engine, self.data_dir.clone());
+        let engine = &self.engine;
+        let data_dir = self.data_dir.clone();
         let (session_counts, subscriptions, system) = tokio::join!(
             self.session_counts
                 .get(|| tokio::spawn(SessionCounts::collect(engine.clone()))),
@@ -442,7 +444,8 @@ mod tests {
             messages_out: 0,
             cluster: None,
         };
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         register_hubs(
             &mut registry,
             (0..=LABELLED_HUBS_MAX).map(counts).collect(),

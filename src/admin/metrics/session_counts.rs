@@ -43,7 +43,8 @@ impl SessionCounts {
     /// Counts the sessions of the hubs that are running. The outbox totals leave out sessions that another
     /// gateway holds.
     pub(super) async fn collect(engine: Engine) -> Self {
-        let (mut totals, mut throttle) = (Self::default(), ScanThrottle::default());
+        let mut totals = Self::default();
+        let mut throttle = ScanThrottle::default();
         for counts in engine
             .hub_counts()
             .into_iter()

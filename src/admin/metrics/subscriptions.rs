@@ -172,7 +172,8 @@ mod tests {
         all[1001].1.counts.dead_lettered = 2;
         all[1002].1.counts.skipped = 3;
         all[1003].1.backlog_bytes = 60;
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         SubscriptionMetrics::select(all).register(&mut registry);
         encode(&mut text, &registry).unwrap();
         for line in [

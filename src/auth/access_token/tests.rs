@@ -407,7 +407,8 @@ fn grant<'a>(endpoint: &'a Url, roles: &'a [String], groups: &'a [String]) -> Cl
 fn a_signed_token_verifies_for_its_lifetime() {
     let keys = AccessKeys::new(PRIMARY, Some(SECONDARY)).unwrap();
     let endpoint: Url = "https://gw.example/wps/".parse().unwrap();
-    let (roles, groups) = (["r1".to_owned(), "r2".to_owned()], ["g".to_owned()]);
+    let roles = ["r1".to_owned(), "r2".to_owned()];
+    let groups = ["g".to_owned()];
     let token = keys
         .sign_client_token(&grant(&endpoint, &roles, &groups), NOW)
         .unwrap();

@@ -237,7 +237,8 @@ mod tests {
     #[test]
     fn the_expected_audience_is_accepted() {
         let public_urls = &urls(&["https://gw.example/wps/"]);
-        let (host, name_indexes) = (Some("127.0.0.1:7080"), &[4][..]);
+        let host = Some("127.0.0.1:7080");
+        let name_indexes = &[4][..];
         for (public_urls, expected) in [
             (&[][..], format!("http://127.0.0.1:7080{PATH}")),
             (public_urls, format!("https://gw.example/wps{PATH}")),

@@ -37,7 +37,8 @@ impl PolledBar {
         label: &'static str,
         poll_progress: impl Fn() -> (u64, u64) + Send + 'static,
     ) -> Self {
-        let (bar, (stop_tx, stop_rx)) = (new_bar(label, 0), mpsc::channel());
+        let bar = new_bar(label, 0);
+        let (stop_tx, stop_rx) = mpsc::channel();
         if !bar.is_hidden() {
             let bar = bar.clone();
             std::thread::spawn(move || {
@@ -59,7 +60,8 @@ impl PolledBar {
     /// that of `source`. This process cannot count the copied bytes itself, because if a gateway is running
     /// on `source`, that gateway does the copying.
     pub fn for_backup(source: &Path, destination: &Path) -> Self {
-        let (source, destination) = (source.to_owned(), destination.to_owned());
+        let source = source.to_owned();
+        let destination = destination.to_owned();
         Self::new("backing up", move || {
             (disk_blocks(&destination), disk_blocks(&source))
         })

@@ -450,11 +450,10 @@ mod tests {
         let handler = |url: &str, keys: &str| {
             format!("[[hubs.chat.event_handlers]]\nurl_template = \"{url}\"\n{keys}\n")
         };
-        let (local, remote) = ("http://127.0.0.1/", "http://a.example/");
-        let (all_events, token) = (
-            "user_event_pattern = \"*\"",
-            "bearer_token = \"{env:CARGO_PKG_NAME}\"",
-        );
+        let local = "http://127.0.0.1/";
+        let remote = "http://a.example/";
+        let all_events = "user_event_pattern = \"*\"";
+        let token = "bearer_token = \"{env:CARGO_PKG_NAME}\"";
         let key = |name: &str| format!("hubs.\"chat\".event_handlers[0].{name}");
         assert_eq!(warnings(&handler(local, all_events)), []);
         assert_eq!(

@@ -367,12 +367,11 @@ mod tests {
                 .unwrap()
                 .rules("a")
         };
-        let (log, a, b) = (
-            "log_retention_seconds = 60",
-            "{ groups = 'a' }",
-            "{ groups = 'b' }",
-        );
-        let (both, old) = (format!("{a}, {b}"), rules(log, &format!("{a}, {b}")));
+        let log = "log_retention_seconds = 60";
+        let a = "{ groups = 'a' }";
+        let b = "{ groups = 'b' }";
+        let both = format!("{a}, {b}");
+        let old = rules(log, &format!("{a}, {b}"));
         for (new, lost) in [
             (
                 rules(log, &format!("{both}, {{ groups = '**', seconds = 1 }}")),

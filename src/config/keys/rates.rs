@@ -79,18 +79,16 @@ mod tests {
                     user_messages_per_second = 4\nuser_bytes_per_second = 5\nuser_joins_per_second = 6\n\
                     [hubs.Game.rates]\nsession_joins_per_second = 0\nburst_seconds = 60";
         let config = Config::from_toml(text, Overrides::default()).unwrap();
-        let (session, user) = (
-            RatesPerSecond {
-                messages: 1,
-                bytes: 2,
-                joins: 3,
-            },
-            RatesPerSecond {
-                messages: 4,
-                bytes: 5,
-                joins: 6,
-            },
-        );
+        let session = RatesPerSecond {
+            messages: 1,
+            bytes: 2,
+            joins: 3,
+        };
+        let user = RatesPerSecond {
+            messages: 4,
+            bytes: 5,
+            joins: 6,
+        };
         assert_eq!(
             config.rate_limits("chat"),
             RateLimits {

@@ -98,7 +98,8 @@ impl Config {
             rules.history_bytes_max = history_bytes_max
                 .min(spare_bytes / shards.max(1))
                 .max(DEMO_HISTORY_BYTES_MIN);
-            let (groups, rewind_on_join) = (groups.clone(), String::new());
+            let groups = groups.clone();
+            let rewind_on_join = String::new();
             rules.history = vec![HistoryRule {
                 groups,
                 messages_max: 1000,
@@ -151,7 +152,8 @@ impl Config {
 
 /// Describes the keys that differ between two sets of rules, as in `retry_guard_seconds: 0 -> 10`.
 pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
-    let (old, new) = (keys_in_effect(old), keys_in_effect(new));
+    let old = keys_in_effect(old);
+    let new = keys_in_effect(new);
     let find = |keys: &[(String, String)], name: &str| {
         keys.iter()
             .find(|(key, _)| key == name)

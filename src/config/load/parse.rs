@@ -39,8 +39,8 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
     let message = match key {
         "" | "." => message.to_owned(),
         key => {
-            let (key, rejected_text) =
-                (redacted(key), error.span().and_then(|span| text.get(span)));
+            let key = redacted(key);
+            let rejected_text = error.span().and_then(|span| text.get(span));
             let mut values = Vec::new();
             collect_strings(
                 rejected_text.and_then(|value| value.parse().ok()),

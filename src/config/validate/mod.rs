@@ -62,10 +62,8 @@ impl Config {
         self.check_message_id_keys()?;
         // Check that the hubs' history fits in the memory allowed for it. It is unknown how many hubs without
         // their own section in the file will be created, so assume one.
-        let (needed_bytes, bytes_max) = (
-            self.history_memory_bytes(1),
-            self.history_memory_bytes_max(),
-        );
+        let needed_bytes = self.history_memory_bytes(1);
+        let bytes_max = self.history_memory_bytes_max();
         if needed_bytes > bytes_max {
             return Err(ConfigError::HistoryMemory {
                 needed_bytes,

@@ -99,7 +99,8 @@ impl UrlTemplate {
             return Err(BadUrlTemplate::PlaceholderInHost);
         }
         let text_without_query = text.split('?').next().unwrap_or_default().to_owned();
-        let (mut secret_files, mut problem) = (Vec::new(), None);
+        let mut secret_files = Vec::new();
+        let mut problem = None;
         let parts = parse_parts(text, |reference| {
             secret_files.extend(reference.file());
             read_secret(reference).unwrap_or_else(|error| {

@@ -406,7 +406,8 @@ impl SocketSlot {
     /// Calls `spawn` to start the task that writes to the socket, and hands this slot to that task. An
     /// eviction aborts the task.
     pub fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
-        let (sockets, key) = (Arc::clone(&self.sockets), self.key);
+        let sockets = Arc::clone(&self.sockets);
+        let key = self.key;
         let writer = spawn(self);
         let mut state = sockets.state.lock();
         if let Some(entry) = state.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
@@ -536,7 +537,8 @@ mod tests {
     }
 
     fn progress(outbox: &SharedOutbox, epoch: AttachId) -> TransmitStatus {
-        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut out = BytesMut::new();
+        let mut sent = Vec::new();
         outbox
             .lock()
             .transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop())
@@ -573,7 +575,8 @@ mod tests {
 
     /// Opens a socket. The returned closure returns true once the socket has been asked to close.
     fn open(sockets: &Arc<SocketRegistry>) -> (SocketSlot, impl Fn() -> bool + use<>) {
-        let ((outbox, epoch), mut slot) = (outbox(), sockets.reserve(user("a")).unwrap());
+        let (outbox, epoch) = outbox();
+        let mut slot = sockets.reserve(user("a")).unwrap();
         slot.mark_open(&outbox, None);
         (slot, move || {
             progress(&outbox, epoch) != TransmitStatus::Idle
@@ -606,7 +609,8 @@ mod tests {
     async fn a_drain_waits_for_requests_in_flight_until_a_timeout() {
         let sockets = SocketRegistry::new(None);
         let open_sockets = [1, 1, 0].map(|requests| {
-            let ((outbox, epoch), mut slot) = (outbox(), sockets.reserve(user("a")).unwrap());
+            let (outbox, epoch) = outbox();
+            let mut slot = sockets.reserve(user("a")).unwrap();
             outbox.lock().add_requests(requests, 0);
             slot.mark_open(&outbox, None);
             (outbox, epoch, slot)

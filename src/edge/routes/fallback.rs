@@ -13,7 +13,8 @@ const PATH_CHARS_MAX: usize = 256;
 
 /// Answers a request for a path that has no route.
 pub(super) async fn not_found(request: Request) -> Response {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     let reason = not_found_text(path);
     let peer: Option<SocketAddr> = request.extensions().get().map(|ConnectInfo(peer)| *peer);
     let path: String = path.chars().take(PATH_CHARS_MAX).collect();

@@ -27,7 +27,8 @@ pub(super) fn report(
         peer,
         ..
     } = info;
-    let (peer, reason) = (peer.map(tracing::field::display), end.as_str());
+    let peer = peer.map(tracing::field::display);
+    let reason = end.as_str();
     tracing::debug!(%hub, %connection_id, user, peer, reason, closed_by, code, text, "socket ended");
 }
 
@@ -54,7 +55,8 @@ fn classify(end: ReadEnd, gateway_close_cause: Option<&GatewayCloseCause>) -> En
         text: None,
     };
     let with_frame = |end, Close { code, reason }: Close| {
-        let (code, text) = (Some(code as u16), Some(reason));
+        let code = Some(code as u16);
+        let text = Some(reason);
         EndReport {
             end,
             closed_by: "gateway",
@@ -107,7 +109,8 @@ mod tests {
         let by_gateway = GatewayCloseCause::Closed(frames::close(&Close::OUTBOX_FULL));
         for end in [ReadEnd::PeerClosed(PeerClose(Some(1008))), ReadEnd::Lost] {
             let actual = classify(end, Some(&by_gateway));
-            let (code, text) = (Some(1008), Some(Close::OUTBOX_FULL.reason));
+            let code = Some(1008);
+            let text = Some(Close::OUTBOX_FULL.reason);
             let expected = EndReport {
                 end: SocketEnd::ClosedByGateway,
                 closed_by: "gateway",

@@ -310,8 +310,8 @@ mod tests {
             engine: None,
         });
         let reader = Reader::new(read_half, &[], socket, link, info, settings);
-        let (reader_bytes, writer_bytes) =
-            (size_of_val(&reader.run()), size_of_val(&writer.run(slot)));
+        let reader_bytes = size_of_val(&reader.run());
+        let writer_bytes = size_of_val(&writer.run(slot));
         // Up to 392 bytes, a future and tokio's bookkeeping fit in an allocation of 512 bytes.
         // The writer's size includes the hub's clock, which it needs to check message expiry.
         assert!(

@@ -71,7 +71,8 @@ mod tests {
     use super::*;
 
     fn new_charge(partial_messages: &Arc<PartialMessages>, link: &Link) -> PartialCharge {
-        let (hub, connection_id) = (HubName::new("chat").unwrap(), ConnectionId::new("c"));
+        let hub = HubName::new("chat").unwrap();
+        let connection_id = ConnectionId::new("c");
         let info = SocketInfo {
             hub,
             connection_id,

@@ -333,7 +333,8 @@ impl Handshake {
             partial_messages,
             engine,
         });
-        let (tasks, read_ahead) = (&shared.tasks, &read_ahead[..]);
+        let tasks = &shared.tasks;
+        let read_ahead = &read_ahead[..];
         socket::SocketSetup {
             tasks,
             read_ahead,

@@ -245,7 +245,8 @@ impl RefusalReporter {
     /// Logs and counts an upgrade that is refused with an HTTP status.
     pub(super) fn report(&self, refusal: &Refusal, request_info: &RequestInfo) {
         let RequestInfo { hub, peer } = request_info;
-        let (status, now) = (refusal.status().as_u16(), Instant::now());
+        let status = refusal.status().as_u16();
+        let now = Instant::now();
         tracing::debug!(hub, peer = peer.map(tracing::field::display), status, reason = %refusal, "upgrade refused");
         self.counters.upgrades_refused.inc(metric_label(refusal));
         match refusal {
@@ -319,7 +320,8 @@ impl RefusalReporter {
         request_info: &RequestInfo,
     ) {
         let RequestInfo { hub, peer } = request_info;
-        let (peer, reason) = (peer.map(tracing::field::display), refusal_text(refusal));
+        let peer = peer.map(tracing::field::display);
+        let reason = refusal_text(refusal);
         tracing::debug!(hub, connection_id, peer, reason, "resume refused");
         self.counters.recoveries_refused.inc(refusal);
     }

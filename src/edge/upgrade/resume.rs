@@ -155,7 +155,9 @@ async fn try_resume(
                 return Err(Refusal::SocketLimit);
             }
             edge.engine.charge_hub(hub, principal);
-            let (hub, connection_id, selection) = (hub.clone(), id.clone(), selection.clone());
+            let hub = hub.clone();
+            let connection_id = id.clone();
+            let selection = selection.clone();
             let client = AttachedClient {
                 hub,
                 connection_id,

@@ -87,15 +87,13 @@ impl ClusterTask<'_> {
     }
 
     async fn write_heartbeats(self, health: impl Fn() -> &'static str) -> Infallible {
-        let (
-            Node {
-                name,
-                cluster,
-                liveness,
-                ..
-            },
-            clock,
-        ) = (self.node, &self.engine.0.clock);
+        let Node {
+            name,
+            cluster,
+            liveness,
+            ..
+        } = self.node;
+        let clock = &self.engine.0.clock;
         loop {
             let next_number = liveness.lock().poll_heartbeat(clock.now());
             if let Some(number) = next_number {
@@ -227,7 +225,8 @@ impl ClusterTask<'_> {
         }
         let mut out_of_space_at = Time::default();
         loop {
-            let (now, skew_ms) = (engine.0.clock.now(), node.clock_skew_ms());
+            let now = engine.0.clock.now();
+            let skew_ms = node.clock_skew_ms();
             let isolated_since = node.liveness.lock().isolated_since(now);
             self.set_membership(match isolated_since {
                 Some(_) => MembershipState::Isolated,
@@ -264,7 +263,8 @@ impl ClusterTask<'_> {
 
     /// Sets the membership state. If it has changed, logs it and wakes the tasks that wait for a change.
     fn set_membership(self, membership: MembershipState) {
-        let (node, config) = (&self.node.name, &self.engine.0.config);
+        let node = &self.node.name;
+        let config = &self.engine.0.config;
         if *self.node.membership.borrow() == membership {
             return;
         }
@@ -282,7 +282,8 @@ impl ClusterTask<'_> {
                 tracing::warn!("not ready: the clock is too far from that of NATS")
             }
             (MembershipState::Joining, _) => {
-                let (nats, prefix) = (config.nats_urls.join(","), &config.nats_prefix);
+                let nats = config.nats_urls.join(",");
+                let prefix = &config.nats_prefix;
                 tracing::info!(%node, %nats, %prefix, replicas = config.nats_replicas, "joined the cluster");
             }
             _ => tracing::info!(%node, "back in the cluster"),
@@ -349,7 +350,8 @@ fn rules_differences(engine: &Engine) -> Vec<String> {
 
 /// Sums the statistics of all hubs into the status for a heartbeat.
 fn node_status(hubs: &[HubCounts], health: &str, clock_skew_ms: i64) -> NodeStatus {
-    let (version, health) = (env!("CARGO_PKG_VERSION").to_owned(), health.to_owned());
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    let health = health.to_owned();
     let mut status = NodeStatus {
         version,
         health,

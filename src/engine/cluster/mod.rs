@@ -225,8 +225,10 @@ impl Engine {
 
     /// Returns this gateway's status in its cluster, or `None` on a standalone gateway.
     pub fn local_status(&self) -> Option<LocalNodeStatus> {
-        let (node, membership) = (self.0.node.as_ref()?, self.membership()?);
-        let (heartbeats, clock_skew_ms) = (node.liveness.lock().heartbeats(), node.clock_skew_ms());
+        let node = self.0.node.as_ref()?;
+        let membership = self.membership()?;
+        let heartbeats = node.liveness.lock().heartbeats();
+        let clock_skew_ms = node.clock_skew_ms();
         Some(LocalNodeStatus {
             name: node.name.clone(),
             membership,

@@ -45,8 +45,8 @@ impl Engine {
             return;
         };
         let _guard = self.0.fatal_errors.panic_guard();
-        let (mut detector, mut probe_rounds) =
-            (HubFailureDetector::default(), node.probe_rounds.subscribe());
+        let mut detector = HubFailureDetector::default();
+        let mut probe_rounds = node.probe_rounds.subscribe();
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {
             // A gateway that takes too long to release a session that has moved here (R7) is declared gone.

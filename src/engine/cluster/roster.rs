@@ -140,13 +140,11 @@ mod tests {
         secret_fingerprint: Option<u64>,
         now: u64,
     ) {
-        let (node, status) = (
-            NodeName::new(name).unwrap(),
-            NodeStatus {
-                secret_fingerprint,
-                ..NodeStatus::default()
-            },
-        );
+        let node = NodeName::new(name).unwrap();
+        let status = NodeStatus {
+            secret_fingerprint,
+            ..NodeStatus::default()
+        };
         roster.record_heartbeat(
             Time(now),
             Time(now),
@@ -183,13 +181,11 @@ mod tests {
     fn a_gateway_holds_back_level_and_rules_through_an_outage_until_others_have_outlasted_it() {
         let mut roster = Roster::default();
         let mut hear = |name, record_version, rules_hash, now| {
-            let (node, status) = (
-                NodeName::new(name).unwrap(),
-                NodeStatus {
-                    rules_hash,
-                    ..NodeStatus::default()
-                },
-            );
+            let node = NodeName::new(name).unwrap();
+            let status = NodeStatus {
+                rules_hash,
+                ..NodeStatus::default()
+            };
             roster.record_heartbeat(
                 Time(now),
                 Time(now),

@@ -182,7 +182,8 @@ impl Compactor {
             .into_iter()
             .map(CheckpointChange::with_string_key)
             .collect();
-        let (metrics, started_at) = (&self.counters.metrics, Instant::now());
+        let metrics = &self.counters.metrics;
+        let started_at = Instant::now();
         let outcome = self.log.checkpoint(term, changes).await;
         metrics
             .checkpoint_seconds

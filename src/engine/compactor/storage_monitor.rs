@@ -72,7 +72,8 @@ impl StorageMonitor {
         if !error.is_full() {
             return;
         }
-        let (mut state, until) = (self.state.lock(), Instant::now() + EARLY_TRIM_PERIOD);
+        let mut state = self.state.lock();
+        let until = Instant::now() + EARLY_TRIM_PERIOD;
         self.report_full(&mut state, error);
         if matches!(error.cause, StoreErrorCause::LogFull { .. }) {
             // Trimming other hubs would not help this one.

@@ -331,7 +331,8 @@ impl HubHandle {
         if self.0.shards.len() == 1 || matches!(selection.audience, Audience::Connection(_)) {
             return Ok(None);
         }
-        let (selection, groups) = (selection.clone(), groups.to_vec());
+        let selection = selection.clone();
+        let groups = groups.to_vec();
         let check = move |shard: &Shard| {
             shard.check_memberships(&selection, &groups)?;
             Ok(shard.check_group_limits(&selection, &groups).err())

@@ -77,8 +77,8 @@ impl HubHandle {
     ) -> Result<(), CommandError> {
         let mut cursor: Option<GroupName> = None;
         loop {
-            let (mut member_counts, mut next_cursors) =
-                (BTreeMap::<GroupName, usize>::new(), Vec::new());
+            let mut member_counts = BTreeMap::<GroupName, usize>::new();
+            let mut next_cursors = Vec::new();
             for shard in &self.0.shards {
                 let cursor = cursor.clone();
                 let page = self

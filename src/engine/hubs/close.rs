@@ -69,7 +69,8 @@ impl Engine {
     /// hubs in use, and does nothing in a cluster or during shutdown.
     pub async fn sweep_hubs(&self) {
         let retention = self.0.hub_retention;
-        let (mut closes, mut removals) = (Vec::new(), Vec::new());
+        let mut closes = Vec::new();
+        let mut removals = Vec::new();
         {
             let mut hubs = self.0.hubs.lock();
             if hubs.is_shutting_down || self.0.node.is_some() {

@@ -66,7 +66,8 @@ impl Engine {
                 StoreErrorCause::TooManyHubs(limit) => HubUnavailable::TooMany(limit),
                 _ => error.into(),
             })?;
-        let (clock, empty_since) = (self.0.clock.hub_clock(name), log.empty_since());
+        let clock = self.0.clock.hub_clock(name);
+        let empty_since = log.empty_since();
         let (
             StartingHub {
                 inboxes,
@@ -153,10 +154,8 @@ impl Engine {
             self.wait_for_absent_peers(&handle).await;
         }
         let feature_level = self.wait_for_rules(name, &handle).await;
-        let (shards, elapsed_ms) = (
-            handle.0.shards.len(),
-            started_at.elapsed().as_millis() as u64,
-        );
+        let shards = handle.0.shards.len();
+        let elapsed_ms = started_at.elapsed().as_millis() as u64;
         tracing::info!(hub = %name, shards, sessions, feature_level, elapsed_ms, "hub started");
         Ok((handle, empty_since))
     }
@@ -227,8 +226,9 @@ impl Engine {
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
         let compactor = Compactor::new(Arc::clone(log), checkpointer, clock.clone(), name, &self.0);
         let hub = Arc::new(HubContext::new(name, compactor, end, &self.0));
-        let (mut inboxes, mut folded_replies, mut live_replies) =
-            (Vec::new(), Vec::new(), Vec::new());
+        let mut inboxes = Vec::new();
+        let mut folded_replies = Vec::new();
+        let mut live_replies = Vec::new();
         let seen_offset = hub.seen_offset.subscribe();
         for shard in shards {
             let shard = ShardTask::spawn(self, &hub, shard, from..end);
@@ -236,7 +236,8 @@ impl Engine {
             folded_replies.push(shard.folded_rx);
             live_replies.push(shard.live_rx);
         }
-        let (counts, awaits_rules) = (Arc::clone(&hub.counts), Arc::clone(&hub.awaits_rules));
+        let counts = Arc::clone(&hub.counts);
+        let awaits_rules = Arc::clone(&hub.awaits_rules);
         let starting = StartingHub {
             inboxes,
             counts,

@@ -310,7 +310,8 @@ impl Engine {
 
     /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
     pub fn hub_counts(&self) -> Vec<HubCounts> {
-        let (mut hubs, closed_counts) = (Vec::new(), LiveCounts::default());
+        let mut hubs = Vec::new();
+        let closed_counts = LiveCounts::default();
         for (name, entry) in &self.0.hubs.lock().entries {
             let counts = match &entry.phase {
                 Phase::Live(handle) => &handle.0.counts,

@@ -31,7 +31,9 @@ pub async fn restore(
             loader.load(&key, checkpoint.covered_offset, checkpoint.bytes)?;
         }
     }
-    let (config, budget, end) = (config.clone(), Arc::clone(budget), log.fetch_end().await?);
+    let config = config.clone();
+    let budget = Arc::clone(budget);
+    let end = log.fetch_end().await?;
     let mut resolver =
         run_blocking(move || loader.into_resolver(&config, shard_count, boot, &budget, end))
             .await?;

@@ -128,7 +128,8 @@ impl HandlerCalls {
             results.push(result);
         }
         let mut inputs = Vec::new();
-        let (mut notified_ids, mut presence_keys) = (Vec::new(), Vec::new());
+        let mut notified_ids = Vec::new();
+        let mut presence_keys = Vec::new();
         for result in results.drain(..) {
             match result {
                 CallResult::UserEvent(call, response) => {

@@ -248,7 +248,8 @@ impl ShardTask {
             shard.set_observer(Box::new(traces.clone()));
         }
         let (inbox, inbox_rx) = mpsc::channel(INBOX_INPUTS_MAX);
-        let ((folded_tx, folded_rx), (live_tx, live_rx)) = (oneshot::channel(), oneshot::channel());
+        let (folded_tx, folded_rx) = oneshot::channel();
+        let (live_tx, live_rx) = oneshot::channel();
         let mut config = engine.current_config().subscribe();
         // Make the shard receive the initial rate limits as a change.
         config.mark_changed();
@@ -282,11 +283,9 @@ impl ShardTask {
             is_gone: false,
             stopped_tx: None,
         };
-        let (engine, name, counts) = (
-            Arc::downgrade(&engine.0),
-            hub.name.clone(),
-            Arc::clone(&hub.counts),
-        );
+        let engine = Arc::downgrade(&engine.0);
+        let name = hub.name.clone();
+        let counts = Arc::clone(&hub.counts);
         tokio::spawn(async move {
             if let Some((loss, engine)) = task.run().await.zip(engine.upgrade()) {
                 Engine(engine).mark_hub_lost(&name, &counts, loss).await;
@@ -484,7 +483,8 @@ impl ShardTask {
             .driver
             .checkpoint_step(|shard| self.hub.compactor.step(shard))
         {
-            let (shard, term) = (self.driver.shard().id().index, self.driver.shard().term());
+            let shard = self.driver.shard().id().index;
+            let term = self.driver.shard().term();
             let write = Arc::clone(&self.hub.compactor).write_checkpoint(shard, term, changes);
             self.checkpoint_write = Some(write.boxed());
         }
@@ -594,8 +594,10 @@ impl ShardTask {
     /// read. The task then sends `scan` back to the shard's inbox, even after an error: the shard uses what
     /// was read, and asks for the rest later.
     fn spawn_scan(&self, mut scan: Box<LogScan>) {
-        let (scanner, log) = (Arc::clone(&self.scanner), Arc::clone(&self.hub.log));
-        let (inbox, fatal_errors) = (self.own_inbox.clone(), self.fatal_errors.clone());
+        let scanner = Arc::clone(&self.scanner);
+        let log = Arc::clone(&self.hub.log);
+        let inbox = self.own_inbox.clone();
+        let fatal_errors = self.fatal_errors.clone();
         tokio::spawn(async move {
             // A panic is fatal, because the subscription would wait for this scan forever.
             let _guard = fatal_errors.panic_guard();

@@ -163,10 +163,8 @@ mod tests {
         counts.update_sessions(0, 5);
         counts.update_sessions(0, 2);
         counts.update_sessions(5, 1);
-        let (first, second) = (
-            SocketCountGuard::new(&counts),
-            SocketCountGuard::new(&counts),
-        );
+        let first = SocketCountGuard::new(&counts);
+        let second = SocketCountGuard::new(&counts);
         assert_eq!(sessions_and_sockets(), (3, 2));
         drop(first);
         assert_eq!(sessions_and_sockets(), (3, 1));

@@ -59,10 +59,8 @@ mod tests {
     #[test]
     fn progress_sums_across_shards_and_ignores_new_records() {
         let progress = Arc::<ReplayProgress>::default();
-        let (mut first, mut second) = (
-            progress.register(Offset(10), Offset(20)),
-            progress.register(Offset(0), Offset(5)),
-        );
+        let mut first = progress.register(Offset(10), Offset(20));
+        let mut second = progress.register(Offset(0), Offset(5));
         first.advance_to(Offset(12));
         assert_eq!(progress.progress(), (3, 15));
         first.advance_to(Offset(30));

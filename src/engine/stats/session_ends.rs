@@ -45,7 +45,8 @@ impl RecentSessionEnds {
             .user_id
             .as_ref()
             .map(|id| truncate_with_ellipsis(id.as_str(), USER_BYTES_SHOWN_MAX));
-        let (hub, connection_id) = (hub.clone(), ended.connection_id.clone());
+        let hub = hub.clone();
+        let connection_id = ended.connection_id.clone();
         let entry = EndedSession {
             ended_at: wall_clock(),
             hub,
@@ -117,7 +118,8 @@ impl SessionEndReporter {
         };
         self.counters.sessions_ended.inc(label);
         self.recent_ends.add(&self.hub, ended, label);
-        let (hub, reason) = (&self.hub, label.as_str());
+        let hub = &self.hub;
+        let reason = label.as_str();
         let user = user_id.as_ref().map(|user| user.as_str());
         tracing::debug!(%hub, %connection_id, user, reason, closed_by, "session ended");
         let now = Instant::now();

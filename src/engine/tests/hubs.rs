@@ -167,10 +167,8 @@ async fn execute(
 async fn commands_and_queries_do_not_create_a_hub() {
     let directory = TempDir::new().unwrap();
     let engine = engine(&directory, 1, config(), CLOSE_IMMEDIATELY).await;
-    let (connection, user) = (
-        Audience::Connection(ConnectionId::new("a")),
-        Audience::User(UserId::new("u")),
-    );
+    let connection = Audience::Connection(ConnectionId::new("a"));
+    let user = Audience::User(UserId::new("u"));
     let add = |audience| Action::Add {
         selection: Selection::unfiltered(audience),
         groups: vec![group("g")],
@@ -387,7 +385,9 @@ async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
         .open(&hub_name())
         .await
         .unwrap();
-    let (mut tail, mut published, mut boots) = (log.tail(log.bounds().await.unwrap().first), 0, 0);
+    let mut tail = log.tail(log.bounds().await.unwrap().first);
+    let mut published = 0;
+    let mut boots = 0;
     let mut keys = std::collections::BTreeSet::new();
     let end = log.bounds().await.unwrap().end;
     let mut next = log.bounds().await.unwrap().first;
@@ -626,7 +626,8 @@ async fn a_closed_engine_starts_no_hub() {
 
 /// Creates a backup of the store, as a gateway does.
 async fn back_up(store: &Arc<EmbeddedStore>, backup_dir: &std::path::Path) {
-    let (store, backup_dir) = (Arc::clone(store), backup_dir.to_owned());
+    let store = Arc::clone(store);
+    let backup_dir = backup_dir.to_owned();
     let task = tokio::task::spawn_blocking(move || {
         store.back_up(&backup_dir, &AtomicBool::new(false), |_, _| {})
     });

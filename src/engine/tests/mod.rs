@@ -81,7 +81,8 @@ impl Interceptor for TestAppends {
         } else {
             None
         };
-        let (log, control) = (Arc::clone(log), Arc::clone(&self.0));
+        let log = Arc::clone(log);
+        let control = Arc::clone(&self.0);
         async move {
             control
                 .permits
@@ -228,7 +229,8 @@ async fn submit(socket: &AttachedSocket, message: Upstream) {
 /// Returns the next messages that the socket's writer would write.
 async fn transmit(socket: &AttachedSocket) -> Vec<ServerMessage> {
     let attachment = socket.attachment();
-    let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+    let mut out = BytesMut::new();
+    let mut sent = Vec::new();
     poll_fn(|context| {
         let mut outbox = attachment.outbox.lock();
         let epoch = attachment.session.attach_id;
@@ -672,8 +674,8 @@ async fn writers_are_woken_after_a_limited_number_of_inputs() {
     for inputs in [shard::TURN_INPUTS_MAX, shard::TURN_INPUTS_MAX + 1] {
         let fixture = TestEngine::new(1);
         let hub = fixture.hub().await;
-        let (subscriber, publisher) =
-            (open(&hub, "s", &["room"]).await, open(&hub, "p", &[]).await);
+        let subscriber = open(&hub, "s", &["room"]).await;
+        let publisher = open(&hub, "p", &[]).await;
         let Attachment { session, outbox } = subscriber.attachment();
         let recorder = Arc::new(WakeRecorder(Arc::clone(outbox), Mutex::default()));
         let waker = std::task::Waker::from(Arc::clone(&recorder));

@@ -211,7 +211,8 @@ async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
     ))])
     .await
     .unwrap();
-    let (covers, bytes) = (Offset(0), Bytes::from_static(b"\xff"));
+    let covers = Offset(0);
+    let bytes = Bytes::from_static(b"\xff");
     let broken = CheckpointChange::Save {
         key: "hub".to_owned(),
         covered_offset: covers,

@@ -208,10 +208,8 @@ async fn a_hub_stuck_in_its_start_does_not_block_the_shutdown_of_others() {
 
 #[tokio::test(start_paused = true)]
 async fn a_trim_that_did_not_reach_the_store_is_retried() {
-    let (engine, untrimmed) = (
-        engine(0, StoreErrorCause::Injected),
-        HubName::new("untrimmed").unwrap(),
-    );
+    let engine = engine(0, StoreErrorCause::Injected);
+    let untrimmed = HubName::new("untrimmed").unwrap();
     let _socket = open(
         &engine.get_or_create_hub(&untrimmed).await.unwrap(),
         "alice",

@@ -113,7 +113,8 @@ fn router(
 ) -> Router {
     let respond = Arc::new(respond);
     Router::new().fallback(move |request: Request| {
-        let (requests, respond) = (Arc::clone(&requests), Arc::clone(&respond));
+        let requests = Arc::clone(&requests);
+        let respond = Arc::clone(&respond);
         async move {
             let (parts, body) = request.into_parts();
             let request = RecordedRequest {

@@ -78,10 +78,8 @@ async fn an_unchanged_handler_is_not_validated_again() {
 
 #[tokio::test]
 async fn a_changed_config_file_is_applied_and_an_invalid_one_is_refused_with_the_reason() {
-    let (old, new) = (
-        FakeApplication::start(|_| status(204)).await,
-        FakeApplication::start(|_| status(204)).await,
-    );
+    let old = FakeApplication::start(|_| status(204)).await;
+    let new = FakeApplication::start(|_| status(204)).await;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("oncewire.toml");
     let base_config = format!("access_key = '{KEY}'\n");

@@ -60,13 +60,15 @@ impl TlsApplication {
         tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (acceptor, router) = (acceptor.clone(), router.clone());
+                let acceptor = acceptor.clone();
+                let router = router.clone();
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else {
                         return;
                     };
                     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-                    let (io, service) = (TokioIo::new(stream), TowerToHyperService::new(router));
+                    let io = TokioIo::new(stream);
+                    let service = TowerToHyperService::new(router);
                     if is_http2 {
                         let _ = http2::Builder::new(TokioExecutor::new())
                             .serve_connection(io, service)
@@ -136,10 +138,8 @@ async fn http_2_is_used_if_offered_and_http_1_1_otherwise() {
 
 #[tokio::test]
 async fn a_handler_with_an_untrusted_certificate_gets_no_request() {
-    let (application, other) = (
-        TlsApplication::start(&[]).await,
-        TlsApplication::start(&[]).await,
-    );
+    let application = TlsApplication::start(&[]).await;
+    let other = TlsApplication::start(&[]).await;
     let handlers = application.handlers(&other.ca_config());
     assert_eq!(
         handlers.user_event(&hub(), user_event("c", "hi")).await,

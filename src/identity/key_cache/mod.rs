@@ -159,7 +159,8 @@ impl KeyCache {
     /// `previous_status` is the status from before the fetch. Sets the status to `Done`, which wakes the
     /// waiting requests, unless a request has asked for another fetch while this one was in flight.
     fn store_keys(&self, keys: PublicKeys, previous_status: FetchStatus) {
-        let (issuer, ids) = (&self.issuer, keys.ids());
+        let issuer = &self.issuer;
+        let ids = keys.ids();
         let count = ids.len();
         let is_unchanged = self
             .state

@@ -27,7 +27,8 @@ impl Fixture {
             key: Mutex::new(key),
             fetches: Mutex::default(),
         });
-        let (task_fixture, started_at) = (Arc::clone(&fixture), Instant::now());
+        let task_fixture = Arc::clone(&fixture);
+        let started_at = Instant::now();
         tokio::spawn(async move {
             task_fixture
                 .cache

@@ -193,7 +193,8 @@ impl Backup<'_> {
                 },
             )?;
         }
-        let (mut open_base, mut open_segment) = (last_base, last_segment);
+        let mut open_base = last_base;
+        let mut open_segment = last_segment;
         let read_batches = |base, from, until| {
             if base != open_base {
                 (open_base, open_segment) = (base, open(base)?);
@@ -223,7 +224,9 @@ impl Backup<'_> {
     ) -> Result<u64> {
         let ends = bases.iter().skip(1).copied().chain([end]);
         for (&base, until) in bases.iter().zip(ends).filter(|(base, _)| **base <= end) {
-            let (path, until, mut next) = (segment::path(directory, base), until.min(end), base);
+            let path = segment::path(directory, base);
+            let until = until.min(end);
+            let mut next = base;
             let next_batches = || {
                 self.check_not_cancelled()?;
                 let batches = read_batches(base, next, until)?;
@@ -285,7 +288,8 @@ impl Backup<'_> {
     /// is missing, and returns true in that case.
     fn check_target(&self) -> Result<bool> {
         let bad_target_error = |detail: &str| {
-            let (location, detail) = (self.target.display().to_string(), detail.to_owned());
+            let location = self.target.display().to_string();
+            let detail = detail.to_owned();
             definite(StoreErrorCause::BadBackupTarget { location, detail })
         };
         let unusable_error = |error: io::Error| bad_target_error(&error.to_string());

@@ -168,7 +168,8 @@ impl DataDirectory {
     /// warning and replaces the digest.
     pub fn secret(&self) -> Result<[u8; SECRET_BYTES]> {
         let secret = self.read_or_create_secret()?;
-        let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
+        let path = self.path.join(SECRET_DIGEST_FILE);
+        let digest = Sha256::digest(secret);
         match fs::read(&path) {
             Ok(stored_digest) if stored_digest == digest[..] => return Ok(secret),
             Ok(_) => tracing::warn!(
@@ -326,7 +327,8 @@ impl DataDirectory {
                 self.remove_high_water_mark(hub)
             };
         }
-        let (meta_path, removed_path) = (path.join(META_FILE), path.join(REMOVED_FILE));
+        let meta_path = path.join(META_FILE);
+        let removed_path = path.join(REMOVED_FILE);
         let result = match self.disk.rename(&meta_path, &removed_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.disk.create(&removed_path).map(drop)

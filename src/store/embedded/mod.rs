@@ -225,7 +225,8 @@ impl EmbeddedStore {
             return Err(definite(StoreErrorCause::BackupInProgress));
         };
         let Environment { disk, boot_id, .. } = &self.environment;
-        let (source, boot_id) = (&*self.directory, boot_id.as_deref());
+        let source = &*self.directory;
+        let boot_id = boot_id.as_deref();
         let backup = Backup {
             disk: &**disk,
             source,
@@ -283,10 +284,8 @@ impl EmbeddedStore {
         work: impl FnOnce(&Slot) -> Result<()> + Send + 'static,
     ) -> Result<()> {
         let slot = self.slot(&hub);
-        let (guard, task_slot) = (
-            Arc::clone(&slot.lifecycle_lock).lock_owned().await,
-            Arc::clone(&slot),
-        );
+        let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
+        let task_slot = Arc::clone(&slot);
         let locked_work = move || {
             let _guard = guard;
             work(&task_slot)
@@ -306,7 +305,8 @@ impl EmbeddedStore {
         let durability = (self.durability)(hub);
         self.check_durability(durability)?;
         let directory = Arc::clone(&self.directory);
-        let (environment, space) = (self.environment.clone(), Arc::clone(&self.space));
+        let environment = self.environment.clone();
+        let space = Arc::clone(&self.space);
         let is_closed = Arc::clone(&self.is_closed);
         let memory_log = if durability == Durability::Memory {
             Some(self.memory.open(hub).await?)
@@ -394,7 +394,8 @@ impl Store for EmbeddedStore {
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
-        let (directory, hub) = (Arc::clone(&self.directory), hub.clone());
+        let directory = Arc::clone(&self.directory);
+        let hub = hub.clone();
         async move {
             Ok(self.memory.exists(&hub).await?
                 || run_blocking(move || directory.has_hub(&hub)).await?)
@@ -408,11 +409,9 @@ impl Store for EmbeddedStore {
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
-        let (memory, directory, name) = (
-            Arc::clone(&self.memory),
-            Arc::clone(&self.directory),
-            hub.clone(),
-        );
+        let memory = Arc::clone(&self.memory);
+        let directory = Arc::clone(&self.directory);
+        let name = hub.clone();
         let remove = move |slot: &Slot| {
             memory.remove_log(&name);
             slot.close(None)?;

@@ -169,8 +169,9 @@ impl OfflineStore {
         target: &Path,
         on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
-        let (source, is_cancelled, boot_id) =
-            (&self.directory, &AtomicBool::new(false), kernel_boot_id());
+        let source = &self.directory;
+        let is_cancelled = &AtomicBool::new(false);
+        let boot_id = kernel_boot_id();
         let backup = Backup {
             disk: &SystemDisk,
             source,

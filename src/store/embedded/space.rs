@@ -163,7 +163,8 @@ impl SpaceTracker {
             self.release_ballast(&mut state);
         }
         if priority != Priority::Essential && !state.fits(priority, bytes) {
-            let (path, free) = (self.path.display(), state.volume.available);
+            let path = self.path.display();
+            let free = state.volume.available;
             let detail = format!("{path}: only {free} bytes are free, and they are reserved");
             return Err(definite(StoreErrorCause::Full(detail)));
         }
@@ -252,7 +253,8 @@ impl SpaceTracker {
     }
 
     fn create_ballast(&self, state: &mut State) {
-        let (path, bytes) = (self.path.join(BALLAST_FILE), state.target_ballast_bytes());
+        let path = self.path.join(BALLAST_FILE);
+        let bytes = state.target_ballast_bytes();
         let allocate = || -> io::Result<()> {
             Ok(rustix::fs::fallocate(
                 File::create(&path)?,

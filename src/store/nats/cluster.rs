@@ -61,7 +61,8 @@ impl NatsCluster {
             .subscribe(self.probe_subject(None))
             .await
             .map_err(transient)?;
-        let (client, fetcher) = (client.clone(), Arc::clone(&self.heartbeats.fetcher));
+        let client = client.clone();
+        let fetcher = Arc::clone(&self.heartbeats.fetcher);
         let mut probes = stream::select(own_probes, broadcast_probes)
             .take_until(async move { fetcher.stopped().await }.boxed());
         tokio::spawn(async move {
@@ -77,7 +78,8 @@ impl NatsCluster {
 
     /// Probes the given boot, or any gateway if `boot` is `None`.
     pub fn send_probe(&self, boot: Option<BootId>) -> BoxFuture<'static, ProbeResult> {
-        let (connection, subject) = (Arc::clone(&self.connection), self.probe_subject(boot));
+        let connection = Arc::clone(&self.connection);
+        let subject = self.probe_subject(boot);
         async move {
             // Use a separate inbox (reply subject), because the NATS client never frees an unanswered request
             // on its shared inbox.
@@ -115,7 +117,8 @@ impl Cluster for NatsCluster {
     }
 
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport>> {
-        let (connection, losses) = (Arc::clone(&self.connection), Arc::clone(&self.losses));
+        let connection = Arc::clone(&self.connection);
+        let losses = Arc::clone(&self.losses);
         async move {
             let (report, loss_problems) = tokio::join!(report(connection), losses.problems());
             let mut report = report?;

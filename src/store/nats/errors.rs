@@ -30,10 +30,8 @@ pub fn damaged(stream: &str, detail: impl ToString) -> StoreError {
 /// Returns the error for a stream that has lost messages which NATS had confirmed as stored (R12). `evidence`
 /// describes how the loss was detected.
 pub fn history_lost(stream: &str, evidence: &str) -> StoreError {
-    let (location, detail) = (
-        format!("NATS stream {stream}"),
-        format!("{evidence}{LOSS_ADVICE}"),
-    );
+    let location = format!("NATS stream {stream}");
+    let detail = format!("{evidence}{LOSS_ADVICE}");
     definite(StoreErrorCause::HistoryLost { location, detail })
 }
 

@@ -101,7 +101,8 @@ impl KeyValueStore {
                 "the reconnection secret is missing: sessions that used it are lost"
             );
         }
-        let (secret, mut create_only_headers) = (rand::random::<[u8; 32]>(), HeaderMap::new());
+        let secret = rand::random::<[u8; 32]>();
+        let mut create_only_headers = HeaderMap::new();
         create_only_headers.insert(header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, "0");
         let bytes = Bytes::copy_from_slice(&secret);
         self.stream

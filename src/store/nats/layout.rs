@@ -266,11 +266,9 @@ impl StreamKind {
     /// values. Also checks that it has at least the configured number of replicas.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
-        let (name, actual, expected) = (
-            self.name(settings),
-            info.config.num_replicas,
-            settings.replicas,
-        );
+        let name = self.name(settings);
+        let actual = info.config.num_replicas;
+        let expected = settings.replicas;
         if actual < usize::from(expected) {
             return Err(misconfigured(format!(
                 "NATS stream {name} has num_replicas = {actual}: run `nats stream edit {name} --replicas {expected}`, or lower \
@@ -282,8 +280,8 @@ impl StreamKind {
 
     /// Like `check`, but ignores the number of replicas.
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
-        let (mut config, mut actual_config) =
-            (self.config(settings, epoch_of(info)?), info.config.clone());
+        let mut config = self.config(settings, epoch_of(info)?);
+        let mut actual_config = info.config.clone();
         // The subjects that name other gateway sets vary (see `placement.rs`).
         actual_config
             .subjects
@@ -295,7 +293,8 @@ impl StreamKind {
             config.max_bytes = info.config.max_bytes;
         }
         for (key, expected) in fixed_settings(&config).as_object().into_iter().flatten() {
-            let (name, actual) = (&config.name, &actual_settings[key]);
+            let name = &config.name;
+            let actual = &actual_settings[key];
             // A null `expected` accepts any value. It occurs only for the setting `republish`, on streams
             // that are not logs.
             if actual != expected && !expected.is_null() {

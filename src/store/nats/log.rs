@@ -50,7 +50,8 @@ impl NatsLog {
         info: &StreamInfo,
         losses: &Arc<LossTracker>,
     ) -> Result<Arc<Self>> {
-        let (settings, epoch) = (&connection.settings, epoch_of(info)?);
+        let settings = &connection.settings;
+        let epoch = epoch_of(info)?;
         let source = LogSource::new(connection, kind, epoch);
         let subscription = connection.subscribe(live_subject(settings, epoch)).await?;
         let fetcher = Arc::new(Fetcher::at_end(source, info).await?);
@@ -173,11 +174,9 @@ impl Log for NatsLog {
     }
 
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
-        let (fetcher, last_end_query, called_at) = (
-            Arc::clone(&self.fetcher),
-            Arc::clone(&self.last_end_query),
-            Instant::now(),
-        );
+        let fetcher = Arc::clone(&self.fetcher);
+        let last_end_query = Arc::clone(&self.last_end_query);
+        let called_at = Instant::now();
         let time_limit = fetcher.connection().timeouts.operation;
         // Spawn a task, so that a caller that stops polling does not hold the lock and block other callers.
         let task = tokio::spawn(timeout(time_limit, async move {
@@ -255,7 +254,8 @@ impl Log for NatsLog {
     }
 
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
-        let (checkpoint_sets, prefix) = (Arc::clone(&self.checkpoint_sets), prefix.to_owned());
+        let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
+        let prefix = prefix.to_owned();
         let load = async move {
             let mut parts = checkpoint_sets.load_newest().await?;
             parts.retain(|key, _| key.starts_with(&prefix));

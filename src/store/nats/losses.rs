@@ -330,10 +330,8 @@ impl LossTracker {
     /// gateway exits afterwards.
     async fn record_cluster(&self, error: &StoreError) {
         tracing::error!(%error, "every hub may have lost history");
-        let (generation, fetchers) = (
-            self.intact_generation.load(Ordering::Relaxed),
-            self.live_fetchers(),
-        );
+        let generation = self.intact_generation.load(Ordering::Relaxed);
+        let fetchers = self.live_fetchers();
         for (hub, fetcher, _) in &fetchers {
             fetcher.report_loss(self.cluster_rollback_error(hub));
         }

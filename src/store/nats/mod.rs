@@ -239,7 +239,8 @@ impl NatsStore {
             Some(info) => info,
             None if self.is_gateway => self.create(hub).await?,
             None => {
-                let (hub, directory) = (hub.to_string(), "NATS".to_owned());
+                let hub = hub.to_string();
+                let directory = "NATS".to_owned();
                 return Err(definite(StoreErrorCause::NoSuchHub { hub, directory }));
             }
         };
@@ -265,10 +266,8 @@ impl NatsStore {
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
         placement::check_new_hub(&self.connection, hub).await?;
         let _guard = self.create_lock.lock().await;
-        let (hubs, hubs_max) = (
-            Stream::hubs(&self.connection).await?,
-            self.connection.settings.hubs_max,
-        );
+        let hubs = Stream::hubs(&self.connection).await?;
+        let hubs_max = self.connection.settings.hubs_max;
         if hubs.len() >= hubs_max && !hubs.contains(hub) {
             return Err(definite(StoreErrorCause::TooManyHubs(hubs_max)));
         }
@@ -325,7 +324,8 @@ impl Store for NatsStore {
         let hub = hub.clone();
         async move {
             self.close_hub(&hub, Time::default()).await?;
-            let (connection, kind) = (&self.connection, StreamKind::Hub(hub.clone()));
+            let connection = &self.connection;
+            let kind = StreamKind::Hub(hub.clone());
             let stream = kind.stream(connection);
             let info = connection
                 .with_retries(|| stream.info_from_any_replica())

@@ -99,7 +99,8 @@ async fn other_set_with_stream(
     connection: &Arc<Connection>,
     hub: &HubName,
 ) -> Result<Option<String>> {
-    let (own_prefix, token) = (&connection.settings.prefix, hub_token(hub));
+    let own_prefix = &connection.settings.prefix;
+    let token = hub_token(hub);
     let stream_of = |prefix: &str| hub_stream_of(prefix, hub);
     let mut prefixes = prefixes_with(connection, &format!("*.log.{token}.*"), stream_of).await?;
     prefixes.remove(own_prefix);
@@ -154,10 +155,8 @@ async fn other_sets(connection: &Arc<Connection>) -> Result<BTreeSet<String>> {
         let info = connection
             .with_retries(|| keys.info_from_any_replica())
             .await?;
-        let (subjects, parent) = (
-            info.iter().flat_map(|info| &info.config.subjects),
-            set_subject(&prefix, ""),
-        );
+        let subjects = info.iter().flat_map(|info| &info.config.subjects);
+        let parent = set_subject(&prefix, "");
         pending
             .extend(subjects.filter_map(|subject| Some(subject.strip_prefix(&parent)?.to_owned())));
     }

@@ -51,7 +51,8 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
 /// Returns the problems of the connected server and of all servers with a configured monitoring URL. A
 /// monitoring port that does not respond is a transient problem, and a wrong setting a permanent one.
 pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
-    let (settings, server) = (&connection.settings, connection.client.server_info());
+    let settings = &connection.settings;
+    let server = connection.client.server_info();
     let monitored_results = join_all(
         settings
             .monitor_urls
@@ -81,10 +82,8 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
 /// account or user. NATS sends that limit after the login, so it is certain to be known only once a request
 /// has been answered.
 pub fn check_max_payload(connection: &Connection) -> Result<()> {
-    let (max_payload, required_bytes) = (
-        connection.client.max_payload(),
-        connection.settings.max_payload_min(),
-    );
+    let max_payload = connection.client.max_payload();
+    let required_bytes = connection.settings.max_payload_min();
     if max_payload < required_bytes {
         return Err(misconfigured(format!(
             "the NATS server, account or user has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, \

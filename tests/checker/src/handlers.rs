@@ -214,10 +214,8 @@ impl Checker<'_> {
                 )
             });
         };
-        let (first, given) = (
-            event_history.deliveries.first().map(|(at, _)| *at),
-            &event_history.responses[*answer],
-        );
+        let first = event_history.deliveries.first().map(|(at, _)| *at);
+        let given = &event_history.responses[*answer];
         event_history.deliveries.push((at, *answer));
         let kind = match first {
             Some(_) => ViolationKind::Duplicated,

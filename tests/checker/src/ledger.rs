@@ -467,10 +467,8 @@ impl Ledger {
             let first = self.ack_ids[slot_id as usize].first_request;
             let tried = self.position(session, self.requests[first as usize].first_try);
             return findings.violation(kind, [tried, at], |history| {
-                let (attempts, contents) = (
-                    self.ack_ids[slot_id as usize].attempts,
-                    self.ack_ids[slot_id as usize].distinct_requests,
-                );
+                let attempts = self.ack_ids[slot_id as usize].attempts;
+                let contents = self.ack_ids[slot_id as usize].distinct_requests;
                 let connection = history.text(e.connection);
                 format!(
                     "{connection}, ack id {}: {attempts} tries of {contents} requests",

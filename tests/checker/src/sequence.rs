@@ -164,7 +164,8 @@ impl IssuedId {
     fn compare(&self, findings: &mut Findings<'_>, at: Position, e: &Message<Name>) {
         if (self.group, self.message) != (e.group, e.message) {
             findings.violation(ViolationKind::SequenceIdRenamed, [self.at, at], |history| {
-                let (was, is) = (history.text(self.message), history.text(e.message));
+                let was = history.text(self.message);
+                let is = history.text(e.message);
                 format!(
                     "{}: {} was {was} and is {is}",
                     history.text(e.connection),

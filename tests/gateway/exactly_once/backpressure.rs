@@ -90,7 +90,8 @@ on_every_store!(
 async fn follow_a_slow_worker(deployment: &mut Deployment) {
     let count = scaled_count(20, 500);
     create(deployment, json!({"backlogMax": 3, "outstandingMax": 1})).await;
-    let (token, encoding) = (Token::user("producer"), deployment.encoding);
+    let token = Token::user("producer");
+    let encoding = deployment.encoding;
     let strict = |connector: Connector| {
         connector
             .token(&token)

@@ -95,7 +95,8 @@ impl Deployment {
                 .unwrap()
         };
         let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
-        let (encoding, connections) = (Encoding::Json, Cell::new(0));
+        let encoding = Encoding::Json;
+        let connections = Cell::new(0);
         Self {
             store,
             encoding,
@@ -130,10 +131,8 @@ impl Deployment {
 
     /// Backs up the disk store, and returns the backup's path.
     pub fn back_up(&self) -> PathBuf {
-        let (data, backup) = (
-            self.directory.path().join("data"),
-            self.directory.path().join("backup"),
-        );
+        let data = self.directory.path().join("data");
+        let backup = self.directory.path().join("backup");
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
         let output = command
             .args(["log", "backup", "--data-dir"])

@@ -26,7 +26,8 @@ on_every_store!(
 );
 
 async fn start_over(deployment: &mut Deployment) {
-    let (kills, ids) = (scaled_count(10, 100), scaled_count(100, 1_000));
+    let kills = scaled_count(10, 100);
+    let ids = scaled_count(100, 1_000);
     let member = deployment.absent_member("tasks").await;
     // Each process gets further than the last, and dies with publishes in flight.
     for kill in 1..=kills {

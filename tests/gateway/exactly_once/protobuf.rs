@@ -60,7 +60,8 @@ pub fn encode(request: &Value) -> Vec<u8> {
         "settle" => (1004, SETTLE),
         other => panic!("cannot encode {other}"),
     };
-    let (mut bytes, mut content) = (Vec::new(), encode_object(request, fields));
+    let mut bytes = Vec::new();
+    let mut content = encode_object(request, fields);
     if let Value::String(rewind) = &request["rewind"] {
         prost::encoding::string::encode(1001, rewind, &mut content);
     }

@@ -27,7 +27,8 @@ async fn retry_under_new_ack_ids(deployment: &mut Deployment) {
     for text in ["confirmed", "confirmed", "twice", "twice", "item"] {
         assert_eq!(member.message().await["data"], text);
     }
-    let (member, publisher) = (member.cut(), publisher.cut());
+    let member = member.cut();
+    let publisher = publisher.cut();
     deployment.crash().await;
 
     // One socket ends before any retry, and the next one loses the answers to some retries.

@@ -18,10 +18,8 @@ fn transaction(ack_id: u64, messages: &[Value]) -> Value {
 /// Reads an input and returns its transaction. The outputs name the worker's process, so a second attempt differs.
 async fn transform(worker: &mut Client, process: u64) -> Value {
     let input = worker.message().await;
-    let (sequence_id, text) = (
-        input["sequenceId"].as_u64().unwrap(),
-        input["data"].as_str().unwrap(),
-    );
+    let sequence_id = input["sequenceId"].as_u64().unwrap();
+    let text = input["data"].as_str().unwrap();
     let outputs = [
         item("out", text),
         item("out", &format!("{text} by {process}")),
@@ -62,10 +60,8 @@ async fn kill_the_worker(deployment: &mut Deployment) {
     let kills = scaled_count(18, 200);
     // Enough that no process runs out of inputs.
     let inputs = 2 * kills + 1;
-    let (identity, member) = (
-        deployment.absent_member("in").await,
-        deployment.absent_member("out").await,
-    );
+    let identity = deployment.absent_member("in").await;
+    let member = deployment.absent_member("out").await;
     let mut source = deployment.open(&Token::user("source")).await;
     for number in 1..=inputs {
         source
@@ -88,7 +84,8 @@ async fn kill_the_worker(deployment: &mut Deployment) {
             deployment.crash().await;
         }
     }
-    let (mut worker, mut done) = (deployment.resume(&identity).await, 0);
+    let mut worker = deployment.resume(&identity).await;
+    let mut done = 0;
     while done < inputs {
         let transaction = transform(&mut worker, kills).await;
         done = commit(&mut worker, transaction).await;

@@ -154,7 +154,8 @@ impl Site {
 
     /// Follows all links, and returns the first word of each message.
     async fn list(&self, query: &str) -> Vec<String> {
-        let (mut next, mut all) = (Some(query.to_owned()), Vec::new());
+        let mut next = Some(query.to_owned());
+        let mut all = Vec::new();
         while let Some(query) = next {
             let page = self.page(&query).await;
             all.extend(words(&page));
@@ -214,7 +215,8 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let page = site.page("maxpagesize=4").await;
-    let (token, first) = (next_query(&page).unwrap(), page["first"].as_str().unwrap());
+    let token = next_query(&page).unwrap();
+    let first = page["first"].as_str().unwrap();
     let all = site.page("").await;
     let times = Vec::from_iter(
         all["value"]
@@ -285,7 +287,8 @@ async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: 
     let deadline = Instant::now() + Duration::from_secs(if is_full_size { 150 } else { 0 });
     let padding = "x".repeat(50_000);
     let oldest = site.send(&format!("0 {padding}")).await;
-    let (sent, is_done) = (Cell::new(1), Cell::new(false));
+    let sent = Cell::new(1);
+    let is_done = Cell::new(false);
     let publisher = async {
         while sent.get() < 80 || Instant::now() < deadline {
             site.send(&format!("{} {padding}", sent.get())).await;
@@ -298,8 +301,9 @@ async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: 
     };
     let reader = async {
         while !is_done.get() {
-            let (acknowledged, mut next, mut got) =
-                (sent.get(), Some("maxpagesize=7".to_owned()), Vec::new());
+            let acknowledged = sent.get();
+            let mut next = Some("maxpagesize=7".to_owned());
+            let mut got = Vec::new();
             while let Some(query) = &next {
                 let response = site.get(query).await;
                 if response.status == 410 && !got.is_empty() {
@@ -328,7 +332,8 @@ async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: 
 
 #[tokio::test]
 async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
-    let (directory, name) = (tempfile::tempdir().unwrap(), HubName::new(HUB).unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let name = HubName::new(HUB).unwrap();
     let store = Arc::new(EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap());
     let config = Config {
         log_retention_seconds: 3600,
@@ -344,10 +349,8 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
         ..EngineOptions::default()
     };
     let engine = Engine::with_options(Arc::new(config), store.clone(), BootId(1), options);
-    let (hub, log) = (
-        engine.get_or_create_hub(&name).await.unwrap(),
-        store.open(&name).await.unwrap(),
-    );
+    let hub = engine.get_or_create_hub(&name).await.unwrap();
+    let log = store.open(&name).await.unwrap();
     let group = GroupName::new("g").unwrap();
     let send = Action::Send(Sent {
         selection: Selection::unfiltered(Audience::Group(group.clone())),
@@ -361,7 +364,8 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
         hub.execute(send.clone(), None).await.unwrap();
         sent += 1;
     }
-    let (mut start, mut count) = (Some(PageStart::Since(Time(0))), 0);
+    let mut start = Some(PageStart::Since(Time(0)));
+    let mut count = 0;
     hub.execute(
         Action::DeleteHistory(GroupName::new("other").unwrap()),
         None,

@@ -309,7 +309,8 @@ async fn a_send_with_other_metadata_or_another_content_type_is_not_a_duplicate()
         )
     });
     let none = Value::Null;
-    let (text, json) = (json!("text"), json!("json"));
+    let text = json!("text");
+    let json = json!("json");
     assert!(read.eq([
         (&text, &json!("1"), &none),
         (&json, &json!(1), &none),

@@ -47,7 +47,8 @@ async fn a_replaced_or_removed_producer_publishes_nothing_over_rest() {
             outcome(&send_as(address, "p@0123456789abcdef.2", "no hub")).await,
             FENCED
         );
-        let (old, other) = (fence(address, "p").await, fence(address, "P").await);
+        let old = fence(address, "p").await;
+        let other = fence(address, "P").await;
         let mut client = member_at(address, RELIABLE, Token::user("u")).await;
         assert_eq!(outcome(&send_as(address, &old, "old")).await, "202");
         let new = fence(address, "p").await;
@@ -240,7 +241,8 @@ async fn a_successor_is_not_fenced_for_repeating_a_pending_request_of_its_predec
     let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let address = gateway.address();
-    let (old, new) = (fence(address, "p").await, fence(address, "p").await);
+    let old = fence(address, "p").await;
+    let new = fence(address, "p").await;
     let mut client = member_at(address, RELIABLE, Token::user("u")).await;
     let [zombie, successor] =
         [old, new].map(|producer| send_as(address, &producer, "x").header(REQUEST_ID, "1"));

@@ -47,10 +47,8 @@ async fn a_retry_always_gets_the_first_response_and_changes_nothing() {
         let member = format!("groups/g/connections/{id}");
         let nobody = "permissions/sendToGroup/connections/nobody?targetName=g";
         let all = "{\"groups\":[\"h\"]}";
-        let (to_connection, groups) = (
-            format!("connections/{id}/:send"),
-            format!("connections/{id}/groups"),
-        );
+        let to_connection = format!("connections/{id}/:send");
+        let groups = format!("connections/{id}/groups");
         // Each operation, with the request that undoes it.
         let operations = [
             ("POST", ":send", "m", 202, None),
@@ -342,10 +340,8 @@ async fn a_retry_waits_for_the_original_even_if_it_would_itself_be_refused() {
     wait_quiet_period().await;
     assert!(!again.is_finished(), "the first attempt has no result yet");
     store.resume();
-    let (first, again) = (
-        with_timeout(first).await.unwrap(),
-        with_timeout(again).await.unwrap(),
-    );
+    let first = with_timeout(first).await.unwrap();
+    let again = with_timeout(again).await.unwrap();
     assert_eq!(response_summary(&first, "accepted").0, 200);
     assert_eq!(
         response_summary(&again, "accepted"),

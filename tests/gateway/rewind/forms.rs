@@ -116,7 +116,8 @@ async fn defaults_and_urls(deployment: &mut Deployment) {
     let mut client = deployment.open(&token).await;
     assert_eq!(summary(&client.connected), (2, true));
     assert_eq!(numbers(&mut client).await, [2, 5]);
-    let (subprotocol, name) = (deployment.encoding.reliable(), "oncewire_rewind");
+    let subprotocol = deployment.encoding.reliable();
+    let name = "oncewire_rewind";
     let socket = deployment
         .try_connect(|connector| connector.token(&token).offer(subprotocol).query(name, "2"));
     let mut client = Client::open(socket.await.unwrap(), deployment.encoding).await;

@@ -77,10 +77,8 @@ async fn kill_during_joins(
     for _ in 0..JOINERS {
         joiners.push(deployment.open(&Token::user("late")).await);
     }
-    let (request, mut next) = (
-        rewind(GROUP, 1, &REWOUND.to_string()),
-        positions.borrow().len() as u64,
-    );
+    let request = rewind(GROUP, 1, &REWOUND.to_string());
+    let mut next = positions.borrow().len() as u64;
     for joiner in &mut joiners {
         send_numbers(&mut publisher, next..next + BURST).await;
         next += BURST;
@@ -111,7 +109,8 @@ async fn kill_during_joins(
 /// Reads the rewound messages and some live ones, and asserts that they are consecutive and meet at the
 /// position of the join. Returns the number of the first.
 async fn check_messages(client: &mut Client, fields: &Value) -> u64 {
-    let ((rewound, is_complete), joined_at) = (summary(fields), revision_of(&position(fields)));
+    let (rewound, is_complete) = summary(fields);
+    let joined_at = revision_of(&position(fields));
     assert!(is_complete, "{fields}");
     let mut first = None;
     for index in 0..rewound + BURST {

@@ -105,7 +105,8 @@ impl Via {
         };
         let token = Token::user("late");
         if self == Self::Url {
-            let (token, subprotocol) = (token.group(group), deployment.encoding.reliable());
+            let token = token.group(group);
+            let subprotocol = deployment.encoding.reliable();
             let socket = deployment.try_connect(|connector| {
                 connector
                     .token(&token)

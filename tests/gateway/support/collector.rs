@@ -34,10 +34,8 @@ impl Collector {
             exports: Arc::default(),
             events: Arc::default(),
         };
-        let (exports, events) = (
-            Arc::clone(&collector.exports),
-            Arc::clone(&collector.events),
-        );
+        let exports = Arc::clone(&collector.exports);
+        let events = Arc::clone(&collector.events);
         let export = move |headers: HeaderMap, body: Bytes| async move {
             assert_eq!(headers["content-type"], "application/x-protobuf");
             if headers["authorization"] != AUTHORIZATION {

@@ -70,9 +70,11 @@ impl Gateway {
                 .find(|(scheme, _)| *scheme == wanted)
                 .map(|(_, address)| *address)
         };
-        let (address, tls_address) = (at(Scheme::Http).unwrap(), at(Scheme::Https));
+        let address = at(Scheme::Http).unwrap();
+        let tls_address = at(Scheme::Https);
         let gateway = gateway::Gateway::new(config, Storage::new(store)).unwrap();
-        let (engine, readiness) = (gateway.engine().clone(), gateway.readiness());
+        let engine = gateway.engine().clone();
+        let readiness = gateway.readiness();
         let (stop, stopped) = oneshot::channel();
         let server_task = tokio::spawn(async move {
             gateway

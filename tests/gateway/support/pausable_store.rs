@@ -134,7 +134,8 @@ impl Interceptor for PausableAppends {
         } else {
             self.control.failures.lock().pop_front()
         };
-        let (log, control) = (Arc::clone(log), Arc::clone(&self.control));
+        let log = Arc::clone(log);
+        let control = Arc::clone(&self.control);
         async move {
             if let Some(before) = before {
                 // The previous append drops its sender when it finishes.

@@ -298,7 +298,8 @@ impl Nats {
     fn copy_data(&mut self, from: &str, to: &str) -> io::Result<()> {
         (0..self.servers.len()).for_each(|index| self.kill(index));
         for index in 0..self.servers.len() {
-            let (from, to) = (self.path(index, from), self.path(index, to));
+            let from = self.path(index, from);
+            let to = self.path(index, to);
             if to.exists() {
                 fs::remove_dir_all(&to)?;
             }

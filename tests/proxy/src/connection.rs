@@ -174,7 +174,8 @@ impl<O: Observer> Connection<O> {
             // latency.
             let _ = stream.set_nodelay(true);
         }
-        let (mut client, mut server) = (client, server);
+        let mut client = client;
+        let mut server = server;
         match self.forward(&mut client, &mut server).await {
             Stop::Faulted(fault) => self.apply_action(fault.action, client, server).await,
             Stop::Ended(ending) => {
@@ -194,7 +195,8 @@ impl<O: Observer> Connection<O> {
         let mut changes = self.flow.subscribe();
         let mut upward = pin!(self.pump(Direction::ClientToServer, client_reader, server_writer));
         let mut downward = pin!(self.pump(Direction::ServerToClient, server_reader, client_writer));
-        let (mut upward_open, mut downward_open) = (true, true);
+        let mut upward_open = true;
+        let mut downward_open = true;
         while upward_open || downward_open {
             let finished = tokio::select! {
                 biased;

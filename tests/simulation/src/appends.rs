@@ -241,7 +241,8 @@ impl World {
             self.cover(Path::ReadAgain);
         }
         let readable = self.readable_count(at.hub);
-        let (log, state) = (&self.hubs[at.hub].log, &mut self.nodes[at].shards[shard]);
+        let log = &self.hubs[at.hub].log;
+        let state = &mut self.nodes[at].shards[shard];
         state.is_tail_scheduled = false;
         if self.profile.is_cluster && state.cursor < log.first_index() {
             self.cover(Path::BehindTrim);

@@ -236,8 +236,9 @@ impl World {
             node,
             hub: pending.hub,
         };
-        let (action, key, asked_of) =
-            (pending.action.clone(), pending.key, pending.targets.clone());
+        let action = pending.action.clone();
+        let key = pending.key;
+        let asked_of = pending.targets.clone();
         if let Some((name, publish)) = &pending.publish
             && let Some(event) = self.recorder.request(self.checker_us(), name, publish)
         {

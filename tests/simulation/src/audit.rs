@@ -46,10 +46,8 @@ impl World {
         if self.is_lagging(at, shard) {
             self.cover(Path::ResumedWhileLagging);
         }
-        let (boot, applied) = (
-            self.nodes[at].boot(),
-            self.nodes[at].shards[shard].shard().applied_offset(),
-        );
+        let boot = self.nodes[at].boot();
+        let applied = self.nodes[at].shards[shard].shard().applied_offset();
         let session = self.hubs[at.hub].oracle.sessions.get(id);
         if !session.is_some_and(|session| session.was_held_by(boot, arrived_at, applied)) {
             let what = format!(
@@ -70,7 +68,8 @@ impl World {
     /// compares its counts with the oracle's.
     pub(crate) fn audit(&mut self, at: HubLocation, shard: usize) {
         let shard = self.nodes[at].shards[shard].shard();
-        let (mut counts, mut cursor) = (DeliveryCounts::default(), Some(0));
+        let mut counts = DeliveryCounts::default();
+        let mut cursor = Some(0);
         while let Some((batch, next)) = cursor.map(|cursor| shard.audit_sessions(cursor)) {
             counts += batch;
             cursor = next;
@@ -114,17 +113,16 @@ fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
         count_until(messages, applied) - count_until(messages, raised_at.or(applied))
     };
     let ShardId { index, count } = shard.id();
-    let (published, expected) = (
-        shard.audit_hub().published,
-        count_since_level(&oracle.published),
-    );
+    let published = shard.audit_hub().published;
+    let expected = count_since_level(&oracle.published);
     if index == 0 && published != expected {
         return Err(format!(
             "{published} messages were published up to {applied:?}, not {expected}"
         ));
     }
     // Of the deliveries before the level, a gateway counts those that it had not seen acknowledged by then.
-    let (mut owed_min, mut owed_max) = (0, 0);
+    let mut owed_min = 0;
+    let mut owed_max = 0;
     for (_, session) in oracle
         .sessions
         .iter()

@@ -94,7 +94,8 @@ impl World {
         else {
             return;
         };
-        let (term, boot) = (node.shards[shard].shard().term(), node.boot());
+        let term = node.shards[shard].shard().term();
+        let boot = node.boot();
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
         }

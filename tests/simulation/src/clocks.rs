@@ -89,7 +89,8 @@ impl World {
     /// Stops a hub's clock when its process ends.
     pub(crate) fn stop_hub_clock(&mut self, at: HubLocation) {
         let now = self.hub_time(at);
-        let (now_us, clock) = (self.now_us, &mut self.nodes[at].clock);
+        let now_us = self.now_us;
+        let clock = &mut self.nodes[at].clock;
         if clock.time.take().is_some() {
             clock.previous_boot_end = Some((now, now_us));
         }

@@ -48,10 +48,8 @@ impl World {
             .shard()
             .applied_offset()
             .map_or(0, |applied| applied.0 + 1);
-        let (boot, takes) = (
-            self.nodes[at].boot(),
-            self.profile.wants_disconnected[at.hub],
-        );
+        let boot = self.nodes[at].boot();
+        let takes = self.profile.wants_disconnected[at.hub];
         let mut started =
             Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
         let rollout = self.rollout.as_ref().filter(|_| self.nodes[at.node].is_old);

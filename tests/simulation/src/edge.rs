@@ -60,7 +60,9 @@ impl World {
             return self.reap(conn);
         }
         state.gateway = GatewayEnd::Attaching;
-        let (at, open, upgrade) = (state.at, OpenId(conn), state.upgrade.clone());
+        let at = state.at;
+        let open = OpenId(conn);
+        let upgrade = state.upgrade.clone();
         let epoch = self.hubs[at.hub].log.epoch;
         match upgrade {
             Upgrade::Open {

@@ -113,10 +113,8 @@ impl World {
             return;
         };
         self.cover(path);
-        let (up, down) = (
-            self.random.below(300) as usize,
-            self.random.below(300) as usize,
-        );
+        let up = self.random.below(300) as usize;
+        let down = self.random.below(300) as usize;
         let arrives_late = self.random.permille(450);
         if arrives_late {
             // Bytes in flight still reach the gateway, after the client has reconnected.

@@ -28,7 +28,8 @@ impl World {
         call: CallId,
         event: &UserEvent,
     ) {
-        let (id, payload) = (&event.subject.identity.connection_id, &event.payload.bytes);
+        let id = &event.subject.identity.connection_id;
+        let payload = &event.payload.bytes;
         let is_honest = payload.starts_with(INVOCATION_ID_PREFIX.as_bytes());
         let hash = match event.id {
             EventId::FromInvocation(hash) if !is_honest || hash == xxh3_64(payload) => hash,

@@ -74,7 +74,8 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Some(_) => &[LEVEL_5_SEEDS_FROM],
         None => &[0, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM],
     };
-    let (next, range_count) = (AtomicU64::new(0), ranges.len() as u64);
+    let next = AtomicU64::new(0);
+    let range_count = ranges.len() as u64;
     let end = arguments.seeds.saturating_mul(range_count);
     let total = Mutex::new((Coverage::default(), Vec::new()));
     let work = || {

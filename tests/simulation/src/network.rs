@@ -382,7 +382,8 @@ impl World {
         else {
             return;
         };
-        let (actor, was_open) = (state.actor, state.client == ClientEnd::Open);
+        let actor = state.actor;
+        let was_open = state.client == ClientEnd::Open;
         self.close_client_end(conn);
         self.trace.line(self.now_us, || {
             format!("{actor:?} sees the end of {conn}: {code:?}")

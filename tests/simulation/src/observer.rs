@@ -55,12 +55,11 @@ impl Observer {
                 .connection_id()
                 .is_some_and(|id| fold.has_session_in(&Audience::Connection(id.clone())))
         };
-        let (was_live, had_session) = (self.is_live(boot), has_session(&self.fold));
-        let (orphans, leader, time) = (
-            self.fold.holder_counts().orphans,
-            self.fold.leader(),
-            self.fold.time(),
-        );
+        let was_live = self.is_live(boot);
+        let had_session = has_session(&self.fold);
+        let orphans = self.fold.holder_counts().orphans;
+        let leader = self.fold.leader();
+        let time = self.fold.time();
         self.fold
             .handle(Time(0), Input::Records(vec![(offset, Arc::clone(record))]));
         if self.fold.time() < time {

@@ -22,20 +22,16 @@ impl World {
         shard: usize,
         event: &PresenceNotification,
     ) {
-        let (session, id) = (
-            &event.subject.identity.connection_id,
-            event.event_id().to_string(),
-        );
+        let session = &event.subject.identity.connection_id;
+        let id = event.event_id().to_string();
         let change = (
             session.clone(),
             event.offset,
             event.group.clone(),
             event.kind == PresenceKind::Joined,
         );
-        let (expected, received) = (
-            &self.hubs[at.hub].oracle.presence.events,
-            &mut self.presence_events,
-        );
+        let expected = &self.hubs[at.hub].oracle.presence.events;
+        let received = &mut self.presence_events;
         let is_repeated = received.contains_key(&change);
         let mut earlier = expected
             .range(..change.clone())

@@ -172,7 +172,8 @@ impl World {
         for at in HubLocation::all_on_node(node) {
             let kept_records = kept_records(self, at.hub);
             let log = &self.hubs[at.hub].log;
-            let (landed, durable) = (log.landed_count(), log.durable_count());
+            let landed = log.landed_count();
+            let durable = log.durable_count();
             if kept_records < landed {
                 self.cover(Path::CrashLostRecords);
             }

@@ -116,7 +116,8 @@ impl RawClient {
             None => {}
             Some(_) if world.random.permille(30) => self.leave(world),
             Some((session, conn)) => {
-                let (session, conn) = (session.clone(), *conn);
+                let session = session.clone();
+                let conn = *conn;
                 for _ in 0..world.random.within((1, 4)) {
                     self.write(world, &session, conn);
                 }

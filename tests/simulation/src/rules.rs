@@ -125,7 +125,8 @@ fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
     };
     rules.log_retention = random.permille(500).then_some(retention);
     for groups in ["g?", "room?"] {
-        let (groups, suffix) = (groups.to_owned(), PRESENCE_SUFFIX.to_owned());
+        let groups = groups.to_owned();
+        let suffix = PRESENCE_SUFFIX.to_owned();
         let rule = PresenceRule {
             groups,
             suffix,
@@ -168,18 +169,17 @@ impl World {
 
     /// Upgrades an old gateway when that is due, and proposes the hub's next level or rules, if any.
     pub(crate) fn check_rules(&mut self, at: HubLocation) {
-        let (now_ms, is_healed) = (self.now_ms(), self.profile.is_healed);
+        let now_ms = self.now_ms();
+        let is_healed = self.profile.is_healed;
         let Some(rollout) = &mut self.rollout else {
             return;
         };
         if !is_healed && self.random.permille(rollout.rules_change) {
             rollout.rules[at.hub] = rollout.draw_rules(&mut self.random);
         }
-        let (rules, level, old_version) = (
-            rollout.rules[at.hub].clone(),
-            rollout.level,
-            rollout.old_version,
-        );
+        let rules = rollout.rules[at.hub].clone();
+        let level = rollout.level;
+        let old_version = rollout.old_version;
         if self.nodes[at.node].is_old
             && now_ms >= rollout.upgrade_at_ms
             && self.random.permille(300)

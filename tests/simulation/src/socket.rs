@@ -299,7 +299,8 @@ impl World {
         else {
             return;
         };
-        let (at, shard) = (*at, serving.shard);
+        let at = *at;
+        let shard = serving.shard;
         serving.is_read_scheduled = false;
         let mut context = Context::from_waker(&serving.reader_waker);
         let is_over = serving.link.poll_reader_stop(&mut context).is_ready() || serving.is_broken;
@@ -428,7 +429,8 @@ impl World {
             (&serving.reader_state, &serving.writer_state),
             (ReaderState::Done, WriterState::Done)
         );
-        let (at, shard) = (state.at, serving.shard);
+        let at = state.at;
+        let shard = serving.shard;
         let Attachment { session, outbox } = serving.attachment.clone();
         if let Some(end) = end {
             self.send(
@@ -459,8 +461,10 @@ impl World {
         };
         serving.is_write_scheduled = false;
         let mut context = Context::from_waker(&serving.writer_waker);
-        let (random, partial) = (&mut self.random, self.profile.partial_write);
-        let (unwritten, is_broken) = (&mut serving.unwritten, serving.is_broken);
+        let random = &mut self.random;
+        let partial = self.profile.partial_write;
+        let unwritten = &mut serving.unwritten;
+        let is_broken = serving.is_broken;
         let mut wire = Wire {
             pipe: down,
             random,

@@ -130,10 +130,8 @@ fn save_history(history: &History, directory: &Path) -> Result<()> {
 
 /// Runs a cluster for interactive use, until SIGINT or SIGTERM.
 pub async fn serve(binary: PathBuf, port: u16) -> Result<()> {
-    let (mut interrupt, mut terminate) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let logs = TempDir::with_prefix("oncewire-cluster-")?;
     let arguments = vec!["--demo".to_owned(), "--demo-kill".to_owned()];
     let command = GatewayCommand {

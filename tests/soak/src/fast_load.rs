@@ -187,7 +187,8 @@ impl Publisher {
             AckStyle::Slow => self.fast.publishes_per_second / SLOW_ACK_FACTOR,
         };
         let per_tick = f64::from(rate) * TICK.as_secs_f64();
-        let (mut due, mut tick) = (0.0, Instant::now());
+        let mut due = 0.0;
+        let mut tick = Instant::now();
         while !self.connection.is_done() {
             match self.connection.next(tick).await? {
                 Some(ClientEvent::Done(ack_id)) => {

@@ -217,7 +217,8 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
         for (client, name, groups) in all {
             let place =
                 client_spec(gateway, FAST_HUB, name, groups, gateway.address(), count).await?;
-            let (shared, ledger) = (shared.clone(), Rc::clone(&ledger));
+            let shared = shared.clone();
+            let ledger = Rc::clone(&ledger);
             clients.spawn_local(fast_load::run(
                 client,
                 fast,
@@ -314,7 +315,8 @@ async fn inject_faults(
     counts: &RefCell<Counts>,
     ledger: &RefCell<Ledger>,
 ) -> Result<(u32, u32)> {
-    let (mut kills, mut stops) = (0, 0);
+    let mut kills = 0;
+    let mut stops = 0;
     loop {
         let enough = counts.borrow().published + round.outcomes_min;
         while counts.borrow().published < enough {

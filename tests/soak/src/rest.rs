@@ -91,7 +91,8 @@ pub async fn read_history(
     group: &str,
     query: &str,
 ) -> Result<Result<Vec<Value>, u16>> {
-    let (mut query, mut messages) = (query.to_owned(), Vec::new());
+    let mut query = query.to_owned();
+    let mut messages = Vec::new();
     loop {
         let (status, page) = Request::new("GET", hub, &format!("groups/{group}/messages?{query}"))
             .send(address)

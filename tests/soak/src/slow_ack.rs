@@ -223,7 +223,8 @@ impl SlowAckScenario {
         is_present.wait_for(|is_present| *is_present).await?;
         let total = u64::from(self.publishes_per_second) * u64::from(self.seconds);
         let mut next = Instant::now();
-        let (mut began, mut number) = (None, 0);
+        let mut began = None;
+        let mut number = 0;
         while !connection.is_done() {
             match connection.next(next).await? {
                 Some(ClientEvent::Done(_)) => stats.borrow_mut().sent += 1,

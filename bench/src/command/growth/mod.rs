@@ -88,7 +88,8 @@ pub fn run(args: &GrowthArgs) -> Result<()> {
         .chain(&args.groups)
         .fold(args.cluster.sockets(), |a, b| a.max(*b));
     process::allow_descriptors(u64::from(sockets) * 9 / 8 + 1024)?;
-    let (machine, mut results) = (Machine::describe()?, Results::default());
+    let machine = Machine::describe()?;
+    let mut results = Results::default();
     // Clusters need all cores, so measure them before `apply` pins this process: children inherit that.
     results.attempt("clusters", |results| cluster::measure(args, results));
     for _ in 0..args.rounds {
@@ -138,7 +139,8 @@ fn measure_subscribers(args: &GrowthArgs, results: &mut Results) {
 
 fn measure_groups(args: &GrowthArgs, results: &mut Results) {
     for &step in &args.groups {
-        let (groups, window) = (step as usize, args.window());
+        let groups = step as usize;
+        let window = args.window();
         for (line, members, burst) in [
             ("a session per group", groups, 1),
             ("one session, bursts of 16", 1, 16),

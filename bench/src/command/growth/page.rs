@@ -301,10 +301,8 @@ fn table(chart: &LineChart, is_cost: bool) -> String {
 
 /// Returns the table of what a gateway needs in sets of each size, with the model that fits it best.
 fn capacity(results: &Results) -> Option<String> {
-    let (cpu, memory) = (
-        results.per_gateway(Chart::GatewayCpu),
-        results.per_gateway(Chart::GatewayMemory),
-    );
+    let cpu = results.per_gateway(Chart::GatewayCpu);
+    let memory = results.per_gateway(Chart::GatewayMemory);
     let counts: String = cpu
         .iter()
         .flat_map(|(count, _)| [" ".to_owned(), format!("{count} |")])
@@ -344,7 +342,8 @@ fn fit(points: &[(f64, f64)]) -> Option<(f64, f64)> {
             .sum::<f64>()
             / points.len() as f64
     };
-    let (mean_x, mean_y) = (mean(&|x, _| x), mean(&|_, y| y));
+    let mean_x = mean(&|x, _| x);
+    let mean_y = mean(&|_, y| y);
     let divided = mean(&|x, y| (x - mean_x) * (y - mean_y)) / mean(&|x, _| (x - mean_x).powi(2));
     divided
         .is_finite()

@@ -319,11 +319,9 @@ fn attacker_upgrade(endpoint: &Endpoint) -> Result<String> {
 }
 
 fn dropped_sessions(endpoint: &Endpoint) -> Result<Script> {
-    let (upgrade, data, groups) = (
-        attacker_upgrade(endpoint)?,
-        "x".repeat(250_000),
-        Cell::new(0),
-    );
+    let upgrade = attacker_upgrade(endpoint)?;
+    let data = "x".repeat(250_000);
+    let groups = Cell::new(0);
     let join_and_publish = move || {
         let group = format!("own{}", groups.replace(groups.get() + 1));
         let publish = format!(

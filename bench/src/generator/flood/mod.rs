@@ -52,7 +52,8 @@ impl Flood {
     /// Starts the flood, on the cores of the calling thread.
     pub fn start(endpoint: &Endpoint, kind: Kind) -> Self {
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let (endpoint, flag) = (endpoint.clone(), Arc::clone(&is_stopped));
+        let endpoint = endpoint.clone();
+        let flag = Arc::clone(&is_stopped);
         let thread = thread::spawn(move || {
             // On Linux this affects only the calling thread.
             rustix::process::setpriority_process(None, NICENESS)?;

@@ -39,7 +39,8 @@ impl Newcomers {
     /// Starts the thread, on the cores of the calling one.
     pub fn start(endpoint: &Endpoint) -> Self {
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let (endpoint, flag) = (endpoint.clone(), Arc::clone(&is_stopped));
+        let endpoint = endpoint.clone();
+        let flag = Arc::clone(&is_stopped);
         let thread = thread::spawn(move || {
             let mut visits = NewcomerStats::default();
             for number in 1.. {
@@ -82,7 +83,8 @@ fn visit(endpoint: &Endpoint, number: u64, visits: &mut NewcomerStats) -> Result
     visits.connects.push(dialled.elapsed());
     opened?;
 
-    let (mut text, mut frames) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut frames = Vec::new();
     message::write_publish(
         1,
         Stamp {

@@ -27,7 +27,8 @@ impl Subscribers {
     /// Starts the thread, on the cores of the calling one.
     pub fn start(endpoint: &Endpoint) -> Self {
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let (endpoint, flag) = (endpoint.clone(), Arc::clone(&is_stopped));
+        let endpoint = endpoint.clone();
+        let flag = Arc::clone(&is_stopped);
         Self {
             is_stopped,
             thread: thread::spawn(move || run(&endpoint, &flag)),
@@ -56,7 +57,9 @@ fn run(endpoint: &Endpoint, is_stopped: &AtomicBool) -> Result<()> {
         let target = endpoint.client_target_in(HUB, purpose, Some("subscriber"))?;
         clients.open_all(count, endpoint, &target, RELIABLE_JSON)?;
     }
-    let (mut received, mut text, mut number) = ([0; SUBSCRIBERS], Vec::new(), 0);
+    let mut received = [0; SUBSCRIBERS];
+    let mut text = Vec::new();
+    let mut number = 0;
     let mut due = Instant::now();
     while !is_stopped.load(Ordering::Relaxed) {
         clients.poll(

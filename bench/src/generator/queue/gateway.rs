@@ -106,7 +106,8 @@ impl<'a> Subscription<'a> {
             &self.endpoint.target_with(&["oncewire.subscribe"], &[])?,
         )?;
         // The number of the message that each unanswered settlement completes, by its ack id.
-        let (mut settling, mut last_ack_id) = (HashMap::new(), 1);
+        let mut settling = HashMap::new();
+        let mut last_ack_id = 1;
         let started_at = Instant::now();
         let subscribe = json!({"type": "subscribe", "subscription": NAME, "credit": self.outstanding, "ackId": 1});
         push_text(&subscribe.to_string(), &mut socket.output);
@@ -160,11 +161,9 @@ impl<'a> Subscription<'a> {
         let settle = RequestHead::new(self.endpoint, "POST", &path("/:settle"), "")?;
         let connections = (0..self.outstanding).map(|_| Connection::open(self.endpoint));
         let connections = connections.collect::<Result<Vec<_>>>()?;
-        let (count, pulls, start) = (
-            completions.missing,
-            AtomicU64::new(0),
-            Barrier::new(connections.len() + 1),
-        );
+        let count = completions.missing;
+        let pulls = AtomicU64::new(0);
+        let start = Barrier::new(connections.len() + 1);
         let work = |mut connection: Connection| {
             let mut numbers = Vec::new();
             start.wait();
@@ -225,13 +224,11 @@ impl Queue for Subscription<'_> {
             completions.missing
         );
         self.completed += count;
-        let (actual, expected) = (
-            counts(self.endpoint)?,
-            Counts {
-                completed: self.completed,
-                ..Counts::default()
-            },
-        );
+        let actual = counts(self.endpoint)?;
+        let expected = Counts {
+            completed: self.completed,
+            ..Counts::default()
+        };
         ensure!(
             actual == expected,
             "the gateway counts {actual:?}, not {expected:?}"
@@ -301,7 +298,10 @@ pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
 /// Publishes `count` messages with at most `window` unacknowledged, and returns the time that took.
 fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
     let mut socket = Socket::open(endpoint, &endpoint.client_target(ClientRole::Publish)?)?;
-    let (started_at, mut text, mut sent, mut acknowledged) = (Instant::now(), Vec::new(), 0, 0);
+    let started_at = Instant::now();
+    let mut text = Vec::new();
+    let mut sent = 0;
+    let mut acknowledged = 0;
     while acknowledged < count {
         while sent < count.min(acknowledged + window) {
             message::write_publish(
@@ -366,7 +366,8 @@ impl Socket {
     fn exchange(&mut self, mut each: impl FnMut(&[u8], &mut Vec<u8>) -> Result<()>) -> Result<()> {
         self.clients.send(0, &self.output)?;
         self.output.clear();
-        let (started_at, mut has_message) = (Instant::now(), false);
+        let started_at = Instant::now();
+        let mut has_message = false;
         while !has_message {
             ensure!(
                 started_at.elapsed() < STALL_TIMEOUT,

@@ -17,7 +17,8 @@ pub struct RequestHead(String);
 impl RequestHead {
     /// `query` is percent-encoded, and may be empty.
     pub fn new(endpoint: &Endpoint, method: &str, path: &str, query: &str) -> Result<Self> {
-        let (host, token) = (endpoint.address, endpoint.rest_token(path)?);
+        let host = endpoint.address;
+        let token = endpoint.rest_token(path)?;
         Ok(Self(format!(
             "{method} {path}?api-version=2024-12-01&{query} HTTP/1.1\r\nHost: {host}\r\n\
              Authorization: Bearer {token}\r\nContent-Type: application/json\r\n"

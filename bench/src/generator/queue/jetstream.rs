@@ -106,10 +106,8 @@ impl Queue for Consumer<'_, '_> {
         let Stream {
             nats, name, stored, ..
         } = &mut *self.stream;
-        let (mut connection, mut sent) = (
-            Connection::open(nats.address(nats.leader_of(name)?))?,
-            *stored,
-        );
+        let mut connection = Connection::open(nats.address(nats.leader_of(name)?))?;
+        let mut sent = *stored;
         while *stored < count {
             while sent < count.min(*stored + FILL_WINDOW) {
                 let payload = Stamp {
@@ -137,7 +135,8 @@ impl Queue for Consumer<'_, '_> {
             .and_then(|name| name.strip_prefix('n')?.parse().ok());
         let mut connection = Connection::open(stream.nats.address(leader.unwrap_or(0)))?;
 
-        let (mut completions, started_at) = (Completions::new(count), Instant::now());
+        let mut completions = Completions::new(count);
+        let started_at = Instant::now();
         let pull = json!({"batch": count}).to_string();
         connection.publish(
             &format!("$JS.API.CONSUMER.MSG.NEXT.{consumer}"),

@@ -60,7 +60,9 @@ impl QueuePlan {
         let mut pass = |count| queue.fill(count).and_then(|()| queue.drain(count));
         let warmup = self.messages_for(Duration::ZERO, 0.0, outstanding);
         let mut rate = warmup as f64 / pass(warmup)?.as_secs_f64();
-        let (started_at, mut completed, mut elapsed) = (Instant::now(), 0, Duration::ZERO);
+        let started_at = Instant::now();
+        let mut completed = 0;
+        let mut elapsed = Duration::ZERO;
         loop {
             let count = self.messages_for(self.measured.saturating_sub(elapsed), rate, outstanding);
             elapsed += pass(count)?;

@@ -84,7 +84,8 @@ impl Adapter for Centrifugo {
     }
 
     fn publish(&mut self, number: u64, payload: &str, out: &mut Output) {
-        let (id, channel) = (number + 2, &self.role.group);
+        let id = number + 2;
+        let channel = &self.role.group;
         out.send(&format!(
             r#"{{"id":{id},"publish":{{"channel":"{channel}","data":"{payload}"}}}}"#
         ));

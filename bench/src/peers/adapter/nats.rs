@@ -159,7 +159,8 @@ impl Adapter for Nats {
     }
 
     fn publish(&mut self, _number: u64, payload: &str, out: &mut Output) {
-        let (group, length) = (&self.role.group, payload.len());
+        let group = &self.role.group;
+        let length = payload.len();
         if self.uses_jetstream {
             send(
                 &format!("PUB g.{group} r.{} {length}\r\n{payload}\r\n", self.id),

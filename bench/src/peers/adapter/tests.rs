@@ -29,7 +29,8 @@ fn delivery(number: u64) -> Event {
 
 /// Returns the events of a call, and the text that it sent.
 fn effects(call: impl FnOnce(&mut Output)) -> (Vec<Event>, String) {
-    let (mut out, mut sent) = (Output::default(), String::new());
+    let mut out = Output::default();
+    let mut sent = String::new();
     call(&mut out);
     frame::decode(&mut out.frames, Sender::Client, |_, payload| {
         sent += std::str::from_utf8(payload)?;

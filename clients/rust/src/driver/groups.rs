@@ -217,7 +217,8 @@ impl Groups {
         };
         self.initial_epoch = Some(epoch.to_owned());
         for (name, group) in &mut self.groups {
-            let (received, cursor) = (self.received.get(name), self.cursors.get(name));
+            let received = self.received.get(name);
+            let cursor = self.cursors.get(name);
             let is_same_epoch = group.epoch == self.initial_epoch;
             // An older copy of the log has been put back, and will use these revisions for other messages.
             let is_rolled_back = is_same_epoch
@@ -261,7 +262,8 @@ impl Groups {
             };
             self.groups.insert(name.clone(), group);
         }
-        let (group, checksum) = (self.groups.get_mut(name)?, checksum(data));
+        let group = self.groups.get_mut(name)?;
+        let checksum = checksum(data);
         let position = group
             .epoch
             .as_ref()
@@ -547,7 +549,8 @@ mod tests {
                 Some(on_event),
                 |_| None,
             );
-            let (mut groups, name) = (Groups::new(BTreeMap::new()), GroupName::new("g").unwrap());
+            let mut groups = Groups::new(BTreeMap::new());
+            let name = GroupName::new("g").unwrap();
             groups.on_request(&Upstream::JoinGroup {
                 group: name.clone(),
                 ack_id: None,

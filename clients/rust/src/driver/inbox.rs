@@ -60,7 +60,8 @@ impl Inbox {
         processed: SequenceId,
         state: Option<Bytes>,
     ) -> Self {
-        let (unread_bytes, entries) = (Arc::default(), VecDeque::new());
+        let unread_bytes = Arc::default();
+        let entries = VecDeque::new();
         Self {
             messages,
             unread_bytes,
@@ -93,7 +94,8 @@ impl Inbox {
     /// Notes a new message as unprocessed. Reports `Event::Backlog` if `entry_bytes` has reached half of
     /// `bytes_max`, unless `has_warned` is set.
     pub fn track(&mut self, session: &mut Session, received: &Received) {
-        let (sequence_id, bytes) = (received.watermark.sequence_id, received.backlog_bytes());
+        let sequence_id = received.watermark.sequence_id;
+        let bytes = received.backlog_bytes();
         self.entries.push_back(Entry {
             sequence_id,
             bytes,
@@ -113,10 +115,8 @@ impl Inbox {
     /// Passes a message to the application once the current state is in the store. The message counts as
     /// unread from now on.
     pub fn deliver(&mut self, session: &mut Session, received: Received) {
-        let (messages, unread) = (
-            self.messages.clone(),
-            UnreadBytes::add(&self.unread_bytes, received.backlog_bytes()),
-        );
+        let messages = self.messages.clone();
+        let unread = UnreadBytes::add(&self.unread_bytes, received.backlog_bytes());
         session.notify(move || drop(messages.send((received, unread))));
     }
 

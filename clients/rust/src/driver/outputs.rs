@@ -226,7 +226,8 @@ impl Driver {
 
     fn on_session_lost(&mut self, connection_id: ConnectionId) {
         let reason = self.connection.reason.clone();
-        let (error, session) = (Error::SessionLost(reason.clone()), &mut self.session);
+        let error = Error::SessionLost(reason.clone());
+        let session = &mut self.session;
         let mut unknown = std::mem::take(&mut self.unknown);
         unknown.extend(self.invocations.on_session_lost(session, &error));
         self.streams.on_session_lost(session, &error);

@@ -98,7 +98,8 @@ impl Streams {
                 },
                 _,
             ) => {
-                let (start, parts) = (Some((options.clone(), reply)), VecDeque::new());
+                let start = Some((options.clone(), reply));
+                let parts = VecDeque::new();
                 let stream = Stream {
                     id: id.clone(),
                     start,

@@ -86,7 +86,8 @@ fn a_gateway_that_answers_pings_but_no_publish_is_left_after_the_ack_timeout() {
 #[test]
 fn a_slow_event_handler_causes_no_reconnect() {
     let mut harness = probing();
-    let (event, metadata) = (EventName::new("slow").unwrap(), Metadata::default());
+    let event = EventName::new("slow").unwrap();
+    let metadata = Metadata::default();
     let payload = Payload::text("x".into()).unwrap();
     harness.request(Upstream::Event {
         event,

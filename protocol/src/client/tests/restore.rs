@@ -85,7 +85,8 @@ fn a_transaction_with_an_input_is_not_sent_in_another_session() {
     let mut harness = Harness::connected_with(settings());
     harness.drop_socket();
     let ack_id = INPUT_ACK_ID_BASE + 3;
-    let (messages, settlements) = (Vec::new(), Vec::new());
+    let messages = Vec::new();
+    let settlements = Vec::new();
     harness.request(Upstream::Transaction {
         messages,
         sequence_id: Some(3),
@@ -113,7 +114,8 @@ fn a_full_backlog_is_retried_with_backoff_and_does_not_hold_up_settlements() {
     harness.expect(&[&sent_publish("a", 1)]);
     harness.receive(&failure(1, "TooManyRequests"));
     harness.request(publish("b", 2));
-    let (subscription, delivery) = ("s".to_owned(), "d".to_owned());
+    let subscription = "s".to_owned();
+    let delivery = "d".to_owned();
     let settle = Settle {
         subscription,
         delivery,

@@ -250,7 +250,8 @@ impl SocketWriter {
     /// closed immediately or the socket is no longer attached.
     fn requested_close_mode(&self, now: impl CurrentTime, context: &Context<'_>) -> CloseMode {
         // In both cases, `transmit` only reports how to close, and produces no frames.
-        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut out = BytesMut::new();
+        let mut sent = Vec::new();
         match self.outbox.lock().transmit(
             self.attach_id,
             now,

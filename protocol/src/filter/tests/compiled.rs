@@ -98,11 +98,9 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
         return leaf;
     }
     let subexpression = |kind| expression(kind, depth - 1);
-    let (text, number, boolean) = (
-        || subexpression(Kind::Text),
-        || subexpression(Kind::Number),
-        || subexpression(Kind::Bool),
-    );
+    let text = || subexpression(Kind::Text);
+    let number = || subexpression(Kind::Number);
+    let boolean = || subexpression(Kind::Bool);
     match kind {
         Kind::Text => prop_oneof![
             2 => leaf,
@@ -162,7 +160,8 @@ proptest! {
     ) {
         let expression = parse::parse(&text);
         prop_assert!(expression.is_ok(), "{} {:?}", text, expression);
-        let (expression, filter) = (expression.unwrap(), Filter::parse_stored(&text).unwrap());
+        let expression = expression.unwrap();
+        let filter = Filter::parse_stored(&text).unwrap();
         let (selected, _) = filter.select(&subjects, &members(&filter, &subjects));
         for (index, subject) in subjects.iter().enumerate() {
             let expected = interpreter::is_true(&expression, subject);

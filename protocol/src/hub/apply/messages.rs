@@ -202,10 +202,8 @@ fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message
         group: stream.options.group.clone(),
         user_id: stream.user_id.clone(),
     };
-    let (number, error) = (
-        number.saturating_add(part.into()),
-        streamed.error().cloned(),
-    );
+    let number = number.saturating_add(part.into());
+    let error = streamed.error().cloned();
     let detail = MessageDetail::Stream(StreamPart {
         stream_id: stream.id.clone(),
         number,

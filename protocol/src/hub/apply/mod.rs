@@ -106,7 +106,9 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
 /// * Charges the session's current size to the memory budget.
 pub fn finish_record(ctx: &mut ApplyContext) {
     retry_guard::apply_request(ctx);
-    let (record, offset, rewind) = (ctx.record, ctx.offset, ctx.rewind_outcome);
+    let record = ctx.record;
+    let offset = ctx.offset;
+    let rewind = ctx.rewind_outcome;
     let has_receipt = rewind.is_some() || ctx.hub_state().history().has_kept_from(offset);
     ctx.update_session(|session| {
         if let Some(ack) = record.key.ack {

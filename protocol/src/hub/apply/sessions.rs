@@ -84,7 +84,8 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
     let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else {
         return;
     };
-    let (key, previous_holder) = (session.key(), session.ownership.holder);
+    let key = session.key();
+    let previous_holder = session.ownership.holder;
     if session
         .update_ownership(|ownership| ownership.attach(ctx.record.key.append.boot, ctx.offset))
     {
@@ -104,7 +105,8 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
 /// * The session has come back to the boot since that `Attached` record.
 /// * The session never left the boot, which only reports that the session has lost its socket.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
-    let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
+    let boot = ctx.record.key.append.boot;
+    let offset = ctx.offset;
     for Release {
         connection_id,
         attach_offset,

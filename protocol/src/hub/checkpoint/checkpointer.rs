@@ -348,7 +348,8 @@ impl Checkpointer {
             rounds,
             shard_states,
         } = self;
-        let (index, shard_count) = (usize::from(shard.id().index), shard_states.len());
+        let index = usize::from(shard.id().index);
+        let shard_count = shard_states.len();
         let ShardState {
             chunks: stored,
             progress,
@@ -366,7 +367,8 @@ impl Checkpointer {
             let Some(message) = to_copy.pop_front() else {
                 break;
             };
-            let (message_ref, encoded) = (message.message_ref(), message.to_checkpoint().encode());
+            let message_ref = message.message_ref();
+            let encoded = message.to_checkpoint().encode();
             step_bytes += encoded.len();
             buffer.messages.push(message_ref);
             buffer.save(
@@ -473,7 +475,8 @@ fn start_final_step(next_step: FinalStep, shard_state: &mut ShardState) -> Check
             )
         }
         FinalStep::Hub(covered_offset, hub) => {
-            let (key, bytes) = (CheckpointKey::Hub, hub.encode(covered_offset));
+            let key = CheckpointKey::Hub;
+            let bytes = hub.encode(covered_offset);
             (
                 PendingWrite::Hub(covered_offset),
                 vec![CheckpointChange::Save {

@@ -140,7 +140,8 @@ impl Round {
         if !unused.is_empty() {
             return Some(FinalStep::DeleteHistory(unused));
         }
-        let (mut pages, mut bytes) = (Vec::new(), 0);
+        let mut pages = Vec::new();
+        let mut bytes = 0;
         while (pages.is_empty() || bytes < write_bytes)
             && let Some(page) = hub.history_pages.pop()
         {
@@ -263,7 +264,8 @@ impl Rounds {
             .as_ref()
             .is_none_or(|lowest| applied < lowest.applied)
         {
-            let (pages, history_pages) = (state.pages(), state.history().pages());
+            let pages = state.pages();
+            let history_pages = state.history().pages();
             round.history_pages = history_pages.iter().map(|page| page.id).collect();
             round.hub = Some(HubSnapshot {
                 applied,

@@ -223,7 +223,8 @@ impl AckFloors {
 /// counts as pending. Returns `None` if no floor is pending or the session is ending.
 fn take_ack_floor(session: &Session) -> Option<AckFloor> {
     let mut outbox = session.outbox.lock();
-    let (sequence_id, expired) = (outbox.take_queued_ack_floor()?, outbox.counts().expired);
+    let sequence_id = outbox.take_queued_ack_floor()?;
+    let expired = outbox.counts().expired;
     let is_ending = matches!(session.phase, Phase::Ending(_));
     (!is_ending).then_some(AckFloor {
         session: session.opened_offset,

@@ -75,7 +75,9 @@ impl EndedCounts {
         sessions: &SessionTable,
         first_chunk: u16,
     ) -> (DeliveryCounts, Option<u16>) {
-        let (mut sum, mut steps, mut next_chunk) = (DeliveryCounts::default(), 0, None);
+        let mut sum = DeliveryCounts::default();
+        let mut steps = 0;
+        let mut next_chunk = None;
         for (chunk, keys) in sessions.by_chunk().range(first_chunk..) {
             if steps >= AUDIT_STEPS_MAX {
                 next_chunk = Some(*chunk);

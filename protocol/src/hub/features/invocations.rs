@@ -151,7 +151,8 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         kind: CallKind::Invocation,
         number: invocations.call_count,
     };
-    let (invocation_id, request_bytes) = (invocation_id.clone(), vec![request.bytes]);
+    let invocation_id = invocation_id.clone();
+    let request_bytes = vec![request.bytes];
     invocations.running.push(RunningInvocation {
         invocation_id,
         key: id,

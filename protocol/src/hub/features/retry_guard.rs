@@ -22,7 +22,8 @@ pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
 ///   and that is therefore not executed. The retry replaces its original among the unconfirmed requests,
 ///   because the retry's ack can be lost too.
 pub fn apply_request(ctx: &mut ApplyContext) {
-    let (record, offset) = (ctx.record, ctx.offset);
+    let record = ctx.record;
+    let offset = ctx.offset;
     let original = match record.body {
         Body::RetrySuppressed { original, .. } => Some(original),
         // Don't track a transaction that only settles leases. Every renewal of a lease has the same content,
@@ -95,8 +96,8 @@ pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
 ///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
 /// * Restarts the timer if the session has unconfirmed requests.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
-    let (is_unconfirmed, period_ms) =
-        (ctx.is_unconfirmed(key), ctx.state.rules().guard_period_ms());
+    let is_unconfirmed = ctx.is_unconfirmed(key);
+    let period_ms = ctx.state.rules().guard_period_ms();
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
@@ -146,7 +147,8 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     else {
         return;
     };
-    let (after, through) = (offsets.start().0 - 1, offsets.end().0);
+    let after = offsets.start().0 - 1;
+    let through = offsets.end().0;
     let confirmation = Confirmation {
         session: session.opened_offset.0,
         after,

@@ -393,10 +393,8 @@ impl Rules {
 
     /// Returns true if `new` turns log retention off, or lowers one of its limits.
     pub fn loses_retained_log_to(&self, new: &Self) -> bool {
-        let (old, new) = (
-            self.log_retention.unwrap_or_default(),
-            new.log_retention.unwrap_or_default(),
-        );
+        let old = self.log_retention.unwrap_or_default();
+        let new = new.log_retention.unwrap_or_default();
         new.seconds < old.seconds || new.bytes_max < old.bytes_max
     }
 

@@ -146,7 +146,8 @@ impl Shard {
     }
 
     fn summary(&self, session: &Session, nodes: &[NodeCheckpoint]) -> SessionSummary {
-        let (outbox, limits) = (session.outbox.lock(), &self.config.outbox);
+        let outbox = session.outbox.lock();
+        let limits = &self.config.outbox;
         let holder = nodes
             .iter()
             .find(|node| session.ownership.is_held_by(node.boot));
@@ -187,7 +188,8 @@ fn paginate<Name: Ord + Clone, Value, Row>(
         after.map_or(Bound::Unbounded, Bound::Excluded),
         Bound::Unbounded,
     ));
-    let (mut rows, mut last) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut last = None;
     for (name, value) in remaining.by_ref().take(LIST_PAGE_MAX) {
         rows.extend(to_row(name, value));
         last = Some(name);

@@ -185,7 +185,8 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     outbox.reset_requests();
     ctx.wakers.extend(outbox.end());
     if should_report {
-        let (connection_id, user_id) = (session.identity.connection_id, session.identity.user_id);
+        let connection_id = session.identity.connection_id;
+        let user_id = session.identity.user_id;
         ctx.outputs.push_back(Output::Ended(Box::new(SessionEnded {
             connection_id,
             user_id,

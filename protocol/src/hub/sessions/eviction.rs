@@ -175,7 +175,8 @@ fn scan_batch(
             .invocations
             .as_ref()
             .map_or(0, |invocations| invocations.response_bytes());
-        let (outbox, state_bytes) = (session.outbox.lock(), session.state_bytes());
+        let outbox = session.outbox.lock();
+        let state_bytes = session.state_bytes();
         steps += outbox.message_count();
         let mut usage = outbox.usage();
         usage += Usage::exclusive(state_bytes + response_bytes);

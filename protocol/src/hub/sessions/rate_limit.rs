@@ -25,7 +25,8 @@ pub fn queue_requests(
             .into_iter()
             .for_each(|request| session.requests.push(arrival, request));
     }
-    let (count, user) = (requests.len(), &session.identity.user_id);
+    let count = requests.len();
+    let user = &session.identity.user_id;
     let throttle = session
         .throttle
         .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
@@ -61,7 +62,8 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
             .iter()
             .for_each(|arrival| retry_guard.switch_socket(arrival.socket));
     }
-    let (period_ms, mut claimed_ahead) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());
+    let period_ms = ctx.state.rules().guard_period_ms();
+    let mut claimed_ahead = BTreeSet::new();
     let is_retry = |request: &Upstream, arrival| {
         retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead)
     };

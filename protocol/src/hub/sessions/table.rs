@@ -268,7 +268,8 @@ impl SessionTable {
 
     fn insert(&mut self, session: Session) -> SessionKey {
         let key = self.sessions.insert(session);
-        let (session, indexes) = (&mut self.sessions[key], &mut self.indexes);
+        let session = &mut self.sessions[key];
+        let indexes = &mut self.indexes;
         self.ownership
             .record_change(key, None, Some(session.ownership));
         indexes
@@ -298,7 +299,8 @@ impl SessionTable {
     }
 
     fn remove(&mut self, key: SessionKey) -> Option<Session> {
-        let (mut session, indexes) = (self.sessions.remove(key)?, &mut self.indexes);
+        let mut session = self.sessions.remove(key)?;
+        let indexes = &mut self.indexes;
         self.ownership
             .record_change(key, Some(session.ownership), None);
         indexes
@@ -513,7 +515,8 @@ impl UncoveredSessions<'_> {
         let group = indexes.by_group.get_mut(name)?;
         group.published += 1;
         *steps_used += DELIVERY_STEPS * group.len();
-        let (members, offset) = (&group.members, Some(self.offset));
+        let members = &group.members;
+        let offset = Some(self.offset);
         let is_covered = move |session: &Session, coverage: &Coverage| {
             coverage.offset_of(session.chunk) >= offset
         };
@@ -611,10 +614,8 @@ impl SessionMut<'_> {
     /// are now in its outbox.
     pub fn restart_counts(&mut self) {
         self.outbox.lock().restart_counts();
-        let (waiting, owed) = (
-            self.outbox.lock().message_count() as u64,
-            self.table.owed_to(self),
-        );
+        let waiting = self.outbox.lock().message_count() as u64;
+        let owed = self.table.owed_to(self);
         self.owed = self.owed.wrapping_sub(owed).wrapping_add(waiting);
     }
 
@@ -622,7 +623,8 @@ impl SessionMut<'_> {
     /// `OwnershipTracker` correct.
     pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {
         let before = self.ownership;
-        let (result, after) = (update(&mut self.ownership), self.ownership);
+        let result = update(&mut self.ownership);
+        let after = self.ownership;
         self.table
             .ownership
             .record_change(self.key, Some(before), Some(after));

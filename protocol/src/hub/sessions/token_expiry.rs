@@ -30,8 +30,8 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
         return;
     };
     let is_attached = session.outbox.lock().is_attached();
-    let (is_live, has_retention_timer) =
-        (session.phase == Phase::Live, session.expires_at.is_some());
+    let is_live = session.phase == Phase::Live;
+    let has_retention_timer = session.expires_at.is_some();
     ctx.timers
         .set(ctx.now.plus_ms(RECHECK_MS), Timer::TokenExpiry(key));
     if is_live && !is_attached {

@@ -40,7 +40,8 @@ fn log_ack_floors(world: &mut World) {
 #[test]
 fn a_session_is_owed_what_is_addressed_to_it_while_it_is_a_member() {
     let mut world = World::with_rules(Rules::default());
-    let (alice, bob) = (world.open_in("alice", &["g"]), world.open("bob"));
+    let alice = world.open_in("alice", &["g"]);
+    let bob = world.open("bob");
     world.send(
         &bob,
         [
@@ -82,7 +83,8 @@ fn a_session_is_owed_what_is_addressed_to_it_while_it_is_a_member() {
 #[test]
 fn every_way_out_of_an_outbox_is_counted_and_survives_restarts() {
     let mut world = World::with_rules(Rules::default());
-    let (alice, bob) = (world.open_in("alice", &["g"]), world.open_in("bob", &["g"]));
+    let alice = world.open_in("alice", &["g"]);
+    let bob = world.open_in("bob", &["g"]);
     world.send(
         &alice,
         [
@@ -198,7 +200,8 @@ fn counting_starts_at_the_feature_level_with_what_waits_then() {
         World::restart_from_checkpoint,
     ] {
         let mut world = World::new();
-        let (alice, bob) = (world.open_in("alice", &["g"]), world.open_in("bob", &["g"]));
+        let alice = world.open_in("alice", &["g"]);
+        let bob = world.open_in("bob", &["g"]);
         ["a", "b", "c"]
             .iter()
             .for_each(|text| world.send_from_app(to_group("g"), text));
@@ -249,7 +252,8 @@ fn every_gateway_balances_at_once_and_agrees_after_the_ack_floors() {
 #[test]
 fn the_shares_of_two_shards_add_up_to_the_hub() {
     let mut cluster = Cluster::with_two_shards().with_rules(Rules::default());
-    let (_, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+    let _ = cluster.open(A, "alice");
+    let bob = cluster.open(B, "bob");
     cluster[B].send(&bob, [publish(1, "g", "a"), publish(1, "g", "a")]);
     cluster.commit_all();
     assert_eq!(
@@ -275,7 +279,8 @@ fn the_shares_of_two_shards_add_up_to_the_hub() {
 #[test]
 fn a_doubled_and_a_skipped_delivery_do_not_cancel_out_and_outlive_their_sessions() {
     let mut world = World::with_rules(Rules::default());
-    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
     let _ = alice
         .attachment
         .outbox

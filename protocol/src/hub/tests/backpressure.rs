@@ -166,7 +166,8 @@ fn a_publish_without_ack_id_and_the_output_of_a_completion_are_exempt() {
             outcome,
         )
     };
-    let (renewing, completing) = (follow_up(Outcome::Renew), follow_up(Outcome::Complete));
+    let renewing = follow_up(Outcome::Renew);
+    let completing = follow_up(Outcome::Complete);
     assert_eq!(
         acks(&mut world, &ann, [renewing, completing]),
         ["ack 3 TooManyRequests", "ack 3"]

@@ -242,10 +242,8 @@ impl World {
         for (key, (covers, bytes)) in &self.store {
             loader.load(key, *covers, bytes.clone()).unwrap();
         }
-        let (end, boot) = (
-            offset_of(self.writer.log.len()),
-            BootId(self.writer.boot.0 + 1),
-        );
+        let end = offset_of(self.writer.log.len());
+        let boot = BootId(self.writer.boot.0 + 1);
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
         let mut resolver = loader
             .into_resolver(&settings(), shards, boot, &budget, end)
@@ -328,13 +326,15 @@ impl World {
             pending_notifications(&self.shards),
             pending_notifications(std::slice::from_ref(&reference))
         );
-        let (counts, expected_counts) = (audit_of(&self.shards), audit_of([&reference]));
+        let counts = audit_of(&self.shards);
+        let expected_counts = audit_of([&reference]);
         assert_eq!((counts.imbalance, expected_counts.imbalance), (0, 0));
         assert!(
             counts.owed == expected_counts.owed || !self.starts_at_level_3,
             "{counts:?} {expected_counts:?}"
         );
-        let (mut restored, mut expected) = (state(&self.shards), state(&[reference]));
+        let mut restored = state(&self.shards);
+        let mut expected = state(&[reference]);
         for (id, (session, messages, _)) in &mut expected {
             // Unlogged acks may be lost, but only acknowledged messages may be missing.
             let Some((restored, restored_messages, _)) = restored.get_mut(id) else {

@@ -125,11 +125,9 @@ impl Cluster {
     }
 
     pub fn append_start_record(&mut self, node: usize, log_end: u64) {
-        let (boot, now, notify) = (
-            self[node].shard_boot(),
-            self[node].now,
-            self[node].notify_disconnected,
-        );
+        let boot = self[node].shard_boot();
+        let now = self[node].now;
+        let notify = self[node].notify_disconnected;
         let started =
             Shard::node_started_record(boot, node_name(node), Offset(log_end), now, notify);
         self.log.push(Arc::new(started));

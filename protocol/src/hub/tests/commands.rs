@@ -597,7 +597,8 @@ fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_rest
     );
     world.open("a");
     let grant = |world: &mut World| {
-        let (connection_id, permission) = (ConnectionId::new("a"), Permission::SendToGroup);
+        let connection_id = ConnectionId::new("a");
+        let permission = Permission::SendToGroup;
         let rule = Action::ChangePermission {
             connection_id,
             permission,
@@ -613,7 +614,8 @@ fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_rest
         Ok(CommandOutcome::Executed)
     );
     for restarts in 0..2 {
-        let (put, granted) = (put(&mut world), grant(&mut world));
+        let put = put(&mut world);
+        let granted = grant(&mut world);
         let outcomes = (
             world.command_results[&put],
             world.command_results[&granted],

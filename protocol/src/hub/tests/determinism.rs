@@ -123,7 +123,8 @@ fn outcome(shards: &[Shard]) -> Outcome {
             });
         outcome.insert(format!("invocations {name}"), list(invocations));
     }
-    let (counts, hub_counts) = (audit_of(shards), shards.iter().map(Shard::audit_hub));
+    let counts = audit_of(shards);
+    let hub_counts = shards.iter().map(Shard::audit_hub);
     assert_eq!(counts.imbalance, 0);
     if shards[0].state.rules().has_exactly_once_features() {
         let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| {

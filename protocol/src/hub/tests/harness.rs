@@ -195,7 +195,8 @@ impl World {
     /// Writes a checkpoint, and boots a new process from that alone, as if the whole log were trimmed.
     pub fn restart_from_checkpoint(&mut self) {
         self.write_checkpoint();
-        let (applied, checkpoint) = (self.applied, std::mem::take(&mut self.checkpoint));
+        let applied = self.applied;
+        let checkpoint = std::mem::take(&mut self.checkpoint);
         self.start();
         let mut loader = CheckpointLoader::default();
         for (key, (covered_offset, bytes)) in &checkpoint {
@@ -789,7 +790,8 @@ pub(super) fn text_payload(text: &str) -> Payload {
 
 /// Returns a publish to the group `g` with a message id.
 pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
-    let (payload, metadata) = (text_payload(text), Metadata::new([("id", id)]).unwrap());
+    let payload = text_payload(text);
+    let metadata = Metadata::new([("id", id)]).unwrap();
     Upstream::SendToGroup {
         group: group("g"),
         payload,
@@ -822,7 +824,8 @@ pub(super) fn transaction(
 }
 
 pub(super) fn user_event(ack_id: u64, text: &str) -> Upstream {
-    let (event, payload) = (EventName::new("e").unwrap(), text_payload(text));
+    let event = EventName::new("e").unwrap();
+    let payload = text_payload(text);
     Upstream::Event {
         event,
         payload,
@@ -832,7 +835,8 @@ pub(super) fn user_event(ack_id: u64, text: &str) -> Upstream {
 }
 
 pub(super) fn invoke(id: &str, text: &str) -> Upstream {
-    let (event, payload) = (EventName::new("e").unwrap(), Some(text_payload(text)));
+    let event = EventName::new("e").unwrap();
+    let payload = Some(text_payload(text));
     Upstream::Invoke {
         invocation_id: id.to_owned(),
         event,

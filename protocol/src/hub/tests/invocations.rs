@@ -544,7 +544,9 @@ fn a_cancel_does_not_withhold_a_stored_response() {
 fn unread_replays_do_not_use_up_the_memory_for_other_responses() {
     let mut world = World::with_config(settings(), 8 << 20);
     world.raise_level();
-    let (alice, bob, large) = (world.open("alice"), world.open("bob"), "x".repeat(500_000));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
+    let large = "x".repeat(500_000);
     call(&mut world, &alice, "i", &large);
     world.send(&alice, (0..14).map(|_| invoke("i", "a")));
     assert!(call(&mut world, &bob, "j", &large) == [format!("response j {large}")]);

@@ -422,7 +422,8 @@ fn the_session_limit_refuses_new_sessions_but_not_resumes() {
     );
     let bob = world.resume(&bob);
     world.restart();
-    let (_, bob) = (world.resume(&alice), world.resume(&bob));
+    let _ = world.resume(&alice);
+    let bob = world.resume(&bob);
     assert_eq!(
         world.try_open(new_session("carol")).map(|_| ()),
         Err(OpenError::AtCapacity)

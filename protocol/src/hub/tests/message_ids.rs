@@ -118,11 +118,9 @@ fn an_empty_id_a_refused_publish_and_an_item_of_a_transaction_use_no_id() {
 #[test]
 fn the_fold_decides_between_publishes_in_flight_and_a_resend_gets_the_same_answer() {
     let (mut world, alice) = world_with(60, 1_000);
-    let (first, repeat, other) = (
-        publish_with_id(1, "m", "a"),
-        publish_with_id(2, "m", "a"),
-        publish_with_id(3, "m", "b"),
-    );
+    let first = publish_with_id(1, "m", "a");
+    let repeat = publish_with_id(2, "m", "a");
+    let other = publish_with_id(3, "m", "b");
     world.send(
         &alice,
         [
@@ -156,7 +154,8 @@ fn the_fold_decides_between_publishes_in_flight_and_a_resend_gets_the_same_answe
 fn of_two_shards_or_gateways_the_first_in_the_log_wins() {
     for cluster in [Cluster::with_two_shards(), Cluster::new(2)] {
         let mut cluster = cluster.with_rules(id_rules(60, 1_000));
-        let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+        let alice = cluster.open(A, "alice");
+        let bob = cluster.open(B, "bob");
         cluster[A].send(
             &alice,
             [
@@ -363,10 +362,8 @@ fn at_the_count_limit_a_new_id_needs_no_memory() {
 fn a_hundred_thousand_ids_fit_in_10_mib_of_memory_and_4_mib_of_checkpoint() {
     /// An entry of 8 bytes and a bucket of 4, in an index that is three quarters full.
     const INDEX_BYTES: usize = 16;
-    let (rules, mut ids) = (
-        id_rules(300, 100_000).message_ids.unwrap(),
-        MessageIds::default(),
-    );
+    let rules = id_rules(300, 100_000).message_ids.unwrap();
+    let mut ids = MessageIds::default();
     let digest = |n: u64| RequestDigest {
         id: xxhash_rust::xxh3::xxh3_128(&n.to_le_bytes()),
         fingerprint: 1,

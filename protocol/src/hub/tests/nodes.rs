@@ -217,17 +217,13 @@ fn a_release_for_an_older_attachment_is_ignored() {
 fn of_two_concurrent_resumes_the_later_in_the_log_wins() {
     let mut cluster = Cluster::new(3);
     let alice = cluster.open(A, "alice");
-    let (at_b, at_c) = (
-        cluster.request_resume(B, &alice),
-        cluster.request_resume(C, &alice),
-    );
+    let at_b = cluster.request_resume(B, &alice);
+    let at_c = cluster.request_resume(C, &alice);
     cluster.store_next_append(C);
     cluster.store_next_append(B);
     cluster.catch_up_all();
-    let (client_b, client_c) = (
-        cluster.take_resumed_client(B, &alice, at_b),
-        cluster.take_resumed_client(C, &alice, at_c),
-    );
+    let client_b = cluster.take_resumed_client(B, &alice, at_b);
+    let client_c = cluster.take_resumed_client(C, &alice, at_c);
     assert_eq!(cluster[C].read_frames(&client_c), ["cut"]);
     cluster.commit_all();
     cluster[B].send(&client_b, [publish(1, "g", "hi")]);
@@ -239,10 +235,8 @@ fn of_two_concurrent_resumes_the_later_in_the_log_wins() {
 fn of_two_sockets_that_wait_for_one_session_the_newer_gets_it() {
     let mut cluster = Cluster::new(2);
     let alice = cluster.open(A, "alice");
-    let (older, newer) = (
-        cluster.request_resume(B, &alice),
-        cluster.request_resume(B, &alice),
-    );
+    let older = cluster.request_resume(B, &alice);
+    let newer = cluster.request_resume(B, &alice);
     assert_eq!(cluster[B].pending_record_count(), 1, "one record is enough");
     let refused = cluster[B].open_results.remove(&older).unwrap();
     assert_eq!(refused.map(|_| ()), Err(OpenError::Unavailable));

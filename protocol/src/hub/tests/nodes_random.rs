@@ -103,11 +103,9 @@ impl Run {
         } else {
             24
         };
-        let (action, node, pick) = (
-            draw % actions,
-            (draw >> 8) as usize % NODES,
-            (draw >> 16) as usize,
-        );
+        let action = draw % actions;
+        let node = (draw >> 8) as usize % NODES;
+        let pick = (draw >> 16) as usize;
         let actor = pick % CLIENTS;
         match action {
             0..=3 => self.publish(actor),

@@ -115,10 +115,8 @@ impl Model {
         }
         let mut state = HubState::default();
         for node in 0..self.nodes {
-            let (name, seen) = (
-                NodeName::new(&format!("n{node}")).unwrap(),
-                Offset(node.into()),
-            );
+            let name = NodeName::new(&format!("n{node}")).unwrap();
+            let seen = Offset(node.into());
             let started = Shard::node_started_record(boot(node), name, seen, Time(0), false);
             assert_eq!(
                 state.validate(Offset(node.into()), &started),
@@ -129,7 +127,8 @@ impl Model {
         let mut executed = 0;
         let mut seen = BTreeSet::new();
         for (index_in_log, &(kind, node, key)) in log.iter().enumerate() {
-            let (offset, record) = (self.offset(index_in_log), record(kind, node, key));
+            let offset = self.offset(index_in_log);
+            let record = record(kind, node, key);
             let ended = state.boot_ended_by(&record);
             let takes_effect = match state.validate(offset, &record) {
                 Verdict::TakesEffect => true,

@@ -106,7 +106,8 @@ fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
         groups: vec![group("g")],
         ..ann
     });
-    let (watcher, bob) = (world.open("w"), world.open("bob"));
+    let watcher = world.open("w");
+    let bob = world.open("bob");
     let at = world.log.len();
     let list = format!(
         r#"1 {{"event":"present","at":{at},"members":[{{"connectionId":"ann","userId":"A\"nn"}}]}}"#
@@ -296,10 +297,8 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
 #[test]
 fn a_list_waits_until_every_shard_has_applied_the_watchers_join() {
     let mut shards = configured_cluster(Cluster::with_two_shards(), presence_rules(10));
-    let (alice, bob) = (
-        shards.open_with(A, new_session("alice")),
-        shards.open_with(B, new_session("bob")),
-    );
+    let alice = shards.open_with(A, new_session("alice"));
+    let bob = shards.open_with(B, new_session("bob"));
     shards[B].send(&bob, [join(1, "g")]);
     shards[A].send(&alice, [join(1, "g!")]);
     shards.store_next_append(B);

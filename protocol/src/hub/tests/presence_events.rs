@@ -225,7 +225,8 @@ fn the_oldest_events_are_dropped_while_their_memory_is_full() {
         World::with_config(settings(), 16 << 20),
         event_rules("**", true, true),
     );
-    let (alice, name) = (world.open("alice"), "g".repeat(1_000));
+    let alice = world.open("alice");
+    let name = "g".repeat(1_000);
     for _ in 0..2_000 {
         world.send(&alice, [join(None, &name), leave(None, &name)]);
         world.commit_all();

@@ -41,7 +41,9 @@ fn step() -> impl Strategy<Value = Step> {
 /// is the algorithm that the guide gives to clients.
 fn known_members(messages: &[Value]) -> Option<BTreeSet<String>> {
     let id = |member: &Value| member["connectionId"].as_str().unwrap().to_owned();
-    let (mut list_at, mut latest, mut is_suspended) = (0, BTreeMap::new(), false);
+    let mut list_at = 0;
+    let mut latest = BTreeMap::new();
+    let mut is_suspended = false;
     for message in messages {
         let at = message["at"].as_u64().unwrap_or_default();
         match message["event"].as_str().unwrap() {
@@ -70,7 +72,8 @@ fn known_members(messages: &[Value]) -> Option<BTreeSet<String>> {
 
 fn run(cluster: Cluster, steps: Vec<Step>) {
     let mut cluster = configured_cluster(cluster, presence_rules(MEMBERS_MAX as u32));
-    let (nodes, is_shared) = (cluster.nodes.len(), cluster[A].shard.is_shared());
+    let nodes = cluster.nodes.len();
+    let is_shared = cluster[A].shard.is_shared();
     let open = |number: usize| {
         let id = format!("c{number}");
         let shard = ShardId::index_for(&ConnectionId::new(&id), 2).into();
@@ -78,7 +81,8 @@ fn run(cluster: Cluster, steps: Vec<Step>) {
         (node, cluster.open_with(node, new_session(&id)))
     };
     let clients: Vec<_> = (0..CLIENTS).map(open).collect();
-    let (mut members, mut watchers) = (BTreeSet::new(), BTreeSet::new());
+    let mut members = BTreeSet::new();
+    let mut watchers = BTreeSet::new();
     for step in steps {
         match step {
             Step::Request(number, is_companion, is_join) => {

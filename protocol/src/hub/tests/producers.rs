@@ -158,10 +158,8 @@ fn the_log_decides_for_a_gateway_that_has_not_read_the_fence() {
     cluster.store_next_append(A);
     cluster.catch_up(A);
     let producer = epoch_of(cluster[A].command_results[&fenced]);
-    let (id, action) = (
-        crate::hub::CommandId(999),
-        send_action(to_group("g"), "new"),
-    );
+    let id = crate::hub::CommandId(999);
+    let action = send_action(to_group("g"), "new");
     cluster[B].handle(crate::hub::Input::Command(Box::new(crate::hub::Command {
         id,
         idempotency_key: None,

@@ -333,8 +333,9 @@ impl LogWriter {
                 }),
             ),
             Step::ChangePermission(name, allow) => {
-                let (connection_id, permission, group) =
-                    (id(name), Permission::SendToGroup, group(GROUPS[0]));
+                let connection_id = id(name);
+                let permission = Permission::SendToGroup;
+                let group = group(GROUPS[0]);
                 let granted = Body::Granted {
                     connection_id: connection_id.clone(),
                     permission,
@@ -412,7 +413,8 @@ impl LogWriter {
                 (false, Body::Acked { ack_floors })
             }
             Step::End(name, is_notified) => {
-                let (reason, disconnected) = (EndReason::Expired, is_notified.then_some(n));
+                let reason = EndReason::Expired;
+                let disconnected = is_notified.then_some(n);
                 (
                     false,
                     Body::Ended {
@@ -451,10 +453,8 @@ impl LogWriter {
                 self.boot = BootId(self.boot.0 + 1);
                 self.first_of_boot = self.log.len();
                 self.proposers = [Proposer::new(self.boot, 0), Proposer::new(self.boot, 1)];
-                let (time, backup) = (
-                    Time(n * STEP_MS),
-                    n.is_multiple_of(7).then_some(crate::log::LogEpoch(0)),
-                );
+                let time = Time(n * STEP_MS);
+                let backup = n.is_multiple_of(7).then_some(crate::log::LogEpoch(0));
                 let booted =
                     Shard::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
                 return self.log.push(Arc::new(booted));
@@ -612,7 +612,8 @@ impl LogWriter {
                             no_echo,
                         }
                     });
-                let (publisher, sequence_id) = (publisher.map(ConnectionId::new), *sequence_id);
+                let publisher = publisher.map(ConnectionId::new);
+                let sequence_id = *sequence_id;
                 Body::Transaction(Transaction {
                     settlements: Vec::new(),
                     advanced: None,
@@ -645,7 +646,8 @@ impl LogWriter {
                 original: earlier_offset(original),
             },
             Level3Step::Report(name, after, through) => {
-                let (after, through) = (earlier_offset(after).0, earlier_offset(through).0);
+                let after = earlier_offset(after).0;
+                let through = earlier_offset(through).0;
                 let confirmation = |session: &Offset| Confirmation {
                     session: session.0,
                     after,

@@ -95,10 +95,8 @@ fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
             rate_limited_world(rate, UNLIMITED),
             rate_limited_world(UNLIMITED, rate),
         ] {
-            let (ann, bob) = (
-                open_for_user(&mut world, "a", "ann"),
-                open_for_user(&mut world, "b", "bob"),
-            );
+            let ann = open_for_user(&mut world, "a", "ann");
+            let bob = open_for_user(&mut world, "b", "bob");
             world.send(&ann, (1..=6).map(request));
             assert_eq!(read_after(&mut world, 0, &ann), acks(1..=4, ""), "{rate:?}");
             assert_eq!(world.shard.take_stats().throttled, 2);
@@ -355,10 +353,8 @@ fn the_sessions_of_a_user_take_turns_and_a_new_one_refills_nothing() {
     let first = open_for_user(&mut world, "a", "ann");
     world.send(&first, (1..=2).map(message));
     world.close_normally(&first);
-    let (second, third) = (
-        open_for_user(&mut world, "b", "ann"),
-        open_for_user(&mut world, "c", "ann"),
-    );
+    let second = open_for_user(&mut world, "b", "ann");
+    let third = open_for_user(&mut world, "c", "ann");
     world.send(&second, [3, 5].map(message));
     world.send(&third, [4, 6].map(message));
     for last in 3..=6 {
@@ -473,7 +469,9 @@ proptest! {
     ) {
         let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
         let mut ann = world.open("ann");
-        let (mut sent, mut acked, mut is_closed) = (0, 0, false);
+        let mut sent = 0;
+        let mut acked = 0;
+        let mut is_closed = false;
         for (step, amount) in steps.into_iter().chain([(2, 5), (3, 0)].repeat(20)) {
             match step {
                 0 | 1 => {

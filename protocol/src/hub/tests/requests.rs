@@ -133,7 +133,8 @@ fn r7_one_batch_is_in_flight_and_later_requests_form_the_next() {
 #[test]
 fn r7_sessions_do_not_wait_for_each_other() {
     let mut world = World::new();
-    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
     world.send(&alice, [join(1, "g")]);
     world.send(&bob, [join(1, "g")]);
     assert_eq!(world.appends.len(), 2);
@@ -300,10 +301,8 @@ fn no_echo_excludes_only_the_sending_session() {
         groups: vec![group("g")],
         ..new_session_with_user(id, Subprotocol::JsonReliable, "ada")
     };
-    let (first, second) = (
-        world.open_with(in_g("first")),
-        world.open_with(in_g("second")),
-    );
+    let first = world.open_with(in_g("first"));
+    let second = world.open_with(in_g("second"));
     world.read_frames(&second);
     world.send(&first, [without_echo(publish(1, "g", "hi"))]);
     world.commit_all();
@@ -388,7 +387,8 @@ fn the_ack_window_evicts_the_oldest_id_at_its_limit() {
 #[test]
 fn joins_and_leaves_are_idempotent_and_take_effect_before_their_acks() {
     let mut world = World::new();
-    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
     world.send(&alice, [leave(1, "g"), join(2, "g"), join(3, "g")]);
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["ack 1", "ack 2", "ack 3"]);

@@ -224,7 +224,8 @@ fn a_gateway_with_a_slower_clock_does_not_add_an_expired_message_to_the_last_one
 #[test]
 fn pages_leave_out_duplicate_appends_duplicate_ids_and_records_of_a_gone_gateway() {
     let mut cluster = cluster(rules(600, MIB, 0));
-    let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+    let alice = cluster.open(A, "alice");
+    let bob = cluster.open(B, "bob");
     cluster[A].send(&alice, [publish(1, "g", "retried")]);
     let (_, records) = cluster[A].fail(FailureCertainty::Indefinite);
     cluster.log.extend(records.iter().chain(&records).cloned());
@@ -474,7 +475,8 @@ fn a_page_has_a_limited_size_and_scans_a_limited_part_of_the_log() {
     let mut world = world(rules(600, 1 << 30, 0));
     // Clones of the action share one payload.
     let large = |name| send_action(to_group(name), &format!("large {}", "x".repeat(MIB)));
-    let (other, own) = (large("other"), large("g"));
+    let other = large("other");
+    let own = large("g");
     send(&mut world, "g", "oldest");
     for _ in 0..150 {
         world.execute(other.clone()).unwrap();
@@ -531,13 +533,11 @@ fn a_listing_of_the_last_messages_ends_where_the_log_ended_at_its_start() {
 fn a_full_skip_list_raises_the_log_start() {
     let mut world = world(rules(600, MIB, 0));
     send(&mut world, "g", "ignored");
-    let (record, rule) = (
-        world.log.last().unwrap(),
-        LogRetention {
-            seconds: 600,
-            bytes_max: u64::MAX,
-        },
-    );
+    let record = world.log.last().unwrap();
+    let rule = LogRetention {
+        seconds: 600,
+        bytes_max: u64::MAX,
+    };
     let mut log = RetainedLog::starting_after(Offset(0));
     for number in 1..=SKIPPED_RANGES_MAX as u64 {
         assert_eq!(log.start_within(u64::MAX, false), log.start());

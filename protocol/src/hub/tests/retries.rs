@@ -10,7 +10,8 @@ fn world_with_failed_requests(
     requests: impl IntoIterator<Item = Upstream>,
 ) -> (World, Client, Client) {
     let mut world = World::new();
-    let (ann, bob) = (world.open("ann"), world.open_in("bob", &["g"]));
+    let ann = world.open("ann");
+    let bob = world.open_in("bob", &["g"]);
     world.send(&ann, requests);
     world.fail(Definite);
     world.read_frames(&ann);

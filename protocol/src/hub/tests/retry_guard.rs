@@ -553,7 +553,8 @@ fn restarts_without_a_resume_do_not_let_the_list_grow() {
         ack_id: 1,
         fingerprint: Fingerprint::of(&Upstream::Ping),
     };
-    let (mut guard, count) = (RetryGuard::default(), UNCONFIRMED_MAX as u64);
+    let mut guard = RetryGuard::default();
+    let count = UNCONFIRMED_MAX as u64;
     for restart in 0..3 {
         (0..count).for_each(|n| guard.insert(Offset(restart * count + n), ack));
         guard = RetryGuard::restore(guard.to_checkpoint());

@@ -15,7 +15,8 @@ fn publish_many(world: &mut World, publisher: &Client, count: u64) {
 /// Returns a world, a subscriber that has seen 20 messages that the log has lost, and a publisher.
 fn rolled_back() -> (World, Client, Client) {
     let mut world = World::new();
-    let (ann, bob) = (world.open_in("ann", &["g"]), world.open("bob"));
+    let ann = world.open_in("ann", &["g"]);
+    let bob = world.open("bob");
     let backup = world.log.clone();
     publish_many(&mut world, &bob, 20);
     assert_eq!(world.read_frames(&ann).len(), 20);

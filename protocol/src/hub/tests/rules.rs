@@ -11,7 +11,8 @@ use crate::log::{Body, BootId, Offset, Producer, ProducerEpoch, RECORD_VERSION, 
 
 /// Appends the start record of a gateway that reads only version 2, and returns its boot.
 fn start_old_gateway(cluster: &mut Cluster) -> BootId {
-    let (boot, log_end) = (BootId(99), Offset(cluster.log.len() as u64));
+    let boot = BootId(99);
+    let log_end = Offset(cluster.log.len() as u64);
     let mut record = Shard::node_started_record(boot, node_name(9), log_end, START, false);
     if let Body::NodeStarted(started) = &mut record.body {
         started.record_version = 2;
@@ -251,7 +252,8 @@ fn the_leader_raises_the_level_as_far_as_wanted_and_then_sets_the_first_rules_wi
 
 #[test]
 fn a_later_change_of_rules_needs_the_agreement_of_all_gateways() {
-    let (status, wanted) = (status(guard_rules(10)), wanted(guard_rules(0)));
+    let status = status(guard_rules(10));
+    let wanted = wanted(guard_rules(0));
     assert!(matches!(
         status.next_action(&wanted),
         Some(Action::Configure {

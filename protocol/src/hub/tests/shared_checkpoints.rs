@@ -78,8 +78,9 @@ fn first_needed(node: &World, set: &CheckpointSet) -> Result<Option<Offset>, Che
 
 #[test]
 fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim() {
-    let (mut cluster, checkpoints, mut set) =
-        (Cluster::new(2), checkpointer(), CheckpointSet::new());
+    let mut cluster = Cluster::new(2);
+    let checkpoints = checkpointer();
+    let mut set = CheckpointSet::new();
     let alice = cluster.open(B, "alice");
     cluster[B].send(&alice, [publish(1, "g", "unacknowledged")]);
     cluster.commit_all();
@@ -99,8 +100,9 @@ fn only_a_leader_writes_and_its_set_needs_nothing_that_a_former_leader_may_trim(
 
 #[test]
 fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_accepted() {
-    let (mut cluster, checkpoints, mut newer) =
-        (Cluster::new(1), checkpointer(), CheckpointSet::new());
+    let mut cluster = Cluster::new(1);
+    let checkpoints = checkpointer();
+    let mut newer = CheckpointSet::new();
     let alice = cluster.open(A, "alice");
     run_steps_after(PAUSE_MS, &mut cluster[A], &checkpoints, &mut newer);
     let mut older = newer.clone();
@@ -126,7 +128,8 @@ fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_
 
 #[test]
 fn a_log_with_a_small_limit_is_checkpointed_before_it_fills() {
-    let (mut cluster, mut set) = (Cluster::new(1), CheckpointSet::new());
+    let mut cluster = Cluster::new(1);
+    let mut set = CheckpointSet::new();
     let config = CheckpointConfig {
         log_bytes_max: 4_000,
         shared_pause_ms: PAUSE_MS,

@@ -40,7 +40,8 @@ fn move_unnoticed(cluster: &mut Cluster, client: &Client) -> Client {
 #[test]
 fn a_resume_at_a_lagging_gateway_drops_the_older_sockets_request() {
     let mut cluster = Cluster::new(2);
-    let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+    let alice = cluster.open(A, "alice");
+    let bob = cluster.open(B, "bob");
     let at_b = move_unnoticed(&mut cluster, &alice);
     cluster[B].send(&at_b, [publish(1, "g", "first")]);
     let returned = cluster[A].resume(&alice);
@@ -132,7 +133,8 @@ fn an_unconfirmed_socket_is_cut_if_its_record_fails() {
 #[test]
 fn an_unconfirmed_socket_is_cut_if_a_later_request_was_executed_elsewhere() {
     let mut cluster = Cluster::new(3);
-    let (alice, bob) = (cluster.open(C, "alice"), cluster.open(C, "bob"));
+    let alice = cluster.open(C, "alice");
+    let bob = cluster.open(C, "bob");
     cluster.request_resume(A, &alice);
     cluster.store_next_append(A);
     cluster.catch_up(A);
@@ -153,7 +155,8 @@ fn an_unconfirmed_socket_is_cut_if_a_later_request_was_executed_elsewhere() {
 #[test]
 fn a_resume_at_the_holder_is_served_while_the_log_is_stalled() {
     let mut cluster = Cluster::new(2);
-    let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+    let alice = cluster.open(A, "alice");
+    let bob = cluster.open(B, "bob");
     cluster[B].send(&bob, [publish(1, "g", "kept")]);
     cluster.commit_all();
     let returned = cluster[A].resume(&alice);
@@ -390,11 +393,9 @@ fn a_client_cannot_escape_its_outbox_limit_by_moving_repeatedly() {
 fn sessions_do_not_expire_while_the_gateway_is_isolated() {
     for isolated_ms in [RETENTION_MS - 1, 3 * RETENTION_MS] {
         let mut cluster = Cluster::new(2);
-        let (away, _stays, _orphan) = (
-            cluster.open(A, "away"),
-            cluster.open(A, "stays"),
-            cluster.open(B, "orphan"),
-        );
+        let away = cluster.open(A, "away");
+        let _stays = cluster.open(A, "stays");
+        let _orphan = cluster.open(B, "orphan");
         cluster.declare_gone(A, B);
         cluster.commit_all();
         cluster[A].lose_socket(&away);
@@ -508,7 +509,8 @@ fn a_small_session_is_spared_for_a_large_remote_one_until_far_over_budget() {
             },
             100_000,
         );
-        let (small, large) = (cluster.open(A, "small"), cluster.open(B, "large"));
+        let small = cluster.open(A, "small");
+        let large = cluster.open(B, "large");
         for (client, messages) in [(small, 5), (large, messages)] {
             for _ in 0..messages {
                 let to = Selection::unfiltered(Audience::Connection(client.id.clone()));

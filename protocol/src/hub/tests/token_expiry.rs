@@ -31,7 +31,8 @@ fn is_closed_with_1008(world: &World, client: &Client) -> bool {
 #[test]
 fn a_session_ends_when_its_token_expires_even_if_it_has_resumed() {
     let mut world = World::new();
-    let (alice, bob) = (world.open_with(expiring("alice")), world.open("bob"));
+    let alice = world.open_with(expiring("alice"));
+    let bob = world.open("bob");
     world.wait_ms(LIFETIME_MS - 1);
     let alice = world.resume(&alice);
     assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1"]);

@@ -239,7 +239,8 @@ fn a_malformed_transaction_is_a_bad_request_and_leaves_its_ack_id_unused() {
     let (mut world, worker) = world();
     let mut settling = transaction(1, &[("g", "a")], None);
     if let Upstream::Transaction { settlements, .. } = &mut settling {
-        let (subscription, delivery) = ("s".to_owned(), "not a delivery id".to_owned());
+        let subscription = "s".to_owned();
+        let delivery = "not a delivery id".to_owned();
         let outcome = crate::wire::Outcome::Complete;
         settlements.push(crate::wire::Settle {
             subscription,
@@ -324,7 +325,8 @@ fn the_application_reaches_every_kind_of_audience_once() {
         ("nobody", Audience::Connection(ConnectionId::new("unknown"))),
     ];
     let items = audiences.map(|(text, audience)| {
-        let (selection, payload) = (Selection::unfiltered(audience), text_payload(text));
+        let selection = Selection::unfiltered(audience);
+        let payload = text_payload(text);
         TransactionItem {
             message: Sent {
                 selection,

@@ -663,8 +663,8 @@ fn event_handler_data_encoding_is_stable() {
         &[0x38, 0xac, 0x02],
         &[0x42, 1, b'r'],
     ];
-    let (session_fields, disconnected_fields) =
-        (session_fields.concat(), disconnected_fields.concat());
+    let session_fields = session_fields.concat();
+    let disconnected_fields = disconnected_fields.concat();
     let expected = [
         &[1, 0x0a, session_fields.len() as u8][..],
         &session_fields,
@@ -758,7 +758,8 @@ fn node_and_proposer_encoding_is_stable() {
         }],
         ..HubCheckpoint::default()
     };
-    let (high, low) = (1_u64.to_le_bytes(), 2_u64.to_le_bytes());
+    let high = 1_u64.to_le_bytes();
+    let low = 2_u64.to_le_bytes();
     let expected = [
         &[2, 0x12, 26, 0x09][..],
         &high,
@@ -1060,7 +1061,9 @@ fn the_encoding_of_presence_state_is_stable() {
         identity,
         state: Some(HandlerState(Bytes::from_static(b"s"))),
     };
-    let (offset, time, kind) = (Offset(6), Time(8), PresenceKind::Left);
+    let offset = Offset(6);
+    let time = Time(8);
+    let kind = PresenceKind::Left;
     let list = vec![PresenceNotification {
         subject,
         offset,

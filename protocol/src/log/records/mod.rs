@@ -796,7 +796,8 @@ impl Body {
                 level: level.into(),
             }),
             Self::Configured { rules, previous } => {
-                let (rules, previous) = (Some(rules.clone()), previous.map(|offset| offset.0));
+                let rules = Some(rules.clone());
+                let previous = previous.map(|offset| offset.0);
                 StoredBody::Configured(stored::Configured { rules, previous })
             }
             &Self::LogStart(Offset(offset)) => StoredBody::LogStart(stored::LogStart { offset }),
@@ -806,7 +807,8 @@ impl Body {
                 connection_id,
                 original,
             } => {
-                let (connection_id, original) = (connection_id.to_string(), original.0);
+                let connection_id = connection_id.to_string();
+                let original = original.0;
                 StoredBody::RetrySuppressed(stored::RetrySuppressed {
                     connection_id,
                     original,
@@ -914,8 +916,8 @@ impl Rules {
 
     /// Returns a copy without the rules that need a feature level above `level`.
     pub fn at_level(&self, level: u8) -> Self {
-        let (retry_guard_seconds, message_ids) =
-            (self.retry_guard_seconds, self.message_ids.clone());
+        let retry_guard_seconds = self.retry_guard_seconds;
+        let message_ids = self.message_ids.clone();
         match level {
             ..=2 => Self::default(),
             3 => Self {

@@ -195,7 +195,8 @@ pub(super) fn handled_size(
 
 impl From<&HandlerReply> for stored::HandlerReply {
     fn from(HandlerReply { payload, metadata }: &HandlerReply) -> Self {
-        let (payload_kind, metadata) = (payload.kind.to_stored(), encode_metadata(metadata));
+        let payload_kind = payload.kind.to_stored();
+        let metadata = encode_metadata(metadata);
         Self {
             payload_kind,
             payload: payload.bytes.clone(),

@@ -369,7 +369,8 @@ impl Drop for EvictionParticipant {
 ///   because it lists only the largest.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
-    let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));
+    let bytes = sum(|report| report.bytes);
+    let sessions = sum(|report| report.sessions);
     let pressure = thresholds.pressure(bytes, sum(|report| report.state_bytes));
     if pressure <= thresholds.budget_bytes {
         return Vec::new();
@@ -381,7 +382,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     // this way. It covers the whole excess as long as the pressure is within the hard limit. Any pressure
     // beyond that has to be removed by ending this gateway's own sessions.
     let mut remote_allowance = thresholds.hard_limit() - thresholds.target();
-    let (mut victims, mut state_bytes) = (Vec::new(), 0);
+    let mut victims = Vec::new();
+    let mut state_bytes = 0;
     for _ in 0..VICTIMS_MAX {
         let Some((candidate, shard)) = candidates.pop() else {
             break;

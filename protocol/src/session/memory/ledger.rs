@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn an_empty_account_is_removed() {
-        let (mut ledger, account) = (Ledger::default(), Account::application(HubId(1)));
+        let mut ledger = Ledger::default();
+        let account = Account::application(HubId(1));
         ledger.update(account, Usage::default(), Usage::exclusive(5));
         ledger.update(account, Usage::exclusive(5), Usage::default());
         assert_eq!(format!("{ledger:?}"), format!("{:?}", Ledger::default()));

@@ -318,7 +318,8 @@ impl MemoryBudget {
     ///   session state including `bytes`, plus an eighth of all session state in the account's hub. A larger
     ///   account needs more space, so it is refused first, and cannot take what smaller ones need.
     fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
-        let (root, thresholds) = (self.root(), self.thresholds());
+        let root = self.root();
+        let thresholds = self.thresholds();
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
         let committed =
             root.used_bytes() + root.state_bytes() + thresholds.partial_bytes + reserved;

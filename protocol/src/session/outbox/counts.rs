@@ -54,7 +54,8 @@ impl Outbox {
     /// Restarts the delivery audit's counts: forgets the messages that have left the outbox, so that only
     /// those still in it count as delivered.
     pub fn restart_counts(&mut self) {
-        let (uncounted, is_foreign) = (self.base_position(), self.departures.is_foreign);
+        let uncounted = self.base_position();
+        let is_foreign = self.departures.is_foreign;
         self.departures = Departures {
             uncounted,
             is_foreign,

@@ -741,10 +741,11 @@ impl Outbox {
         if !self.is_current(attach_id) {
             return;
         }
-        let (messages, bytes) = (self.entries.len(), self.content_bytes);
+        let messages = self.entries.len();
+        let bytes = self.content_bytes;
         self.acknowledge(id);
-        let (freed_messages, freed_bytes) =
-            (messages - self.entries.len(), bytes - self.content_bytes);
+        let freed_messages = messages - self.entries.len();
+        let freed_bytes = bytes - self.content_bytes;
         self.ack_floor_tracker
             .on_freed(freed_messages, freed_bytes, &self.limits);
     }

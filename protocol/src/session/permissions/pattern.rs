@@ -206,8 +206,9 @@ impl NameIndex {
         let char_count = name.chars().count();
         // One extra word, because `match_masks` combines each word with the next.
         let words_per_row = char_count / 64 + 2;
-        let (mut words, mut ascii_rows, mut other_rows) =
-            (vec![0; words_per_row], [0; 128], BTreeMap::new());
+        let mut words = vec![0; words_per_row];
+        let mut ascii_rows = [0; 128];
+        let mut other_rows = BTreeMap::new();
         let mut rows = 0;
         for (position, ch) in name.chars().enumerate() {
             let row = ascii_rows
@@ -332,7 +333,8 @@ mod tests {
             parts in vec((0_usize..70, select(vec!["*", "**", "?", ".", "ü"]), 0_usize..140), 1..4),
             changes in vec((any::<prop::sample::Index>(), select(vec!['.', 'ü', 'a'])), 0..3),
         ) {
-            let (mut text, mut name) = (String::new(), String::new());
+            let mut text = String::new();
+            let mut name = String::new();
             for (run, token, filled) in parts {
                 text += &("a".repeat(run) + token);
                 name += &("a".repeat(run) + &token.replace('*', &"a".repeat(filled)));

@@ -330,7 +330,8 @@ mod tests {
     #[test]
     fn user_buckets_are_bounded_and_the_most_depleted_is_retained() {
         let name = |n: usize| UserId::new(&format!("{n:0>width$}", width = 16_384 - USER_BYTES));
-        let (mut users, capacity) = (UserBuckets::default(), USERS_BYTES_MAX / 16_384);
+        let mut users = UserBuckets::default();
+        let capacity = USERS_BYTES_MAX / 16_384;
         users.store(Time(0), &name(0), full_at(9));
         for n in 1..capacity + 10 {
             users.store(Time(0), &name(n), full_at(5));
@@ -350,13 +351,11 @@ mod tests {
     #[test]
     fn a_rate_that_does_not_divide_a_second_is_enforced_exactly() {
         for rate in [3, 7, 1_500] {
-            let (mut bucket, policy) = (
-                Bucket::default(),
-                BurstPolicy {
-                    burst_seconds: 2,
-                    ..BurstPolicy::default()
-                },
-            );
+            let mut bucket = Bucket::default();
+            let policy = BurstPolicy {
+                burst_seconds: 2,
+                ..BurstPolicy::default()
+            };
             let ready_at: Vec<_> = (0..rate * 12)
                 .map(|_| bucket.take(Time(50_000), 1, rate, policy).0 - 50_000)
                 .collect();

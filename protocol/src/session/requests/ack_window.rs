@@ -104,8 +104,8 @@ impl AckWindow {
             .out_of_order
             .iter()
             .flat_map(|out_of_order| &out_of_order.entries);
-        let (mut in_order, mut out_of_order) =
-            (self.in_order.iter().peekable(), out_of_order.peekable());
+        let mut in_order = self.in_order.iter().peekable();
+        let mut out_of_order = out_of_order.peekable();
         std::iter::from_fn(move || {
             let is_out_of_order_next = match (in_order.peek(), out_of_order.peek()) {
                 (Some(next), Some(out_of_order)) => {

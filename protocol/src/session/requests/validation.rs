@@ -185,7 +185,8 @@ pub struct PendingGroups<'a> {
 
 impl<'a> PendingGroups<'a> {
     pub fn new(applied: &'a Memberships) -> Self {
-        let (len, name_bytes) = (applied.len(), applied.name_bytes());
+        let len = applied.len();
+        let name_bytes = applied.name_bytes();
         Self {
             applied,
             changes: BTreeMap::new(),

@@ -29,7 +29,9 @@ pub(super) fn exceeds_depth(text: &[u8], depth_max: usize) -> bool {
     {
         return false;
     }
-    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut escaped = false;
     for &byte in text {
         if in_string {
             in_string = escaped || byte != b'"';

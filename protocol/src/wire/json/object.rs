@@ -384,7 +384,8 @@ impl<'de> Visitor<'de> for MetadataVisitor {
         #[derive(serde::Deserialize)]
         struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-        let (Self(mut metadata), mut result) = (self, Ok(()));
+        let Self(mut metadata) = self;
+        let mut result = Ok(());
         while let Some((Text(key), Text(value))) = map.next_entry()? {
             result = result.and_then(|()| metadata.insert(&key, &value));
         }

@@ -166,7 +166,8 @@ fn invocation_and_stream_ids_are_limited_in_length() {
 #[test]
 fn nesting_depth_is_limited_in_every_property() {
     let message = |property: &str, depth: usize| {
-        let (open, close) = (r#"[{"a":"#.repeat(depth / 2), "}]".repeat(depth / 2));
+        let open = r#"[{"a":"#.repeat(depth / 2);
+        let close = "}]".repeat(depth / 2);
         let (odd_open, odd_close) = if depth % 2 == 1 { ("[", "]") } else { ("", "") };
         decode_request(&format!(
             r#"{{"type":"sendToGroup","group":"a","data":1,"{property}":{odd_open}{open}0{close}{odd_close}}}"#
@@ -200,7 +201,8 @@ fn nesting_depth_is_limited_in_every_property() {
 fn large_payloads_share_the_frame_and_others_do_not_keep_it_alive() {
     let shares = |frame: &Bytes| frame.as_ptr_range().contains(&payload_of(frame).as_ptr());
     let frame = |kind: &str, content_bytes: usize, extra_bytes: usize| {
-        let (content, extra) = ("x".repeat(content_bytes), "x".repeat(extra_bytes));
+        let content = "x".repeat(content_bytes);
+        let extra = "x".repeat(extra_bytes);
         Bytes::from(format!(
             r#"{{"type":"sendToGroup","group":"a","dataType":"{kind}","data":"{content}","extra":"{extra}"}}"#
         ))

@@ -387,10 +387,8 @@ fn stream_part(position: schema::StreamPosition) -> Result<StreamPart, DecodeErr
             }
         },
     );
-    let (number, is_end) = (
-        position.stream_sequence_id,
-        position.end_of_stream.unwrap_or(false),
-    );
+    let number = position.stream_sequence_id;
+    let is_end = position.end_of_stream.unwrap_or(false);
     Ok(StreamPart {
         stream_id: stream_id(position.stream_id)?,
         number,

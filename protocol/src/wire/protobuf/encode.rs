@@ -73,7 +73,8 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             position,
         } => {
             let (position, rewound, complete) = position_fields(position.as_deref());
-            let (success, error) = (ack_error.is_none(), ack_error.as_ref().map(error));
+            let success = ack_error.is_none();
+            let error = ack_error.as_ref().map(error);
             DownstreamKind::Ack(schema::Ack {
                 ack_id: *ack_id,
                 success,

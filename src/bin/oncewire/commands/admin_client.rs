@@ -63,7 +63,8 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
-        let (admin_key, admin_listen) = (self.admin_key.clone(), self.admin_listen);
+        let admin_key = self.admin_key.clone();
+        let admin_listen = self.admin_listen;
         let overrides = Overrides {
             admin_key,
             admin_listen,

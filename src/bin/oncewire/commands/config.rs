@@ -118,7 +118,8 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
         .with_derived_defaults()
         .flatten()
         .map_err(usage_failure)?;
-    let (file_keys, override_sources_by_key) = (FlatConfig::keys_in(&text), override_sources());
+    let file_keys = FlatConfig::keys_in(&text);
+    let override_sources_by_key = override_sources();
     let mut entries: Vec<_> = settings.display_entries().collect();
     entries.sort_by_key(|(key, _)| key.starts_with("hubs."));
     for (key, value) in entries {
@@ -143,7 +144,8 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
 fn override_sources() -> BTreeMap<String, String> {
     let mut root = Cli::definition();
     let root_matches = root.get_matches_mut();
-    let (mut command, mut matches) = (&root, &root_matches);
+    let mut command = &root;
+    let mut matches = &root_matches;
     while let Some((name, subcommand_matches)) = matches.subcommand()
         && let Some(subcommand) = command.find_subcommand(name)
     {

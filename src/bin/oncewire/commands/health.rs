@@ -100,7 +100,8 @@ async fn probe(listen: SocketAddr, path: &str) -> anyhow::Result<()> {
     let response = response.with_context(|| {
         format!("no response from {address} (is that the gateway's admin_listen?)")
     })?;
-    let (status, body) = (response.status(), String::from_utf8_lossy(response.body()));
+    let status = response.status();
+    let body = String::from_utf8_lossy(response.body());
     anyhow::ensure!(status.is_success(), "{status} {body}");
     Ok(())
 }

@@ -76,7 +76,8 @@ pub struct TokenArgs {
 
 /// Prints a client URL with a token built from the flags, the environment and the configuration file.
 pub fn run(args: &TokenArgs) -> Result<(), Failure> {
-    let (access_key, public_urls) = (args.access_key.clone(), args.endpoint.clone());
+    let access_key = args.access_key.clone();
+    let public_urls = args.endpoint.clone();
     let overrides = Overrides {
         access_key,
         public_urls,

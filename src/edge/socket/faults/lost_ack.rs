@@ -261,7 +261,8 @@ mod tests {
 
     #[test]
     fn only_requests_that_start_after_the_injection_are_recorded() {
-        let (message, remainder) = (publish(3), publish(3).split_off(20));
+        let message = publish(3);
+        let remainder = publish(3).split_off(20);
         let messages = [
             client_frame(0x81, &publish(1)),
             client_frame(0x81, r#"{"type":"joinGroup","group":"g","ackId":2}"#),
@@ -345,7 +346,9 @@ mod tests {
             error_acks: Vec::new(),
         };
         let mut scanner = AckScanner::new(Encoding::Json);
-        let (mut out, mut partial_frame, mut next) = (Vec::new(), Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut partial_frame = Vec::new();
+        let mut next = 0;
         let mut accepts_bytes = false;
         while !partial_frame.is_empty() || next < frames.len() {
             let offered = if partial_frame.is_empty() {

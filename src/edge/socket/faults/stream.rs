@@ -417,7 +417,8 @@ mod tests {
                 request_limits,
             )));
             let attach_id = outbox.lock().attach();
-            let (faults, link) = (FaultInjector::new(&["demo"]), Link::new());
+            let faults = FaultInjector::new(&["demo"]);
+            let link = Link::new();
             let socket = FaultSocket {
                 connection_id: ConnectionId::new("c"),
                 user_id: None,
@@ -452,7 +453,8 @@ mod tests {
     #[tokio::test]
     async fn a_socket_is_opening_until_its_first_write_and_matches_until_it_is_cut() {
         let mut fixture = Fixture::new();
-        let (faults, all) = (Arc::clone(&fixture.faults), SocketFilter::default());
+        let faults = Arc::clone(&fixture.faults);
+        let all = SocketFilter::default();
         assert!(faults.has_opening_sockets(), "nothing was written");
         fixture.writer.write_all(b"\x81\x00").await.unwrap();
         let upgrade = faults.track_upgrade();
@@ -472,7 +474,8 @@ mod tests {
             let mut fixture = Fixture::new();
             assert!(fixture.inject(Fault::Stall(10 * SECOND)));
             fixture.client.write_all(b"up").await.unwrap();
-            let (mut up, mut down) = ([0; 2], [0; 4]);
+            let mut up = [0; 2];
+            let mut down = [0; 4];
             let started_at = Instant::now();
             assert!(fixture.reader.read_exact(&mut up).now_or_never().is_none());
             assert!(fixture.writer.write_all(b"down").now_or_never().is_none());

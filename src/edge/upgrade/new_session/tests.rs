@@ -436,7 +436,8 @@ async fn accept_then_fail_to_open(
     shared: &Arc<Shared>,
     events: &mut HandlerEvents,
 ) -> (ConnectRequest, Option<Refusal>) {
-    let (pending_session, request) = (pending_session(shared).await, request());
+    let pending_session = pending_session(shared).await;
+    let request = request();
     let groups = ["a", "b"]
         .map(|group| GroupName::new(group).unwrap())
         .to_vec();
@@ -458,10 +459,8 @@ async fn accept_then_fail_to_open(
 #[tokio::test]
 async fn a_handler_can_replace_the_producer_role_of_the_token_but_not_drop_it() {
     let shared = shared(edge(Config::default()).0);
-    let (old, new) = (
-        "oncewire.producer.p@0000000000000001.5",
-        "oncewire.producer.p@0000000000000001.9",
-    );
+    let old = "oncewire.producer.p@0000000000000001.5";
+    let new = "oncewire.producer.p@0000000000000001.9";
     for (returned, expected) in [
         (vec![], vec![old]),
         (vec!["b"], vec!["b", old]),
@@ -483,7 +482,8 @@ async fn a_handler_can_replace_the_producer_role_of_the_token_but_not_drop_it() 
 async fn the_handler_gets_disconnected_for_an_accepted_client_that_already_left() {
     let (edge, mut events) = edge(Config::default());
     let shared = shared(edge);
-    let (pending_session, request) = (pending_session(&shared).await, request());
+    let pending_session = pending_session(&shared).await;
+    let request = request();
     let handler_call = pending_session.call_connect_handler(&request);
     let (connecting, reply) = tokio::select! {
         call = events.next_call() => call,
@@ -520,7 +520,8 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
         ..Config::default()
     });
     let shared = shared(edge);
-    let (pending_session, request) = (pending_session(&shared).await, request());
+    let pending_session = pending_session(&shared).await;
+    let request = request();
     let handler_call = pending_session.call_connect_handler(&request);
     let (_, mut reply) = tokio::select! {
         call = events.next_call() => call,
@@ -601,7 +602,8 @@ async fn a_refused_client_creates_no_hub() {
     });
     let engine = edge.engine.clone();
     let shared = shared(edge);
-    let (pending_session, request) = (pending_session(&shared).await, request());
+    let pending_session = pending_session(&shared).await;
+    let request = request();
     let refusing = async {
         let (_, reply) = events.next_call().await;
         reply.send(Err(ConnectError::Refused(403))).unwrap();

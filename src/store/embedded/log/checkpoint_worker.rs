@@ -161,7 +161,8 @@ impl CheckpointWorker {
     /// * `Essential`, which is never refused, if they only delete entries.
     fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         self.queue.check_not_failed()?;
-        let (mut priority, mut total_bytes) = (Priority::Essential, 0);
+        let mut priority = Priority::Essential;
+        let mut total_bytes = 0;
         for change in changes {
             if let CheckpointChange::Save { key, bytes, .. } = change {
                 let is_message =

@@ -134,7 +134,8 @@ pub fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<()> {
 /// Discards a hub's log and checkpoints, even if they are damaged, and starts a new epoch. If interrupted,
 /// either nothing has changed or the next start finishes the job.
 pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
-    let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
+    let disk = Arc::clone(directory.disk());
+    let path = &directory.create_hub(hub)?;
     // Mark the log as being discarded, so that it is not served after an interruption. If `meta.redb` cannot
     // be opened, the hub cannot be served anyway.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {

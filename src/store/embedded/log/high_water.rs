@@ -182,7 +182,8 @@ impl HighWaterWriter {
             "a high-water mark could not be written",
             format!("hub {hub}"),
         );
-        let (disk, path) = (Arc::clone(directory.disk()), directory.high_water_path(hub));
+        let disk = Arc::clone(directory.disk());
+        let path = directory.high_water_path(hub);
         let high_water = Self {
             disk,
             path,

@@ -123,7 +123,8 @@ impl EmbeddedLog {
             commands.close();
             return Err(error);
         }
-        let (is_closed, _directory) = (Mutex::new(false), directory);
+        let is_closed = Mutex::new(false);
+        let _directory = directory;
         Ok(Self {
             queue,
             files,
@@ -192,7 +193,8 @@ impl EmbeddedLog {
         &self,
         build_command: impl FnOnce(checkpoint_worker::Reply) -> Command,
     ) -> BoxFuture<'static, Result<()>> {
-        let (submission, queue) = (self.commands.send(build_command), Arc::clone(&self.queue));
+        let submission = self.commands.send(build_command);
+        let queue = Arc::clone(&self.queue);
         async move {
             match submission?.await {
                 Ok(outcome) => outcome,
@@ -278,7 +280,8 @@ impl Log for EmbeddedLog {
     }
 
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
-        let (meta, prefix) = (Arc::clone(&self.files.meta), prefix.to_owned());
+        let meta = Arc::clone(&self.files.meta);
+        let prefix = prefix.to_owned();
         let (sender, mut receiver) = mpsc::channel(READ_AHEAD_PAGES);
         let read_pages = move || {
             let mut page = Vec::new();

@@ -194,10 +194,8 @@ mod tests {
             (tail_buffer.end(), tail_buffer.records.len()),
             (Offset(15), 0)
         );
-        let (one, other) = (
-            tail_buffer.add_tail(Offset(15)),
-            tail_buffer.add_tail(Offset(15)),
-        );
+        let one = tail_buffer.add_tail(Offset(15));
+        let other = tail_buffer.add_tail(Offset(15));
         tail_buffer.push(records(3));
         assert_eq!(next(&mut tail_buffer, one), (15, 3));
         assert_eq!(tail_buffer.records.len(), 3, "the other has not read them");

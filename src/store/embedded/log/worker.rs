@@ -99,7 +99,8 @@ impl<W: Worker> WorkQueue<W> {
         if let Some(worker) = state.idle_worker.take() {
             // Shared with the closure, so that the worker can be taken back if the spawn fails.
             let worker = Arc::new(Mutex::new(Some(worker)));
-            let (queue, thread_worker) = (Arc::clone(self), Arc::clone(&worker));
+            let queue = Arc::clone(self);
+            let thread_worker = Arc::clone(&worker);
             let run = move || {
                 let worker = thread_worker.lock().take();
                 worker.into_iter().for_each(|worker| queue.run(worker));
@@ -134,7 +135,8 @@ impl<W: Worker> WorkQueue<W> {
     pub fn stop(&self, request_stop: impl FnOnce(&mut W::QueueState)) -> bool {
         let mut state = self.state.lock();
         request_stop(&mut state.queue_state);
-        let (idle_worker, thread) = (state.idle_worker.take(), state.thread.take());
+        let idle_worker = state.idle_worker.take();
+        let thread = state.thread.take();
         drop(state);
         self.wakeup.notify_one();
         idle_worker.into_iter().for_each(|worker| self.run(worker));

@@ -94,7 +94,8 @@ impl EncodedRecords {
     /// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
     pub fn to_batches(&self, first: Offset) -> Vec<(Offset, Vec<u8>)> {
         let mut batches = Vec::new();
-        let (mut index, mut start) = (0, 0);
+        let mut index = 0;
+        let mut start = 0;
         while index < self.ends.len() {
             let end_max =
                 start + batch_bytes_max(HEADER_BYTES + self.bytes.len() - start) - HEADER_BYTES;
@@ -102,7 +103,8 @@ impl EncodedRecords {
                 .ends
                 .partition_point(|end| *end <= end_max)
                 .max(index + 1);
-            let (offset, end) = (Offset(first.0 + index as u64), self.ends[next_index - 1]);
+            let offset = Offset(first.0 + index as u64);
+            let end = self.ends[next_index - 1];
             batches.push((offset, with_header(offset, &self.bytes[start..end])));
             (index, start) = (next_index, end);
         }

@@ -177,7 +177,8 @@ pub fn create_from_batches(
     base: Offset,
     mut next_batches: impl FnMut() -> Result<EncodedBatches>,
 ) -> Result<()> {
-    let (path, mut read_result) = (path(directory, base), Ok(()));
+    let path = path(directory, base);
+    let mut read_result = Ok(());
     let write_result = RedbFile::create_compact(disk, &path, active_options(true), |transaction| {
         let mut table = transaction.open_table(LOG)?;
         loop {

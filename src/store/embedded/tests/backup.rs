@@ -67,7 +67,8 @@ async fn back_up(
     store: &Arc<EmbeddedStore>,
     to: &Path,
 ) -> Result<Vec<(HubName, HubBackupOutcome)>, StoreError> {
-    let (store, to) = (Arc::clone(store), to.to_owned());
+    let store = Arc::clone(store);
+    let to = to.to_owned();
     let copied = tokio::task::spawn_blocking(move || {
         let mut outcomes = Vec::new();
         store.back_up(&to, &AtomicBool::new(false), |hub, copied| {
@@ -253,13 +254,13 @@ async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
     let mut harness = Harness::new();
     use_small_segments(&mut harness);
     let opened = harness.open().await.unwrap();
-    let (log, store) = (Arc::clone(&opened.log), Arc::new(opened.store));
-    let (acknowledged, should_stop) = (
-        Arc::new(Mutex::new(0_u64)),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let log = Arc::clone(&opened.log);
+    let store = Arc::new(opened.store);
+    let acknowledged = Arc::new(Mutex::new(0_u64));
+    let should_stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
-        let (acknowledged, should_stop) = (Arc::clone(&acknowledged), Arc::clone(&should_stop));
+        let acknowledged = Arc::clone(&acknowledged);
+        let should_stop = Arc::clone(&should_stop);
         async move {
             for n in 0_u64.. {
                 if should_stop.load(Ordering::SeqCst) {
@@ -403,7 +404,9 @@ async fn an_interrupted_backup_cannot_be_opened() {
     let steps: Arc<Mutex<usize>> = Arc::default();
     // A snapshot before each step is what a kill at that point would leave.
     let hook = {
-        let (steps, to, kills) = (Arc::clone(&steps), to.clone(), temp_dir.path().to_owned());
+        let steps = Arc::clone(&steps);
+        let to = to.clone();
+        let kills = temp_dir.path().to_owned();
         move |path: &Path| {
             if path.starts_with(&to) {
                 let mut steps = steps.lock();
@@ -561,9 +564,11 @@ async fn only_one_backup_runs_at_a_time() {
     let store = Arc::new(harness.store().unwrap());
     let refusal: Arc<Mutex<Option<StoreErrorCause>>> = Arc::default();
     let temp_dir = TempDir::new().unwrap();
-    let (one, two) = (temp_dir.path().join("one"), temp_dir.path().join("two"));
+    let one = temp_dir.path().join("one");
+    let two = temp_dir.path().join("two");
     let copying = tokio::task::spawn_blocking({
-        let (store, refusal) = (Arc::clone(&store), Arc::clone(&refusal));
+        let store = Arc::clone(&store);
+        let refusal = Arc::clone(&refusal);
         move || {
             store.back_up(&one, &AtomicBool::new(false), |_, _| {
                 let refused = store

@@ -212,7 +212,9 @@ async fn a_report_lists_records_checkpoints_and_segments() {
     let harness = fixture();
     let offline = OfflineStore::open(harness.path()).unwrap();
     assert_eq!(offline.hubs(None).unwrap(), [chat()]);
-    let (mut records, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut checkpoints = Vec::new();
+    let mut bytes = 0;
     let report = offline.scan(&chat(), |item| match item {
         ScanItem::Record(offset, record) => records.push((offset.0, number(&record))),
         ScanItem::Checkpoint(key, checkpoint) => {

@@ -316,7 +316,8 @@ async fn a_write_to_a_full_disk_fails_definitely() {
 /// Fails each write of a commit in turn. The result of the append must match what is stored.
 #[tokio::test]
 async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
-    let (mut kept, mut refused) = (0, 0);
+    let mut kept = 0;
+    let mut refused = 0;
     for after in 0..60 {
         let disk = FaultyDisk::default();
         let harness = Harness::with_disk(disk.clone());

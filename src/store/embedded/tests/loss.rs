@@ -185,7 +185,8 @@ async fn a_power_failure_during_an_epoch_change_loses_no_history() {
 /// Reads the whole log from offset 0, as a start without checkpoints does.
 async fn read_all(harness: &Harness) -> Result<(LogEpoch, Vec<u64>), StoreError> {
     let OpenedHub { log, store: _store } = harness.open().await?;
-    let (mut tail, mut numbers) = (log.tail(Offset(0)), Vec::new());
+    let mut tail = log.tail(Offset(0));
+    let mut numbers = Vec::new();
     while (numbers.len() as u64) < log.fetch_end().await?.0 {
         numbers.extend(
             tail.next()
@@ -231,7 +232,8 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
     );
 
     for seed in 0..rounds * FAULTS {
-        let (mut random, fault) = (StdRng::seed_from_u64(seed), seed % FAULTS);
+        let mut random = StdRng::seed_from_u64(seed);
+        let fault = seed % FAULTS;
         for file in &files {
             let case = snapshot(if (seed / FAULTS).is_multiple_of(2) {
                 &killed

@@ -168,7 +168,8 @@ async fn a_damaged_unacknowledged_commit_loses_no_acknowledged_records() {
     assert!(differing.len() > 10_000, "{}", differing.len());
 
     let mut harness = harness;
-    let (mut kept, mut dropped) = (0, 0);
+    let mut kept = 0;
+    let mut dropped = 0;
     for seed in 0..200 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut damaged = newer.clone();

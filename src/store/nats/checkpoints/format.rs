@@ -81,7 +81,8 @@ pub fn split_again(write_number: u64, pieces: &[Bytes], piece_bytes: usize) -> V
 }
 
 fn split(write_number: u64, write: &[u8], piece_bytes: usize) -> Vec<Bytes> {
-    let (hash, piece_count) = (xxh3_64(write), write.len().div_ceil(piece_bytes) as u32);
+    let hash = xxh3_64(write);
+    let piece_count = write.len().div_ceil(piece_bytes) as u32;
     let header = [&write_number.to_le_bytes()[..], &hash.to_le_bytes()].concat();
     let encode_piece = |(bytes, index): (&[u8], u32)| {
         [
@@ -126,8 +127,10 @@ impl CheckpointSet {
     /// that has already been applied or replaced. Returns `None` if the piece or the write is damaged.
     pub fn add_piece(&mut self, mut piece: Bytes) -> Option<()> {
         self.stored_bytes += piece.len();
-        let (write_number, hash) = (piece.try_get_u64_le().ok()?, piece.try_get_u64_le().ok()?);
-        let (index, piece_count) = (piece.try_get_u32_le().ok()?, piece.try_get_u32_le().ok()?);
+        let write_number = piece.try_get_u64_le().ok()?;
+        let hash = piece.try_get_u64_le().ok()?;
+        let index = piece.try_get_u32_le().ok()?;
+        let piece_count = piece.try_get_u32_le().ok()?;
         self.highest_write_number = self.highest_write_number.max(write_number);
         if write_number <= self.write_number {
             return Some(());

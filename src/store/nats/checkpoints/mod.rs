@@ -125,11 +125,13 @@ impl CheckpointSets {
         self.prepare(writer)
             .await
             .map_err(|error| definite(error.cause))?;
-        let (space, (priority, bytes)) = (&self.stream.connection.space, classify(&changes));
+        let space = &self.stream.connection.space;
+        let (priority, bytes) = classify(&changes);
         space.measure_if_due().await;
         space.check(priority, bytes)?;
         let claim = space.claim(bytes);
-        let (hub_key, mut completes_set) = (CheckpointKey::Hub.to_string(), false);
+        let hub_key = CheckpointKey::Hub.to_string();
+        let mut completes_set = false;
         for change in &changes {
             match change {
                 CheckpointChange::Save { key, bytes, .. } => {
@@ -251,7 +253,8 @@ impl CheckpointSets {
 
     /// Stores the writer's unsent pieces, if any. After a base, purges the messages before it.
     async fn finish_write(&self, writer: &mut SetWriter) -> Result<()> {
-        let (connection, subject) = (&self.stream.connection, self.subject_of(writer.term));
+        let connection = &self.stream.connection;
+        let subject = self.subject_of(writer.term);
         let piece_bytes = self.piece_bytes();
         if writer
             .unsent_pieces
@@ -286,14 +289,16 @@ impl CheckpointSets {
     /// Reads a set up to the last message that the stream's leader (a NATS server) has. Returns `None` if the
     /// set or any write is missing.
     async fn read(&self, term: Offset) -> Result<Option<CheckpointSet>> {
-        let (connection, subject) = (&self.stream.connection, &self.subject_of(term));
+        let connection = &self.stream.connection;
+        let subject = &self.subject_of(term);
         let Some(last_message) = connection
             .with_retries(|| self.stream.last_message(subject))
             .await?
         else {
             return Ok(None);
         };
-        let (mut set, mut next_sequence) = (CheckpointSet::default(), 1);
+        let mut set = CheckpointSet::default();
+        let mut next_sequence = 1;
         while next_sequence <= last_message.sequence {
             let read = || async move {
                 let mut messages = self
@@ -343,7 +348,8 @@ impl CheckpointSets {
 
 /// Returns the priority of a write, and its approximate size in bytes.
 fn classify(changes: &[CheckpointChange]) -> (Priority, usize) {
-    let (mut copied_bytes, mut size) = (0, 0);
+    let mut copied_bytes = 0;
+    let mut size = 0;
     for change in changes {
         let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = change;
         size += PART_HEADER_BYTES + key.len();

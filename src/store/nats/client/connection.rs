@@ -68,7 +68,8 @@ impl NextServer {
     /// Adds a reconnect callback to `options`. The callback selects the server that was passed to `set`, if
     /// any, and logs why earlier connection attempts failed.
     fn install(&self, options: ConnectOptions) -> ConnectOptions {
-        let (next, throttle) = (self.clone(), KeyedLogThrottle::new(RECONNECT_FAILURE));
+        let next = self.clone();
+        let throttle = KeyedLogThrottle::new(RECONNECT_FAILURE);
         options.reconnect_to_server_callback(move |pool, _| {
             for failed in &pool {
                 let Some(error) = &failed.last_error else {
@@ -124,8 +125,8 @@ impl Connection {
     /// Connects to NATS, starts to connect the standbys, and measures the free space. Afterwards the client
     /// reconnects automatically, without a limit on attempts.
     pub async fn open(settings: NatsSettings, timeouts: Timeouts) -> Result<Self> {
-        let ((state_sender, state_changes), (denial_sender, denial)) =
-            (watch::channel(()), watch::channel(None));
+        let (state_sender, state_changes) = watch::channel(());
+        let (denial_sender, denial) = watch::channel(None);
         let events = Events {
             state_changes: state_sender,
             denial: denial_sender,
@@ -137,11 +138,10 @@ impl Connection {
             dial(&settings, &next_server, &events)
         })
         .await?;
-        let (standbys, leader_failures) = (
-            dial_standbys(&settings, &login).await,
-            watch::Sender::default(),
-        );
-        let (jetstream, monitor) = (jetstream::new(client.clone()), Monitor::new()?);
+        let standbys = dial_standbys(&settings, &login).await;
+        let leader_failures = watch::Sender::default();
+        let jetstream = jetstream::new(client.clone());
+        let monitor = Monitor::new()?;
         let space = Arc::new(SpaceTracker::new(
             client.clone(),
             monitor.clone(),

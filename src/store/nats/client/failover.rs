@@ -128,10 +128,8 @@ impl Failover {
             if count_via(&self.main_client, Duration::MAX).await >= standby_count {
                 return false;
             }
-            let (from, to) = (
-                current_server.server_name,
-                standby.client.server_info().server_name,
-            );
+            let from = current_server.server_name;
+            let to = standby.client.server_info().server_name;
             tracing::warn!(%from, %to, "changing the NATS server: this one does not reach the others");
             self.next_server.set(standby.address.clone());
             reconnect(&self.main_client).await;

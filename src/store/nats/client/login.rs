@@ -105,7 +105,8 @@ impl Login {
 
     /// Converts the failure of a first connect to an error that names the servers and gives advice.
     pub fn explain(&self, error: &ConnectError) -> StoreError {
-        let (servers, text) = (self.settings.server_names(), error.to_string());
+        let servers = self.settings.server_names();
+        let text = error.to_string();
         // The client reports TLS alerts and untrusted certificates as I/O errors.
         let is_io_error = |part| error.kind() == ConnectErrorKind::Io && text.contains(part);
         match error.kind() {

@@ -154,7 +154,8 @@ pub struct Claim<'a> {
 
 impl SpaceTracker {
     pub fn new(client: Client, monitor: Monitor, settings: &NatsSettings) -> Self {
-        let (monitor_urls, replicas) = (settings.monitor_urls.clone(), settings.replicas);
+        let monitor_urls = settings.monitor_urls.clone();
+        let replicas = settings.replicas;
         let (state, measure_lock) = Default::default();
         let checkpoint_stream = settings.checkpoint_stream();
         Self {
@@ -377,7 +378,8 @@ impl SpaceTracker {
 
     /// Stores a measurement. A `usage` of `None` means that `scope` has no limit.
     fn record(&self, scope: Scope, usage: Option<Usage>) {
-        let (limits, now) = (&mut self.state.lock().limits, Instant::now());
+        let limits = &mut self.state.lock().limits;
+        let now = Instant::now();
         match usage {
             Some(usage) => limits
                 .entry(scope)
@@ -470,7 +472,8 @@ impl Claim<'_> {
     /// Sets the claimed size, in bytes. An increase is added to `unmeasured_bytes`, and so makes the next
     /// measurement due sooner.
     pub fn resize(&mut self, bytes: usize) {
-        let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
+        let mut state = self.space.state.lock();
+        let bytes = bytes as u64;
         state.unmeasured_bytes += bytes.saturating_sub(self.bytes);
         state.in_flight_bytes = state.in_flight_bytes - self.bytes + bytes;
         self.bytes = bytes;
@@ -623,13 +626,11 @@ mod tests {
 
     #[test]
     fn usage_includes_unreported_writes_and_drops_after_a_trim() {
-        let (usage, start) = (
-            |used| Usage {
-                used,
-                capacity: 1_000,
-            },
-            Instant::now(),
-        );
+        let usage = |used| Usage {
+            used,
+            capacity: 1_000,
+        };
+        let start = Instant::now();
         let mut limit = Limit::new(usage(100), start);
         limit.add(300);
         for (periods, reported, used) in [(0, 200, 400), (1, 400, 400), (2, 50, 50), (2, 700, 700)]

@@ -291,7 +291,8 @@ impl Stream {
         if self.connection.settings.replicas == 1 {
             return;
         }
-        let (subject, body) = (format!("STREAM.LEADER.STEPDOWN.{}", self.name), json!({}));
+        let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.name);
+        let body = json!({});
         let request = self.connection.api_request::<IgnoredAny>(subject, &body);
         match self.call(ErrorCode::STREAM_NOT_FOUND, request).await {
             Ok(_) => sleep(STEP_DOWN_WAIT).await,
@@ -360,7 +361,8 @@ impl Stream {
             return Ok(Vec::new());
         };
         let (first_response, subscription) = first_response?;
-        let (mut responses, mut messages) = (iter(first_response).chain(subscription), Vec::new());
+        let mut responses = iter(first_response).chain(subscription);
+        let mut messages = Vec::new();
         while let Ok(Some(response)) = timeout(REQUEST_TIMEOUT, responses.next()).await
             && response
                 .status
@@ -382,10 +384,8 @@ impl Stream {
             sleep(delay).await;
         }
         let client = &self.connection.client;
-        let (subject, inbox) = (
-            format!("$JS.API.DIRECT.GET.{}", self.name),
-            client.new_inbox(),
-        );
+        let subject = format!("$JS.API.DIRECT.GET.{}", self.name);
+        let inbox = client.new_inbox();
         let mut responses = self.connection.subscribe(inbox.clone()).await?;
         client
             .publish_with_reply(subject, inbox, body.to_string().into())

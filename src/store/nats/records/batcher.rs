@@ -160,7 +160,9 @@ impl Queue {
         header: BatchHeader,
         bytes_max: usize,
     ) -> Option<(Vec<Arc<Record>>, Bytes)> {
-        let (mut records, mut slices, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
+        let mut records = Vec::new();
+        let mut slices = Vec::new();
+        let mut bytes = HEADER_BYTES;
         for Append {
             records: append_records,
             encoded,
@@ -249,7 +251,8 @@ impl Batcher {
     /// Queues records after those of all earlier calls. The returned receiver gets the outcome.
     pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let encoded = EncodedRecords::new(&records);
-        let (bytes_max, delivery_bytes_max) = (self.record_bytes_max(), self.delivery_bytes_max());
+        let bytes_max = self.record_bytes_max();
+        let delivery_bytes_max = self.delivery_bytes_max();
         for (bytes, record) in encoded.sizes_from(0).zip(&records) {
             let overhead = copy_overhead(&record.body);
             if bytes + overhead > bytes_max {
@@ -265,7 +268,8 @@ impl Batcher {
                 .iter()
                 .map(|record| record.memory_bytes())
                 .sum::<usize>();
-        let ((reply, receiver), start) = (oneshot::channel(), Position::default());
+        let (reply, receiver) = oneshot::channel();
+        let start = Position::default();
         let queued_at = Instant::now();
         let append = Append {
             records,
@@ -474,7 +478,8 @@ impl Batcher {
         mut batch: Bytes,
         mut placeholder: Option<Bytes>,
     ) -> Result<StoreError> {
-        let (connection, source) = (self.connection(), &self.fetcher.source);
+        let connection = self.connection();
+        let source = &self.fetcher.source;
         let headers = (batch.len() > WITHDRAWABLE_BYTES_MIN).then(|| {
             let mut headers = HeaderMap::new();
             headers.insert(
@@ -483,7 +488,8 @@ impl Batcher {
             );
             headers
         });
-        let (mut is_in_doubt, mut withdrawal) = (false, None);
+        let mut is_in_doubt = false;
+        let mut withdrawal = None;
         let sequence = loop {
             match connection
                 .publish(

@@ -157,7 +157,8 @@ impl Fetcher {
         }
         state.known_sequence = state.last_sequence.max(info.state.last_seq);
         let health = watch::Sender::new(LogHealth::LOCAL);
-        let (state_changed, lag_signal) = (Notify::new(), Notify::new());
+        let state_changed = Notify::new();
+        let lag_signal = Notify::new();
         Ok(Self {
             source,
             state: Mutex::new(state),
@@ -283,7 +284,8 @@ impl Fetcher {
     /// Periodically checks the stream with its leader. Fails on a confirmed loss, or if the leader responds
     /// but the fetcher keeps failing to read the next message.
     async fn monitor(&self) -> Result<Infallible> {
-        let (stream, mut stuck_for) = (&self.source.stream, Duration::ZERO);
+        let stream = &self.source.stream;
+        let mut stuck_for = Duration::ZERO;
         loop {
             let missing_before = self.next_missing();
             sleep(LEADER_CHECK_INTERVAL).await;
@@ -327,8 +329,8 @@ impl Fetcher {
     /// Accepts republished messages, and reads from the stream after a gap, a silence or a reconnect.
     async fn follow(&self, mut subscription: Subscriber) -> Result<Infallible> {
         let connection = &self.source.stream.connection;
-        let (mut state_changes, mut poll_interval) =
-            (connection.state_changes.clone(), POLL_INTERVAL_MIN);
+        let mut state_changes = connection.state_changes.clone();
+        let mut poll_interval = POLL_INTERVAL_MIN;
         loop {
             self.release_and_update_health();
             // If the next message is known to be stored, its republished copy is usually on its way. So wait
@@ -450,11 +452,9 @@ impl Fetcher {
     /// * The message has the sequence of the last accepted one, but another header. This marks the stream as
     ///   unverified.
     fn accept(&self, message: &StoredMessage) -> Result<bool> {
-        let (name, sequence, header) = (
-            &self.source.stream.name,
-            message.sequence,
-            BatchHeader::decode(&message.bytes),
-        );
+        let name = &self.source.stream.name;
+        let sequence = message.sequence;
+        let header = BatchHeader::decode(&message.bytes);
         let mut state = self.state.lock();
         state.known_sequence = state.known_sequence.max(sequence);
         if sequence == state.last_sequence

@@ -131,7 +131,8 @@ impl RecordBatch {
     pub fn decode(stream: &str, StoredMessage { sequence, bytes }: &StoredMessage) -> Result<Self> {
         let malformed = || damaged(stream, format!("message {sequence} is not a record batch"));
         let header = BatchHeader::decode(bytes).ok_or_else(malformed)?;
-        let (mut remaining, mut records) = (&bytes[HEADER_BYTES..], Vec::new());
+        let mut remaining = &bytes[HEADER_BYTES..];
+        let mut records = Vec::new();
         while records.len() < BATCH_RECORDS_MAX {
             let length = remaining.try_get_u32_le().map_err(|_| malformed())? as usize;
             let encoded = remaining.split_off(..length).ok_or_else(malformed)?;

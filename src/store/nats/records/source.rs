@@ -82,7 +82,8 @@ impl LogSource {
     /// leader that reports a loss is asked to step down, and the check is repeated with the next leader. If
     /// the stream is reported missing but a replica still serves it, the result is a transient error.
     pub async fn recheck_intact(&self, known_sequence: u64) -> Result<StreamInfo> {
-        let (mut leaders, mut response_count) = (BTreeSet::<String>::new(), 0);
+        let mut leaders = BTreeSet::<String>::new();
+        let mut response_count = 0;
         loop {
             let info = self
                 .stream

@@ -20,10 +20,8 @@ fn checkpoints_state(nats: &Nats) -> Value {
 #[ignore = "needs nats-server"]
 async fn the_newest_complete_set_is_loaded_despite_writes_by_a_former_leader() {
     let nats = Nats::start(1).unwrap();
-    let (old, new) = (
-        connect_log(settings(&nats)).await,
-        connect_log(settings(&nats)).await,
-    );
+    let old = connect_log(settings(&nats)).await;
+    let new = connect_log(settings(&nats)).await;
     old.checkpoint(Offset(9), vec![save("old", 1, "")])
         .await
         .unwrap();
@@ -72,10 +70,8 @@ async fn the_newest_complete_set_is_loaded_despite_writes_by_a_former_leader() {
 #[ignore = "needs nats-server"]
 async fn a_repeatedly_written_set_is_compacted_and_stays_complete() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (
-        connect_log(settings(&nats)).await,
-        connect_log(settings(&nats)).await,
-    );
+    let writer = connect_log(settings(&nats)).await;
+    let reader = connect_log(settings(&nats)).await;
     writer
         .checkpoint(
             Offset(1),
@@ -84,7 +80,8 @@ async fn a_repeatedly_written_set_is_compacted_and_stays_complete() {
         .await
         .unwrap();
     let large = "x".repeat(PIECE_BYTES + 1);
-    let (mut rewrites, mut first) = (0, json!(1));
+    let mut rewrites = 0;
+    let mut first = json!(1);
     for round in 0..(3 * COMPACTION_SLACK_BYTES / PIECE_BYTES) as u64 {
         writer
             .checkpoint(Offset(1), vec![save("hub", round, &large), delete("gone")])
@@ -201,7 +198,8 @@ async fn a_full_log_accepts_only_records_that_move_or_end_sessions_until_trimmed
         hub_log_bytes_max: 100_000,
         ..settings(&nats)
     };
-    let (leader, other) = (connect_log(small.clone()).await, connect_log(small).await);
+    let leader = connect_log(small.clone()).await;
+    let other = connect_log(small).await;
     for n in 0..2 {
         leader.append(vec![record(n, 60_000)]).await.unwrap();
     }
@@ -252,7 +250,8 @@ async fn message_copies_are_refused_when_full_and_deleting_them_frees_space() {
         ..settings(&nats)
     })
     .await;
-    let (log, text) = (open(&store).await, "x".repeat(250_000));
+    let log = open(&store).await;
+    let text = "x".repeat(250_000);
     store.connection.space.measure_all().await;
     let key = |number| format!("message/{number:020}.0");
     let mut copies = 0;

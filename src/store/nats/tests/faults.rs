@@ -36,7 +36,9 @@ async fn cut_off(proxy: &Proxy, log: &NatsLog) {
 /// Returns the numbers of all records in the log, without duplicates.
 async fn deduplicated_numbers(log: &NatsLog) -> Vec<u64> {
     let end = eventually(async || log.fetch_end().await.ok()).await;
-    let (mut tail, mut numbers, mut next) = (log.tail(Offset(0)), Vec::new(), Offset(0));
+    let mut tail = log.tail(Offset(0));
+    let mut numbers = Vec::new();
+    let mut next = Offset(0);
     while next < end {
         for (offset, record) in tail.next().await.unwrap().unwrap() {
             next = Offset(offset.0 + 1);
@@ -56,10 +58,8 @@ async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
         resend: Duration::from_millis(100),
         operation: Duration::from_secs(1),
     };
-    let ((proxy, log), witness) = (
-        connect_through_proxy(&nats, short_timeouts).await,
-        connect_log(settings(&nats)).await,
-    );
+    let (proxy, log) = connect_through_proxy(&nats, short_timeouts).await;
+    let witness = connect_log(settings(&nats)).await;
     proxy.stall(Direction::ServerToClient);
     let mut in_doubt = log.append(records(0..1));
     assert_eq!(
@@ -95,10 +95,8 @@ async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
 #[ignore = "needs nats-server"]
 async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
     let nats = Nats::start(1).unwrap();
-    let ((proxy, reader), writer) = (
-        connect_through_proxy(&nats, LONG_TIMEOUTS).await,
-        connect_log(settings(&nats)).await,
-    );
+    let (proxy, reader) = connect_through_proxy(&nats, LONG_TIMEOUTS).await;
+    let writer = connect_log(settings(&nats)).await;
     let mut tail = reader.tail(Offset(0));
     cut_off(&proxy, &reader).await;
     // More messages than one read returns.
@@ -114,10 +112,8 @@ async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
 #[ignore = "needs nats-server"]
 async fn the_log_end_includes_records_that_were_not_republished() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (
-        connect_log(settings(&nats)).await,
-        connect_log(settings(&nats)).await,
-    );
+    let writer = connect_log(settings(&nats)).await;
+    let reader = connect_log(settings(&nats)).await;
     reconfigure(&nats, json!({ "republish": null }));
     for n in 0..5 {
         writer.append(records(n..n + 1)).await.unwrap();
@@ -186,10 +182,8 @@ async fn hub_lookups_are_limited_and_do_not_block_appends() {
 #[ignore = "needs nats-server"]
 async fn a_tail_skips_nothing_despite_gaps_in_live_messages_or_a_replica() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (
-        connect_log(settings(&nats)).await,
-        connect_log(settings(&nats)).await,
-    );
+    let writer = connect_log(settings(&nats)).await;
+    let reader = connect_log(settings(&nats)).await;
     let mut tail = reader.tail(Offset(0));
     // The test replaces the server's republishing and direct reads, and serves only message 3.
     reconfigure(&nats, json!({ "republish": null, "allow_direct": false }));
@@ -200,7 +194,8 @@ async fn a_tail_skips_nothing_despite_gaps_in_live_messages_or_a_replica() {
     let third = eventually(async || source.stream.last_message(&source.subject).await.ok()?)
         .await
         .bytes;
-    let (client, mut headers) = (source.stream.connection.client.clone(), HeaderMap::new());
+    let client = source.stream.connection.client.clone();
+    let mut headers = HeaderMap::new();
     headers.insert(header::NATS_SEQUENCE, "3");
     let mut reads = client
         .subscribe("$JS.API.DIRECT.GET.OW_H_chat")
@@ -262,10 +257,8 @@ async fn a_fetcher_that_cannot_fill_a_gap_fails_instead_of_hanging() {
 #[ignore = "needs nats-server"]
 async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_frozen() {
     let mut nats = Nats::start(3).unwrap();
-    let (writer, reader) = (
-        connect_log_with(settings(&nats), QUICK_RESEND_TIMEOUTS).await,
-        connect_log(settings(&nats)).await,
-    );
+    let writer = connect_log_with(settings(&nats), QUICK_RESEND_TIMEOUTS).await;
+    let reader = connect_log(settings(&nats)).await;
     let mut appends = Vec::new();
     for n in 0..200 {
         appends.push(writer.append(records(n..n + 1)));
@@ -293,10 +286,8 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
             }
             150 => {
                 // The writer must also notice that its own server is frozen.
-                let (leader, client) = (
-                    nats.leader_of(STREAM).unwrap(),
-                    &writer.fetcher.source.stream.connection.client,
-                );
+                let leader = nats.leader_of(STREAM).unwrap();
+                let client = &writer.fetcher.source.stream.connection.client;
                 while client.server_info().server_name != format!("n{leader}") {
                     client.force_reconnect().await.unwrap();
                     tokio::time::sleep(Duration::from_millis(100)).await;

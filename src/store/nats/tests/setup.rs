@@ -287,8 +287,8 @@ async fn expect_loss(evidence: &str, damage: impl FnOnce(&Nats, Value)) {
         timeout(LONG_TIMEOUTS.operation, tail.next()),
         store.open(&hub())
     );
-    let (running_error, starting_error) =
-        (read.unwrap().unwrap().unwrap_err(), opened.err().unwrap());
+    let running_error = read.unwrap().unwrap().unwrap_err();
+    let starting_error = opened.err().unwrap();
     assert!(running_error.is_history_lost() && starting_error.is_history_lost());
     for text in [running_error.to_string(), starting_error.to_string()] {
         assert!(
@@ -337,10 +337,8 @@ async fn an_append_to_a_restored_stream_is_never_confirmed() {
     // Without live messages, the server's reply arrives before the fetcher can notice the loss.
     for changes in [json!({}), json!({ "republish": null })] {
         let nats = Nats::start(1).unwrap();
-        let (writer, reader) = (
-            connect_log(settings(&nats)).await,
-            connect_log(settings(&nats)).await,
-        );
+        let writer = connect_log(settings(&nats)).await;
+        let reader = connect_log(settings(&nats)).await;
         let mut tail = reader.tail(Offset(0));
         writer.append(records(0..1)).await.unwrap();
         expect_records(&mut tail, 0..1).await;
@@ -369,7 +367,8 @@ async fn gateways_share_heartbeats_and_answer_probes_until_they_close() {
         .await
         .unwrap();
     let tool = eventually(async || NatsStore::connect_as_tool(settings(&nats)).await.ok()).await;
-    let (own, cluster) = (store.cluster().unwrap(), tool.cluster().unwrap());
+    let own = store.cluster().unwrap();
+    let cluster = tool.cluster().unwrap();
     own.log().append(records(0..1)).await.unwrap();
     let mut heartbeats = cluster.log().tail(cluster.log().fetch_end().await.unwrap());
     own.log().append(records(1..2)).await.unwrap();

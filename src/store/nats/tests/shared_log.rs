@@ -69,10 +69,8 @@ async fn long_hub_names_with_punctuation_get_distinct_streams() {
 #[ignore = "needs nats-server"]
 async fn a_long_append_is_split_and_a_message_whose_copy_could_exceed_max_payload_is_refused() {
     let nats = Nats::start_with(1, "max_payload: 2MB").unwrap();
-    let (writer, reader) = (
-        connect_log(settings(&nats)).await,
-        connect_log(settings(&nats)).await,
-    );
+    let writer = connect_log(settings(&nats)).await;
+    let reader = connect_log(settings(&nats)).await;
     let bytes_max = (2 << 20) - COPY_OVERHEAD_BYTES;
     let error = writer
         .append(vec![record(7, 8), record(7, bytes_max)])

@@ -458,7 +458,8 @@ impl World {
 
     fn sequence_ack(&mut self, c: usize) {
         let client = &self.clients[c];
-        let (connection, sequence_id) = (client.connection.clone(), client.largest_sequence_id);
+        let connection = client.connection.clone();
+        let sequence_id = client.largest_sequence_id;
         if client.is_closed || !client.attached || !client.frames || sequence_id == 0 {
             return;
         }

@@ -96,7 +96,8 @@ async fn the_log_is_trimmed_once_the_subscription_has_moved_on() {
     let api = Api::new([gateway.address()]);
     api.create("jobs", json!({"groups": ["in"]})).await;
     api.publish("in", &["a"]).await;
-    let (message, filler) = (api.take_one("jobs").await, "x".repeat(500_000));
+    let message = api.take_one("jobs").await;
+    let filler = "x".repeat(500_000);
     let revision = message["revision"].as_u64().unwrap();
     let log = store.open(&HubName::new(HUB).unwrap()).await.unwrap();
     for _ in 0..4 {

@@ -18,11 +18,9 @@ async fn a_pull_that_waits_gets_the_next_message_with_all_its_properties() {
         api.wait_for("jobs", json!({"workers": 1})).await;
         publisher.request_ack(request).await
     });
-    let (id, revision, time) = (
-        message["delivery"]["id"].as_str().unwrap(),
-        &message["revision"],
-        &message["time"],
-    );
+    let id = message["delivery"]["id"].as_str().unwrap();
+    let revision = &message["revision"];
+    let time = &message["time"];
     let delivery = json!({"id": id, "subscription": "jobs", "attempt": 1, "waitSeconds": LONG_ACK_WAIT_SECONDS});
     let expected = json!({"delivery": delivery, "group": "in", "revision": revision, "time": time, "fromUserId": "ann",
                           "dataType": "json", "data": {"n": 1}, "metadata": {"k": "v"}});

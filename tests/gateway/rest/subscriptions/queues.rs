@@ -286,7 +286,9 @@ async fn compete(deployment: &mut Deployment, api: &Api) {
 async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has_died() {
     let mut deployment = Deployment::start(Store::Nats, "").await;
     let at = |index: usize| Api::new([deployment.gateways[index].address()]);
-    let (leader, worker, producer) = (at(0), at(1), at(2));
+    let leader = at(0);
+    let worker = at(1);
+    let producer = at(2);
     // The gateway that creates a hub leads it.
     leader.create("jobs", json!({"groups": ["in"]})).await;
     leader.create("idle", json!({"groups": ["other"]})).await;

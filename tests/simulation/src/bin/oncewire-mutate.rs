@@ -88,9 +88,11 @@ impl Arguments {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let (mutations, copy) = (Mutation::all()?, SourceCopy::lock()?);
+    let mutations = Mutation::all()?;
+    let copy = SourceCopy::lock()?;
     let chosen = arguments.choose(&mutations)?;
-    let (mut failed, mut caught_by_corpora) = (BTreeSet::new(), 0);
+    let mut failed = BTreeSet::new();
+    let mut caught_by_corpora = 0;
     for mutation in &mutations {
         if let Err(error) = copy.apply(mutation) {
             println!("{:32} DOES NOT APPLY: {error:#}", mutation.name);

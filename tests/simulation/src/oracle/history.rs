@@ -129,7 +129,9 @@ impl History {
         (rules, configured_at, configured_time): (&Rules, Option<Offset>, Time),
         time: Time,
     ) -> (Vec<Delivery>, Rewound) {
-        let (mut wanted, mut has_gap, mut is_certain) = (Vec::new(), false, true);
+        let mut wanted = Vec::new();
+        let mut has_gap = false;
+        let mut is_certain = true;
         for group in groups {
             let Some(rule) = rule_for(rules, group) else {
                 is_certain = false;

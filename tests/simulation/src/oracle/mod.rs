@@ -264,10 +264,8 @@ impl Oracle {
         if let Err(path) = self.admit(offset, record) {
             return Ok(path);
         }
-        let (id, is_guard_on) = (
-            record.body.connection_id(),
-            self.rules.retry_guard_seconds > 0,
-        );
+        let id = record.body.connection_id();
+        let is_guard_on = self.rules.retry_guard_seconds > 0;
         if let Some((session, ack)) = id
             .and_then(|id| self.sessions.get_mut(id))
             .zip(record.key.ack)
@@ -326,7 +324,8 @@ impl Oracle {
             previous
                 .into_iter()
                 .for_each(|(boot, _)| self.end_boot(boot, offset));
-            let (boot, version) = (key.boot, started.record_version);
+            let boot = key.boot;
+            let version = started.record_version;
             self.gateways.insert(
                 started.node.clone(),
                 Gateway {
@@ -649,7 +648,8 @@ impl Oracle {
         if !self.streams.apply(offset, streamed, record.time, self.time) {
             return Ok(Some(Path::StreamStepIgnored));
         }
-        let (stream, error) = (&streamed.stream, streamed.error());
+        let stream = &streamed.stream;
+        let error = streamed.error();
         let selection = Selection::unfiltered(Audience::Group(stream.options.group.clone()));
         let excluded = stream.options.no_echo.then_some(&stream.connection_id);
         let parts = streamed
@@ -661,7 +661,8 @@ impl Oracle {
             .is_end()
             .then(|| Delivery::new(offset, &Bytes::new()));
         for (mut delivery, number) in parts.chain(terminal).zip(streamed.number..) {
-            let (stream_id, is_end) = (stream.id.clone(), streamed.is_end());
+            let stream_id = stream.id.clone();
+            let is_end = streamed.is_end();
             let part = StreamPart {
                 stream_id,
                 number,

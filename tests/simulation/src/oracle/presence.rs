@@ -82,10 +82,8 @@ impl Presence {
         if !matches!(value("event"), "joined" | "left") {
             return Ok(());
         }
-        let (id, at) = (
-            ConnectionId::new(value("connectionId")),
-            Offset(value("at").parse().unwrap_or_default()),
-        );
+        let id = ConnectionId::new(value("connectionId"));
+        let at = Offset(value("at").parse().unwrap_or_default());
         let change = (id.clone(), at, group.clone(), value("event") == "joined");
         self.unsent
             .remove(&change)

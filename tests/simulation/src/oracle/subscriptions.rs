@@ -108,13 +108,12 @@ fn group_messages(offset: Offset, record: &Record) -> Vec<QueuedMessage> {
                    user_id: &Option<UserId>,
                    payload: &Payload,
                    metadata: &Metadata| {
-        let (origin, published_at) = (MessageRef { offset, part }, record.time);
-        let (group, user_id, payload, metadata) = (
-            group.clone(),
-            user_id.clone(),
-            payload.clone(),
-            metadata.clone(),
-        );
+        let origin = MessageRef { offset, part };
+        let published_at = record.time;
+        let group = group.clone();
+        let user_id = user_id.clone();
+        let payload = payload.clone();
+        let metadata = metadata.clone();
         QueuedMessage {
             origin,
             published_at,
@@ -400,13 +399,13 @@ impl Subscriptions {
             .get_mut(subscription)
             .ok_or("there is no such subscription")?;
         queue.check_offer(assigned, planned_at)?;
-        let (mut leased, mut passed_over, mut served, mut cursor) =
-            (Vec::new(), 0, Vec::new(), assigned.cursor);
+        let mut leased = Vec::new();
+        let mut passed_over = 0;
+        let mut served = Vec::new();
+        let mut cursor = assigned.cursor;
         for queued in messages {
-            let (is_new, bytes) = (
-                queued.attempt == 1,
-                queued.payload.bytes.len() + queued.metadata.bytes(),
-            );
+            let is_new = queued.attempt == 1;
+            let bytes = queued.payload.bytes.len() + queued.metadata.bytes();
             let has_room = !is_new || queue.open.len() < queue.settings.outstanding_max as usize;
             let has_credit = |worker: &Worker| {
                 let count = served
@@ -463,7 +462,8 @@ impl Subscriptions {
                 part,
             } = queued.origin;
             let id = format!("{epoch_prefix:016x}.{revision}.{part}.{}", offset.0);
-            let (subscription, attempt) = (subscription.to_string(), queued.attempt);
+            let subscription = subscription.to_string();
+            let attempt = queued.attempt;
             let detail = Delivery {
                 id: id.clone(),
                 subscription,
@@ -547,7 +547,8 @@ impl Subscriptions {
             .queues
             .get_mut(&advanced.subscription)
             .ok_or("there is no such subscription")?;
-        let (planned_at, started_at) = (record.time, self.started_at[&record.key.append.boot]);
+        let planned_at = record.time;
+        let started_at = self.started_at[&record.key.append.boot];
         ensure(
             advanced.expired_through <= planned_at,
             "leases are ended before their time",
@@ -683,10 +684,8 @@ impl Subscriptions {
 
     /// Compares these subscriptions with those of a shard that has applied the same records.
     pub fn compare(&self, shard: &Shard, epoch: LogEpoch) -> Result<(), String> {
-        let (own, expected) = (
-            (shard.subscription_count(), shard.log_start()),
-            (self.queues.len(), self.log_start),
-        );
+        let own = (shard.subscription_count(), shard.log_start());
+        let expected = (self.queues.len(), self.log_start);
         if own != expected {
             return Err(format!(
                 "the number of subscriptions and the log start are {own:?}, not {expected:?}"
@@ -701,10 +700,8 @@ impl Subscriptions {
                 let Queue {
                     counts, workers, ..
                 } = queue;
-                let (open, waiting) = (
-                    Vec::from_iter(queue.open.values().map(|(open, _)| open)),
-                    queue.waiting.len(),
-                );
+                let open = Vec::from_iter(queue.open.values().map(|(open, _)| open));
+                let waiting = queue.waiting.len();
                 return Err(format!(
                     "{name} is {details:?},\nnot {counts:?}, {waiting} waiting, {open:?}, {workers:?}"
                 ));

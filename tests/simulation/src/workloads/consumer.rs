@@ -100,10 +100,8 @@ impl Consumer {
         if self.change.is_some() || !link.is_ready() || self.is_retired {
             return;
         }
-        let (is_faulty, is_absent) = (
-            world.stage == Stage::Faulty,
-            self.absence_ms.contains(&world.now_ms()),
-        );
+        let is_faulty = world.stage == Stage::Faulty;
+        let is_absent = self.absence_ms.contains(&world.now_ms());
         if !is_faulty && self.transport == Transport::RetiringSocket {
             self.is_retired = true;
             return link.close_socket(world);
@@ -118,7 +116,8 @@ impl Consumer {
             return;
         }
         self.subscribed.remove(&name);
-        let (subscription, ack_id) = (name.to_string(), link.next_ack_id());
+        let subscription = name.to_string();
+        let ack_id = link.next_ack_id();
         self.change = Some((ack_id, link.conn));
         let request = if is_absent || (!is_due && world.random.permille(500)) {
             Upstream::Unsubscribe {
@@ -285,7 +284,8 @@ impl Consumer {
             outcome: settlement.outcome,
             delay_seconds: settlement.delay_seconds,
         };
-        let (messages, ack_id) = (outputs.map(message).collect(), link.next_ack_id());
+        let messages = outputs.map(message).collect();
+        let ack_id = link.next_ack_id();
         let request = match &commit.settlements[..] {
             [only] if commit.outputs.is_empty() => Upstream::Settle {
                 settle: settle(only),

@@ -93,8 +93,10 @@ impl Workload for Invoker {
             ] {
                 if *progress == Progress::Due {
                     *progress = Progress::Sent;
-                    let (event, payload) = (EventName::raw(), Some(text(format!("{id}{suffix}"))));
-                    let (invocation_id, metadata) = (id.clone(), Metadata::default());
+                    let event = EventName::raw();
+                    let payload = Some(text(format!("{id}{suffix}")));
+                    let invocation_id = id.clone();
+                    let metadata = Metadata::default();
                     link.send(
                         world,
                         &Upstream::Invoke {

@@ -109,7 +109,8 @@ impl Link {
             self.close_socket(world);
         }
         if self.conn.is_none() && !self.is_suspended {
-            let (subprotocol, groups) = (self.subprotocol, self.groups.clone());
+            let subprotocol = self.subprotocol;
+            let groups = self.groups.clone();
             let upgrade = match self.session.clone() {
                 Some((id, token)) => Upgrade::Resume {
                     connection_id: id.to_string(),
@@ -296,7 +297,8 @@ impl Link {
         id: SequenceId,
         message: &Message,
     ) -> Result<bool, String> {
-        let (content, index) = (Content::of(message), position_of(id).wrapping_sub(1));
+        let content = Content::of(message);
+        let index = position_of(id).wrapping_sub(1);
         let expected = self
             .history(world)
             .and_then(|session| session.deliveries.get(index));

@@ -415,7 +415,8 @@ fn text(text: String) -> Payload {
 
 /// Returns a publish to the worker's group.
 fn job(payload: Payload, metadata: Metadata, ack_id: AckId) -> Upstream {
-    let (group, ack_id) = (group(JOBS), Some(ack_id));
+    let group = group(JOBS);
+    let ack_id = Some(ack_id);
     Upstream::SendToGroup {
         group,
         payload,

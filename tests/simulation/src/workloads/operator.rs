@@ -71,7 +71,8 @@ impl Operator {
 
 impl Workload for Operator {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        let (oracle, random) = (&world.hubs[link.hub].oracle, &mut world.random);
+        let oracle = &world.hubs[link.hub].oracle;
+        let random = &mut world.random;
         let text = random.pick(&[TASKS, TASKS, MIXED, DEAD, DEAD, BULK]);
         let name = subscription(text);
         let exists = oracle.subscriptions.get(&name).is_some();
@@ -89,10 +90,8 @@ impl Workload for Operator {
             SubscriptionStart::First,
             SubscriptionStart::After(Offset(oracle.last_offset.0.saturating_sub(back))),
         ];
-        let (settings, start) = (
-            Box::new(self.draw_settings(random, text)),
-            random.pick(&starts),
-        );
+        let settings = Box::new(self.draw_settings(random, text));
+        let start = random.pick(&starts);
         // Doing both at once lets records for the old subscription reach the new one.
         let (deletes, puts) = random.pick(&[
             (false, true),

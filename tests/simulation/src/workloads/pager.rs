@@ -69,7 +69,9 @@ impl Listing {
             1 => PageStart::Since(Time(time.0.saturating_sub(30 * back))),
             _ => PageStart::Last(world.random.pick(&[1, 5, 50])),
         };
-        let (messages, first, now) = (Vec::new(), Offset(0), Time(0));
+        let messages = Vec::new();
+        let first = Offset(0);
+        let now = Time(0);
         Self {
             group,
             start,
@@ -87,13 +89,11 @@ impl Listing {
         self.request
             .take_if(|request| world.nodes[request.at.node].process != request.process);
         let request = self.request.get_or_insert_with(|| {
-            let (at, barrier) = (
-                HubLocation {
-                    node: world.random_node(),
-                    hub,
-                },
-                world.hubs[hub].oracle.last_offset,
-            );
+            let at = HubLocation {
+                node: world.random_node(),
+                hub,
+            };
+            let barrier = world.hubs[hub].oracle.last_offset;
             Request {
                 at,
                 process: world.nodes[at.node].process,
@@ -103,7 +103,8 @@ impl Listing {
                 scan_at_us: 0,
             }
         });
-        let (log, now) = (&world.hubs[hub].log, world.hub_time(request.at));
+        let log = &world.hubs[hub].log;
+        let now = world.hub_time(request.at);
         let shard = world.nodes[request.at].shards.first()?.shard();
         if !shard.is_live()
             || shard.applied_offset() < Some(request.barrier)

@@ -59,8 +59,8 @@ impl Workload for ProducerInstance {
                     .into_iter()
                     .chain(own);
                 let item = |audience| {
-                    let (selection, payload) =
-                        (Selection::unfiltered(audience), text(world.fresh_marker()));
+                    let selection = Selection::unfiltered(audience);
+                    let payload = text(world.fresh_marker());
                     let message = Sent {
                         selection,
                         ttl_seconds: 0,

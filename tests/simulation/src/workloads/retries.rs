@@ -42,13 +42,12 @@ enum Kind {
 
 impl Message {
     fn request(&self, ack_id: AckId) -> Upstream {
-        let (group, payload, metadata) = (
-            group(JOBS),
-            text(format!("#{}#", self.marker)),
-            Metadata::default(),
-        );
+        let group = group(JOBS);
+        let payload = text(format!("#{}#", self.marker));
+        let metadata = Metadata::default();
         let no_echo = matches!(self.kind, Kind::PublishWithoutEcho) && self.attempts.is_empty();
-        let (ack_id, ttl_seconds) = (Some(ack_id), 0);
+        let ack_id = Some(ack_id);
+        let ttl_seconds = 0;
         match self.kind {
             Kind::Event => Upstream::Event {
                 event: EventName::raw(),
@@ -151,11 +150,9 @@ impl Workload for RetryingPublisher {
                     Kind::Transaction,
                     Kind::Event,
                 ];
-                let (session, marker, kind) = (
-                    session.clone(),
-                    world.fresh_marker(),
-                    world.random.pick(&kinds),
-                );
+                let session = session.clone();
+                let marker = world.fresh_marker();
+                let kind = world.random.pick(&kinds);
                 self.open.push(Message {
                     session,
                     marker,

@@ -196,7 +196,8 @@ impl Workload for Rewinder {
                         },
                     );
                 }
-                let (ack_id, rewind) = (link.next_ack_id(), self.draw_rewind(link, world));
+                let ack_id = link.next_ack_id();
+                let rewind = self.draw_rewind(link, world);
                 self.joins.insert(
                     ack_id,
                     Join {
@@ -228,7 +229,8 @@ impl Workload for Rewinder {
                     no_echo: world.random.permille(200),
                     ttl_seconds: world.random.pick(&[0, 0, 0, 1]),
                 };
-                let (messages, ack_id) = ((0..count).map(message).collect(), Some(ack_id));
+                let messages = (0..count).map(message).collect();
+                let ack_id = Some(ack_id);
                 link.submit(
                     world,
                     Upstream::Transaction {
@@ -252,7 +254,8 @@ impl Workload for Rewinder {
                     own.cloned()
                         .map_or(Audience::Group(room), Audience::Connection),
                 );
-                let (groups, rewind) = (ROOMS.map(group).to_vec(), self.draw_rewind(link, world));
+                let groups = ROOMS.map(group).to_vec();
+                let rewind = self.draw_rewind(link, world);
                 link.send_command(
                     world,
                     Action::Add {

@@ -45,7 +45,8 @@ fn part(id: &StreamId, number: u64) -> Payload {
 
 impl Streamer {
     fn start(&mut self, session: ConnectionId, world: &mut World) {
-        let (id, random) = (StreamId::new(&world.fresh_marker()), &mut world.random);
+        let id = StreamId::new(&world.fresh_marker());
+        let random = &mut world.random;
         let room: GroupName = group(random.pick(&ROOMS));
         let options = StreamOptions {
             no_echo: random.permille(300),

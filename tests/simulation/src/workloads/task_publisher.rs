@@ -71,7 +71,8 @@ impl Workload for TaskPublisher {
             no_echo,
             ttl_seconds,
         } = draw_task(world);
-        let (ack_id, marker) = (Some(link.next_ack_id()), world.fresh_marker());
+        let ack_id = Some(link.next_ack_id());
+        let marker = world.fresh_marker();
         let selection = Selection::unfiltered(Audience::Group(to.clone()));
         match world.random.below(100) {
             0..45 => {
@@ -128,7 +129,8 @@ impl Workload for TaskPublisher {
                 self.bulk_left -= 1;
                 let selection = Selection::unfiltered(Audience::Group(group(BULK)));
                 let item = |_| {
-                    let (selection, metadata) = (selection.clone(), Metadata::default());
+                    let selection = selection.clone();
+                    let metadata = Metadata::default();
                     let payload = text(world.fresh_marker() + &" ".repeat(BULK_BYTES));
                     TransactionItem {
                         message: Sent {

@@ -54,13 +54,10 @@ impl Workload for Watcher {
         let Sender::Group { group, .. } = &message.sender else {
             return;
         };
-        let (list, values) = (self.lists.entry(group.clone()).or_default(), |name| {
-            json_values(&message.payload.bytes, name)
-        });
-        let (event, at) = (
-            values("event").next(),
-            values("at").next().and_then(|at| at.parse().ok()),
-        );
+        let list = self.lists.entry(group.clone()).or_default();
+        let values = |name| json_values(&message.payload.bytes, name);
+        let event = values("event").next();
+        let at = values("at").next().and_then(|at| at.parse().ok());
         list.is_suspended = event == Some("suspended");
         let Some(at) = at.filter(|at| Some(*at) >= list.listed_at) else {
             return;

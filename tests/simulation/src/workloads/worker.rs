@@ -38,7 +38,8 @@ impl Worker {
             no_echo: false,
             ttl_seconds: 0,
         };
-        let (messages, ack_id) = ((0..=id % 3).map(output).collect(), Some(ACK_ID_BASE + id));
+        let messages = (0..=id % 3).map(output).collect();
+        let ack_id = Some(ACK_ID_BASE + id);
         link.submit(
             world,
             Upstream::Transaction {

@@ -126,7 +126,8 @@ impl FaultInjector<'_> {
     /// A process can't be signalled or started, or the stream has no leader.
     pub async fn inject(&self, fault: Fault, victim: usize, seed: u64) -> Result<()> {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (node, other) = (&self.cluster.nodes[victim], random.random_range(1..SIZE));
+        let node = &self.cluster.nodes[victim];
+        let other = random.random_range(1..SIZE);
         let announce = || log_progress(&format!("  {fault}: {}", node.name));
         match fault {
             Fault::GatewayKilled | Fault::GatewayReplaced => {

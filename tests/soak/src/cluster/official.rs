@@ -97,7 +97,8 @@ impl OfficialClient {
     /// # Errors
     /// The client loses its session, or ends.
     pub async fn run(mut self, clients: usize) -> Result<()> {
-        let (name, mut has_said_last) = (self.name, false);
+        let name = self.name;
+        let mut has_said_last = false;
         let mut ticks = interval(PUBLISH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.last_completed < self.last_requested

@@ -79,11 +79,13 @@ impl Cluster {
             )
         })?;
         let blind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (address, unchecked_balancer_address) = (front.local_addr()?, blind.local_addr()?);
+        let address = front.local_addr()?;
+        let unchecked_balancer_address = blind.local_addr()?;
         let nats = spawn_blocking(|| Nats::start(SIZE)).await??;
         let servers: Vec<_> = (0..SIZE).map(|index| nats.address(index)).collect();
         fs::create_dir_all(&setup.directory)?;
-        let (mut nodes, mut tasks) = (Vec::new(), JoinSet::new());
+        let mut nodes = Vec::new();
+        let mut tasks = JoinSet::new();
         for (shards, number) in SHARDS.into_iter().zip(1..) {
             let name = format!("gw-{number}");
             let file = setup.directory.join(format!("{name}.toml"));

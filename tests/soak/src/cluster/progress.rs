@@ -19,7 +19,8 @@ pub fn log_progress(text: &str) {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let (seconds, millis) = (now.as_secs(), now.subsec_millis());
+    let seconds = now.as_secs();
+    let millis = now.subsec_millis();
     println!(
         "{:02}:{:02}:{:02}.{millis:03} {text}",
         seconds / 3600 % 24,

@@ -191,7 +191,8 @@ impl RoundRunner<'_> {
         }
         .url(&cluster.binary, cluster.address())
         .await?;
-        let (mut tasks, clients) = (JoinSet::new(), round.clients + officials.len());
+        let mut tasks = JoinSet::new();
+        let clients = round.clients + officials.len();
         for index in 0..round.clients {
             let address = if index % 2 == 0 {
                 cluster.unchecked_balancer_address
@@ -328,7 +329,8 @@ impl RoundRunner<'_> {
 
     /// Checks the history and the gateways' exits. The partial history of a failed round is checked too.
     fn check(self, history: &History, outcome: Result<()>) -> Result<()> {
-        let (stats, verdict) = (self.stats, check(history));
+        let stats = self.stats;
+        let verdict = check(history);
         stats.counts.add(&self.own_clients.counts.take());
         stats.official.add(&self.official_clients.counts.take());
         stats.features.add(&self.feature_counts.take());

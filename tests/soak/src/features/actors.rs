@@ -96,7 +96,9 @@ impl<'a> Actor<'a> {
             json!({"role": [SEND_ROLE]}),
             random.random(),
         );
-        let (worker, epoch, responses) = (None, None, Vec::new());
+        let worker = None;
+        let epoch = None;
+        let responses = Vec::new();
         Self {
             role,
             run,
@@ -190,7 +192,8 @@ impl<'a> Actor<'a> {
             self.session = self.new_session(json!({"role": [SEND_ROLE]}));
             first = first.saturating_sub(self.random.random_range(0..RECENT_IDS));
         }
-        let (group, is_over_rest) = (self.group, self.random.random_bool(0.2));
+        let group = self.group;
+        let is_over_rest = self.random.random_bool(0.2);
         let id = |number| format!("{group}-{number}");
         let identified = |number, text: &str| {
             let mut request = publish(group, text);
@@ -292,7 +295,8 @@ impl<'a> Actor<'a> {
             None => self.new_session(json!({"role": [SEND_ROLE], "webpubsub.group": [group]})),
         };
         worker.connect().await?;
-        let (mut published, mut end) = (self.next / 2, self.next / 2 + count);
+        let mut published = self.next / 2;
+        let mut end = self.next / 2 + count;
         loop {
             let inputs = std::mem::replace(&mut published, end)..end;
             self.request(
@@ -331,10 +335,8 @@ impl<'a> Actor<'a> {
         } else {
             " tails"
         };
-        let (ack_id, messages) = (
-            (1_u64 << 52) + sequence_id,
-            self.items(2 * input, 2, variant),
-        );
+        let ack_id = (1_u64 << 52) + sequence_id;
+        let messages = self.items(2 * input, 2, variant);
         let request = json!({"type": "transaction", "ackId": ack_id, "messages": messages, "sequenceId": sequence_id});
         worker.send(&[request]).await?;
         while let Some(ack) = worker.response().await? {

@@ -72,7 +72,8 @@ impl Handler {
 
     async fn serve(self, mut socket: BufReader<TcpStream>) -> Result<()> {
         loop {
-            let (mut headers, mut line) = (BTreeMap::new(), String::new());
+            let mut headers = BTreeMap::new();
+            let mut line = String::new();
             while line != "\r\n" {
                 line.clear();
                 ensure!(

@@ -92,7 +92,8 @@ impl Feed<'_> {
         let mut random = SmallRng::seed_from_u64(self.run.seed);
         let mut session = self.session(&mut random);
         loop {
-            let (number, sent_at) = (self.sent.replace(self.sent.get() + 1), Instant::now());
+            let number = self.sent.replace(self.sent.get() + 1);
+            let sent_at = Instant::now();
             let request = json!({
                 "type": "sendToGroup", "group": self.group, "ackId": number, "dataType": "text",
                 "data": number.to_string(),
@@ -157,7 +158,8 @@ impl Feed<'_> {
     /// Joins in a new session, and checks the ack, the rewound messages and the first live ones. Returns the
     /// number of messages, or `None` if the position was rightly refused.
     async fn join(&self, rewind: Rewind<'_>, random: &mut SmallRng) -> Result<Option<u64>> {
-        let (mut session, acknowledged) = (self.session(random), self.acknowledged.get());
+        let mut session = self.session(random);
+        let acknowledged = self.acknowledged.get();
         let text = match rewind {
             Rewind::Last(count) => count.to_string(),
             Rewind::After(mark) => mark.position.clone(),
@@ -174,7 +176,8 @@ impl Feed<'_> {
             session.close().await;
             return Ok(None);
         }
-        let (rewound, complete) = (ack["rewound"].as_u64(), ack["complete"].as_bool());
+        let rewound = ack["rewound"].as_u64();
+        let complete = ack["complete"].as_bool();
         let (rewound, complete) = rewound
             .zip(complete)
             .with_context(|| format!("the join got {ack}"))?;
@@ -210,7 +213,8 @@ impl Feed<'_> {
     /// Checks that the pages after `mark` hold all that was acknowledged. Returns the number of messages, or
     /// `None` if the position was rightly refused.
     async fn read_pages(&self, mark: &Mark, page_size: u32) -> Result<Option<u64>> {
-        let (acknowledged, next) = (self.acknowledged.get(), mark.number + 1);
+        let acknowledged = self.acknowledged.get();
+        let next = mark.number + 1;
         let query = format!("from={}&maxpagesize={page_size}", mark.position);
         let messages = match read_history(self.run.address, HUB, self.group, &query).await? {
             Ok(messages) => messages,

@@ -48,7 +48,8 @@ impl Session {
             "ws://{HOST}{path}?access_token={}",
             token::sign(&path, claims)
         );
-        let (inbox, random) = (VecDeque::new(), SmallRng::seed_from_u64(seed));
+        let inbox = VecDeque::new();
+        let random = SmallRng::seed_from_u64(seed);
         Self {
             address,
             url,

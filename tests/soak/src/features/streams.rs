@@ -18,14 +18,16 @@ const BURST: u64 = 4;
 
 /// Streams to `group` until the stage is `Heal`, and once more afterwards.
 pub async fn run(run: &FeatureRun, group: &str) -> Result<FeatureCounts> {
-    let (mut random, mut counts) = (SmallRng::seed_from_u64(run.seed), FeatureCounts::default());
+    let mut random = SmallRng::seed_from_u64(run.seed);
+    let mut counts = FeatureCounts::default();
     let mut session = |claims| Session::new(run.address, HUB, claims, random.random());
     let mut sender = session(json!({"role": ["webpubsub.sendToGroup"]}));
     let mut member = session(json!({"webpubsub.group": [group]}));
     member.connect().await?;
     for number in 0_u64.. {
         let is_last = *run.stage.borrow() == Stage::Heal;
-        let (id, parts) = (number.to_string(), random.random_range(0..6 * BURST));
+        let id = number.to_string();
+        let parts = random.random_range(0..6 * BURST);
         let step = async {
             let Some((stored, is_whole)) = send(&mut sender, group, &id, parts).await? else {
                 return Ok(0);

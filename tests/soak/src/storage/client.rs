@@ -117,7 +117,8 @@ impl Client {
 
     /// Publishes message `number` under that ack id, and waits for the ack.
     pub async fn publish(&mut self, number: u64, events: &mut Vec<Event>) -> Result<()> {
-        let (connection, message) = (self.state.id.clone(), self.marker(number));
+        let connection = self.state.id.clone();
+        let message = self.marker(number);
         // Sizes vary, so that commits fill the pages of a file unevenly.
         let data = format!("{message} {}", "x".repeat(number as usize * 997 % 3000));
         events.push(Event::Publish(Publish {

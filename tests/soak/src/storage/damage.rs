@@ -79,7 +79,8 @@ impl Damage {
                 )
             }
             Self::BitFlipped => {
-                let (at, bit) = (position(&bytes, random), random.random_range(0..8));
+                let at = position(&bytes, random);
+                let bit = random.random_range(0..8);
                 bytes[at] ^= 1 << bit;
                 format!("bit {bit} of byte {at} flipped")
             }
@@ -121,11 +122,13 @@ fn position(bytes: &[u8], random: &mut SmallRng) -> usize {
 
 /// Lists the regular files below `root` as sorted relative paths.
 pub(super) fn files(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let (mut files, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+    let mut files = Vec::new();
+    let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
-            let (kind, path) = (entry.file_type()?, directory.join(entry.file_name()));
+            let kind = entry.file_type()?;
+            let path = directory.join(entry.file_name());
             if kind.is_dir() {
                 directories.push(path);
             } else if kind.is_file() {

@@ -123,7 +123,8 @@ pub async fn run(
     } else {
         1
     };
-    let (mut summary, mut current) = (Summary::default(), None);
+    let mut summary = Summary::default();
+    let mut current = None;
     for seed in seeds {
         let number = seed / cases_per_scenario;
         let mut scenario = match current
@@ -228,10 +229,8 @@ impl Scenario {
         let mut command = GatewayCommand::on_disk(binary, &store, "sync");
         let mut nats = None;
         if target == Target::Nats {
-            let (servers, victim) = (
-                Nats::start(NATS_SERVERS)?,
-                random.random_range(0..NATS_SERVERS),
-            );
+            let servers = Nats::start(NATS_SERVERS)?;
+            let victim = random.random_range(0..NATS_SERVERS);
             command.arguments = vec![
                 "--store=nats".to_owned(),
                 "--node-name=gateway".to_owned(),
@@ -254,11 +253,13 @@ impl Scenario {
             .arguments
             .push(format!("--config={}", configuration.display()));
         let gateway = Gateway::start_with_log(command, Some(directory.path().join("log"))).await?;
-        let (mut hubs, mut events) = (Vec::new(), Vec::new());
+        let mut hubs = Vec::new();
+        let mut events = Vec::new();
         for name in HUBS {
             hubs.push(Hub::open(&gateway, name, &mut events).await?);
         }
-        let (backups, ending) = (Vec::new(), String::new());
+        let backups = Vec::new();
+        let ending = String::new();
         Ok(Self {
             number,
             gateway,
@@ -438,7 +439,8 @@ impl Scenario {
             );
             return Ok(Outcome::StartRefused);
         }
-        let (mut worst, mut ended) = (Outcome::Survived, Vec::new());
+        let mut worst = Outcome::Survived;
+        let mut ended = Vec::new();
         for (index, hub) in hubs.iter_mut().enumerate() {
             let outcome = hub.exchange(&self.gateway, 3, true, &mut events).await?;
             let is_bystander = hub_of(file).is_some_and(|damaged| damaged != hub.name);
@@ -604,7 +606,8 @@ impl Hub {
         includes_absent: bool,
         events: &mut Vec<Event>,
     ) -> Result<Outcome> {
-        let (address, last) = (gateway.address(), self.published + count);
+        let address = gateway.address();
+        let last = self.published + count;
         let mut attempt = async || {
             self.publisher.resume(address, events).await?;
             self.reader.resume(address, events).await?;

@@ -215,7 +215,8 @@ impl Fixture {
 
     /// Returns `true` if the outbox has nothing left to transmit. Anything pulled is put back.
     fn is_drained(&self) -> bool {
-        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut out = BytesMut::new();
+        let mut sent = Vec::new();
         let mut outbox = self.outbox.lock();
         let attach_id = self.writer.attach_id;
         outbox.transmit(attach_id, Time(0), 1, &mut out, &mut sent, Waker::noop());

@@ -115,7 +115,8 @@ mod tests {
         #[test]
         fn pages_behave_like_a_list_under_any_pushes_and_pops(steps in proptest::collection::vec((0u64..2_500, 0u64..2_500), 0..6)) {
             let mut pages = RequestPages::default();
-            let (mut first, mut next) = (0, 0);
+            let mut first = 0;
+            let mut next = 0;
             for (pushes, pops) in steps {
                 for _ in 0..pushes {
                     prop_assert_eq!(pages.push(request(u128::from(next))), next);

@@ -335,7 +335,8 @@ impl History {
                 offset: mark.offset,
                 part,
             };
-            let (time, previous) = (mark.time, self.default_pruned_mark);
+            let time = mark.time;
+            let previous = self.default_pruned_mark;
             self.push(
                 group,
                 HistoryMessage {

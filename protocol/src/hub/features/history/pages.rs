@@ -109,13 +109,11 @@ impl Pages {
         removed: &[u8],
         items: impl Iterator<Item = (Option<HistoryItem>, usize)>,
     ) -> Option<Vec<(u64, HistoryItem, usize)>> {
-        let (key, mut page) = (
-            self.next_number,
-            Page {
-                id,
-                ..Page::default()
-            },
-        );
+        let key = self.next_number;
+        let mut page = Page {
+            id,
+            ..Page::default()
+        };
         let mut remaining = Vec::new();
         for (index, (item, bytes)) in items.enumerate() {
             let number = key + index as u64;

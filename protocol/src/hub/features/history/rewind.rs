@@ -38,7 +38,10 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey) {
 }
 
 fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &[GroupName]) {
-    let (state, record, offset, time) = (ctx.hub_state(), ctx.record, ctx.offset, ctx.time);
+    let state = ctx.hub_state();
+    let record = ctx.record;
+    let offset = ctx.offset;
+    let time = ctx.time;
     let Some(mut session) = ctx.sessions.get(key) else {
         return;
     };

@@ -86,7 +86,9 @@ pub fn select<'a>(
     let mut heads: BinaryHeap<_> = groups
         .filter_map(|(index, group)| Some((group.peek()?.0.message_ref, index)))
         .collect();
-    let (mut messages, mut bytes, mut is_clipped) = (Vec::new(), 0, false);
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    let mut is_clipped = false;
     while let Some((_, index)) = heads.pop()
         && let Some((kept, newer_in_group)) = candidates[index].next()
     {

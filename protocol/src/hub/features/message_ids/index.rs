@@ -88,10 +88,8 @@ impl QueueIndex {
 
     /// Adds an entry to the back of the queue, and makes it the newest of its bucket.
     fn link(&mut self, hash: u32) {
-        let (bucket, number) = (
-            self.bucket(hash),
-            self.first.wrapping_add(self.entries.len() as u32),
-        );
+        let bucket = self.bucket(hash);
+        let number = self.first.wrapping_add(self.entries.len() as u32);
         let older = std::mem::replace(&mut self.buckets[bucket], number);
         self.entries.push_back(Entry { hash, older });
     }

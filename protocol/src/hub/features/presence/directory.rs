@@ -71,10 +71,8 @@ impl Default for Directory {
 
 impl Part {
     pub fn insert(&mut self, group: &GroupName, member: &SessionIdentity) {
-        let (members, json) = (
-            self.groups.entry(group.clone()).or_default(),
-            member_json(member),
-        );
+        let members = self.groups.entry(group.clone()).or_default();
+        let json = member_json(member);
         members.json_bytes += json.len();
         let replaced = members
             .json

@@ -102,7 +102,8 @@ impl MessageSender {
     pub fn on_applied(&mut self, ctx: &LiveContext, applied: Offset) {
         self.applied = applied;
         if self.filled_at.is_none() {
-            let (mut part, rules) = (Part::default(), ctx.state.rules());
+            let mut part = Part::default();
+            let rules = ctx.state.rules();
             for (group, members) in ctx.sessions.groups() {
                 if rules.presence_rule(group.as_str()).is_some() {
                     members
@@ -151,7 +152,8 @@ impl MessageSender {
     /// there is no such work, or if the directory is not up to date: some shard's part has not reached
     /// `filled_at`, or the offset of the oldest notification.
     fn next_record(&mut self, ctx: &LiveContext, queue: &Queue) -> Option<NotificationsSent> {
-        let (filled_at, directory) = (self.filled_at?, self.directory.lock());
+        let filled_at = self.filled_at?;
+        let directory = self.directory.lock();
         // Without presence rules, the other shards may have stopped updating the directory. There is no need
         // to wait for them, because the record then has no messages and only removes notifications.
         let has_rules = !ctx.state.rules().current().presence.is_empty();
@@ -234,7 +236,8 @@ impl RecordBuilder<'_> {
     /// group instead. Returns `None` if the queue is empty, or if the directory does not reflect the oldest
     /// notification's record yet, because its offset is after `self.at`.
     fn record_for_oldest(&self, queue: &Queue) -> Option<NotificationsSent> {
-        let (mut sent, mut bytes) = (NotificationsSent::default(), 0);
+        let mut sent = NotificationsSent::default();
+        let mut bytes = 0;
         // For each group, the index in `sent.messages` of the message that lists its members. All watchers
         // that need the list become recipients of that one message.
         let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
@@ -243,11 +246,9 @@ impl RecordBuilder<'_> {
             .map(|(_, entry)| entry)
             .take(NOTIFICATIONS_PER_RECORD_MAX);
         for entry in entries.take_while(|entry| entry.notification.offset <= self.at) {
-            let (key, group, kind) = (
-                entry.notification.key(),
-                &entry.notification.group,
-                entry.notification.kind,
-            );
+            let key = entry.notification.key();
+            let group = &entry.notification.group;
+            let kind = entry.notification.kind;
             let is_first = sent.removed_for_watchers.is_empty();
             let is_suspended = self.ctx.state.suspended_groups().contains(group);
             // A `Suspended` notification is meant for a suspended group, and the other kinds for a group that
@@ -306,15 +307,14 @@ impl RecordBuilder<'_> {
             notification,
             members,
         } = entry;
-        let (group, identity, event) = (
-            &notification.group,
-            &notification.subject.identity,
-            notification.kind.name(),
-        );
+        let group = &notification.group;
+        let identity = &notification.subject.identity;
+        let event = notification.kind.name();
         let own_id = || vec![identity.connection_id.clone()];
         let (json, recipients) = match notification.kind {
             PresenceKind::Joined | PresenceKind::Left => {
-                let (at, member) = (notification.offset.0, member_json(identity));
+                let at = notification.offset.0;
+                let member = member_json(identity);
                 let members = members.unwrap_or_else(|| self.directory.count(group));
                 (
                     format!(r#"{{"event":"{event}","at":{at},{member},"members":{members}}}"#),
@@ -322,7 +322,8 @@ impl RecordBuilder<'_> {
                 )
             }
             PresenceKind::Present => {
-                let (at, list) = (self.at.0, self.directory.list(group));
+                let at = self.at.0;
+                let list = self.directory.list(group);
                 (
                     format!(r#"{{"event":"{event}","at":{at},"members":[{list}]}}"#),
                     own_id(),

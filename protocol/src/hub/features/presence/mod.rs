@@ -130,7 +130,8 @@ impl Presence {
         group: &GroupName,
         kind: PresenceKind,
     ) {
-        let (rules, is_join) = (ctx.rules(), kind == PresenceKind::Joined);
+        let rules = ctx.rules();
+        let is_join = kind == PresenceKind::Joined;
         if rules.has_presence_event(group.as_str(), is_join) {
             self.handler_queue
                 .push(notification(ctx, subject.clone(), group, kind), None);

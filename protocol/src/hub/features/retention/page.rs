@@ -500,7 +500,8 @@ impl PageReader {
             progress,
             now,
         });
-        let (first, end) = (Position::new(epoch, self.first), Position::new(epoch, end));
+        let first = Position::new(epoch, self.first);
+        let end = Position::new(epoch, end);
         HistoryPage {
             messages,
             first,

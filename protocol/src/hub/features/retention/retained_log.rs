@@ -76,7 +76,8 @@ impl RetainedLog {
     }
 
     pub fn restore(stored: RetainedLogCheckpoint) -> Self {
-        let (mut totals, mut bytes) = (VecDeque::new(), 0_u64);
+        let mut totals = VecDeque::new();
+        let mut bytes = 0_u64;
         for span in &stored.spans {
             totals.push_back(bytes);
             bytes = bytes.saturating_add(span.bytes);
@@ -272,7 +273,8 @@ impl RetainedLog {
     pub fn start_within(&self, bytes_max: u64, is_in_memory: bool) -> Offset {
         let bytes_per_offset = bytes_per_offset(is_in_memory);
         let end = self.spans.back().map_or(0, |span| span.end);
-        let (mut start, mut bytes) = (self.start.0, self.bytes);
+        let mut start = self.start.0;
+        let mut bytes = self.bytes;
         for span in &self.spans {
             if bytes.saturating_add(end.saturating_sub(start).saturating_mul(bytes_per_offset))
                 <= bytes_max

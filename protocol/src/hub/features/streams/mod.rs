@@ -60,7 +60,8 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         *next_part += 1;
         *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
     }
-    let (time, record_time) = (ctx.time, ctx.record.time);
+    let time = ctx.time;
+    let record_time = ctx.record.time;
     ctx.update_session(|session| match change {
         StreamChange::Start => session
             .streams
@@ -345,7 +346,8 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
         retention_seconds,
         ..
     } = &mut ctx.sessions[key];
-    let (streams, mut outbox) = (streams.get_or_insert_default(), outbox.lock());
+    let streams = streams.get_or_insert_default();
+    let mut outbox = outbox.lock();
     let socket = outbox.attached_socket()?;
     let retention_start = Time(
         ctx.now

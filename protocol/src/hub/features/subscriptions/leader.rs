@@ -133,7 +133,8 @@ impl Leader {
         let Some(subscriptions) = ctx.state.subscriptions() else {
             return self.changed.extend(self.entries.keys());
         };
-        let (record, effects) = (&validated.record, subscriptions.last_record());
+        let record = &validated.record;
+        let effects = subscriptions.last_record();
         if ctx.proposer.is_own_key(&record.key.append) {
             self.resolved_through = self.resolved_through.max(record.key.append.counter);
         }
@@ -318,7 +319,8 @@ impl Leader {
     /// sets the subscription's timer. Queues the subscription if the limit on appends or on scans is reached,
     /// and drops its entry if it has been deleted.
     fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
-        let (state, timer) = (ctx.state, Timer::Feature(FeatureTimer::Subscription(id)));
+        let state = ctx.state;
+        let timer = Timer::Feature(FeatureTimer::Subscription(id));
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };

@@ -61,7 +61,8 @@ impl<'a> Planner<'a> {
         expected: Capacity,
         grace_end: Time,
     ) -> Self {
-        let (settings, is_in_memory) = (subscription.settings(), ctx.config.is_log_in_memory);
+        let settings = subscription.settings();
+        let is_in_memory = ctx.config.is_log_in_memory;
         let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
             && ctx.state.backlog_bytes(subscription, is_in_memory) > skip_above_bytes(subscription);
         let log = ctx.state.readable_log().filter(|_| must_skip);
@@ -163,10 +164,8 @@ impl<'a> Planner<'a> {
     /// Builds the body of an `Advanced` record that removes the messages in `ended` from the subscription,
     /// and moves its cursor as far as possible. The record expires no leases.
     fn advanced(&self, ended: Vec<MessageRef>) -> Box<Advanced> {
-        let (subscription, previous) = (
-            self.subscription.name().clone(),
-            self.subscription.previous(),
-        );
+        let subscription = self.subscription.name().clone();
+        let previous = self.subscription.previous();
         let cursor = self.cursor_after(ended.iter().copied());
         Box::new(Advanced {
             subscription,
@@ -230,7 +229,8 @@ impl<'a> Planner<'a> {
             return None;
         }
         let origins = open.iter().map(|(open, _)| open.delivery.message);
-        let (subscriptions, rules) = (self.ctx.state.subscriptions()?, self.ctx.state.rules());
+        let subscriptions = self.ctx.state.subscriptions()?;
+        let rules = self.ctx.state.rules();
         let group = self.subscription.settings().dead_letter_group.as_ref();
         let Some(group) = group.filter(|group| subscriptions.is_stored(group, rules)) else {
             return self.skip(origins.chain(waiting.map(|message| message.origin)));
@@ -270,7 +270,9 @@ impl<'a> Planner<'a> {
         let mut letters = letters.take(TRANSACTION_MESSAGES_MAX).peekable();
         // All messages of a transaction have the same user.
         let user_id = letters.peek()?.message.user_id.clone();
-        let (mut items, mut ended, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut ended = Vec::new();
+        let mut bytes = 0;
         for letter in letters.take_while(|letter| letter.message.user_id == user_id) {
             let item = letter.to_item(self.subscription.name(), group, *self.ctx.epoch);
             bytes += item.message.content_bytes() + group.as_str().len() + DEAD_LETTER_BYTES;
@@ -316,9 +318,11 @@ impl<'a> Planner<'a> {
             .waiting()
             .take(self.subscription.openable_count() + self.expected.openable_count);
         let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
-        let (mut picker, mut messages, mut bytes) =
-            (self.subscription.workers.picker(), Vec::new(), 0);
-        let (mut expected_credit, mut epoch_prefix) = (0..self.expected.credit, None);
+        let mut picker = self.subscription.workers.picker();
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        let mut expected_credit = 0..self.expected.credit;
+        let mut epoch_prefix = None;
         for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
             let Some((message, attempt)) = candidate else {
                 if messages.is_empty() && open_to_read.is_empty() {
@@ -361,7 +365,8 @@ impl<'a> Planner<'a> {
     /// one span is not worth a record, unless it passes the newest message.
     fn move_cursor(&self) -> Option<Body> {
         let cursor = self.buffer.cursor_after(0, self.subscription);
-        let (log, old) = (self.ctx.state.readable_log()?, self.subscription.cursor());
+        let log = self.ctx.state.readable_log()?;
+        let old = self.subscription.cursor();
         let is_worthwhile =
             cursor > self.subscription.newest() || log.start_of_span_at(cursor.offset) > old.offset;
         (cursor > old && is_worthwhile).then(|| Body::Advanced(self.advanced(Vec::new())))

@@ -176,11 +176,10 @@ impl Subscription {
             counts,
             ..
         } = *self;
-        let (name, settings) = (self.name.clone(), self.settings.clone());
-        let (open, workers) = (
-            self.open().cloned().collect(),
-            self.workers.iter().cloned().collect(),
-        );
+        let name = self.name.clone();
+        let settings = self.settings.clone();
+        let open = self.open().cloned().collect();
+        let workers = self.workers.iter().cloned().collect();
         SubscriptionCheckpoint {
             name,
             settings,
@@ -350,8 +349,9 @@ impl Subscription {
 
     /// Chooses a worker for each message, up to the first that can't be leased.
     fn choose_workers(&self, messages: &[QueuedMessage]) -> Vec<Lessee> {
-        let (mut picker, mut openable_count, mut last) =
-            (self.workers.picker(), self.openable_count(), None);
+        let mut picker = self.workers.picker();
+        let mut openable_count = self.openable_count();
+        let mut last = None;
         let choose = |message: &QueuedMessage| {
             let is_available = match self.open.get(&message.origin) {
                 Some(open) => matches!(open.state, OpenState::Backoff { .. }),

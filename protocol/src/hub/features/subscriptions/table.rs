@@ -250,7 +250,8 @@ impl Subscriptions {
     /// two subscriptions take them. The backlog limits would not stop that, because they don't apply to the
     /// publishing of dead letters.
     fn has_dead_letter_cycle(&self, settings: &SubscriptionSettings) -> bool {
-        let (patterns, mut seen) = (Patterns::new(settings), BTreeSet::new());
+        let patterns = Patterns::new(settings);
+        let mut seen = BTreeSet::new();
         let mut groups: Vec<&GroupName> = settings.dead_letter_group.iter().collect();
         while let Some(group) = groups.pop() {
             if patterns.matches(group) {

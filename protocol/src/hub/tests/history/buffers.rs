@@ -88,7 +88,8 @@ proptest! {
         steps in vec(any_step(), 1..120),
         steps_max in 1..200_usize,
     ) {
-        let (mut world, mut list) = (hub(rules), Vec::new());
+        let mut world = hub(rules);
+        let mut list = Vec::new();
         for step in steps {
             world.shard.set_fold_steps_max(steps_max);
             match step {
@@ -265,7 +266,8 @@ fn ignored_records_leave_no_message() {
         message_ids: id_rules(300, 100).message_ids,
         ..keep(10)
     });
-    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
     world.send(&alice, [publish_with_id(1, "id", "a")]);
     world.send(&bob, [publish_with_id(1, "id", "a")]);
     let (_, records) = world.store();
@@ -333,11 +335,10 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
 
 #[test]
 fn a_kept_payload_does_not_share_a_larger_buffer() {
-    let (mut world, buffer) = (hub(keep(10)), Bytes::from(vec![b'x'; 10_000]));
-    let (payload, metadata) = (
-        Payload::text(buffer.slice(..5_000)).unwrap(),
-        Metadata::default(),
-    );
+    let mut world = hub(keep(10));
+    let buffer = Bytes::from(vec![b'x'; 10_000]);
+    let payload = Payload::text(buffer.slice(..5_000)).unwrap();
+    let metadata = Metadata::default();
     let sent = log::Sent {
         selection: to_group("g"),
         ttl_seconds: 0,

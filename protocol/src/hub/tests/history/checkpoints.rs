@@ -108,7 +108,8 @@ impl Stored {
         for (key, (covered_offset, bytes)) in &self.parts {
             loader.load(&key.to_string(), *covered_offset, bytes.clone())?;
         }
-        let (log, budget) = (&self.world.log, Arc::new(MemoryBudget::new(usize::MAX)));
+        let log = &self.world.log;
+        let budget = Arc::new(MemoryBudget::new(usize::MAX));
         let records = || (0..).map(Offset).zip(log.iter().cloned()).skip(self.first);
         let mut resolver =
             loader.into_resolver(&settings(), 1, boot, &budget, Offset(log.len() as u64))?;
@@ -206,7 +207,8 @@ proptest! {
                     world.say(&format!("g{group}"), &vec![ack_id.to_string(); count].join(" "));
                 }
                 Step::Rewind { session, group, count } => {
-                    let (client, name) = (&clients[usize::from(session)], format!("g{group}"));
+                    let client = &clients[usize::from(session)];
+                    let name = format!("g{group}");
                     world.send(client, [rewind(ack_id, &name, count), leave(None, &name)]);
                     world.commit_all();
                 }

@@ -101,7 +101,8 @@ impl World {
         groups: &[&str],
         rewind: &str,
     ) -> Result<Client, OpenError> {
-        let (id, open_id) = (session.identity.connection_id.clone(), OpenId(u64::MAX));
+        let id = session.identity.connection_id.clone();
+        let open_id = OpenId(u64::MAX);
         let session = NewSession {
             groups: groups.iter().map(|name| group(name)).collect(),
             ..session

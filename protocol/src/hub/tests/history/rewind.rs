@@ -313,7 +313,8 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
     assert_eq!(world.read_frames(&by_token), ["connected @6 +1", "1 b@5"]);
     assert_eq!(world.shard.take_stats().redelivered, 0);
     assert_eq!(world.rewind_outcome("g", 0), "0");
-    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
     assert_eq!(world.round_trip(&alice, join(None, "g")), ["1 b@5"]);
     let selection = Selection::unfiltered(Audience::All);
     world
@@ -577,7 +578,8 @@ fn the_application_gets_positions_also_for_duplicates() {
         message_ids: id_rules(300, 100).message_ids,
         ..keep(10)
     });
-    let (payload, metadata) = (text_payload("a"), Metadata::new([("id", "1")]).unwrap());
+    let payload = text_payload("a");
+    let metadata = Metadata::new([("id", "1")]).unwrap();
     let send = Action::Send(Sent {
         selection: to_group("g"),
         ttl_seconds: 0,

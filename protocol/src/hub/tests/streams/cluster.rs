@@ -10,10 +10,8 @@ fn streaming_on(cluster: Cluster, publisher: usize, member: usize) -> (Cluster, 
     cluster
         .execute(A, Action::RaiseLevel(LEVEL_HISTORY))
         .unwrap();
-    let (alice, bob) = (
-        cluster.open_with(publisher, new_session("alice")),
-        cluster.open(member, "bob"),
-    );
+    let alice = cluster.open_with(publisher, new_session("alice"));
+    let bob = cluster.open(member, "bob");
     cluster[publisher].send(&alice, [start("s"), part("s", 1, "a")]);
     cluster.commit_all();
     assert_eq!(

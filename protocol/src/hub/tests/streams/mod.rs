@@ -72,7 +72,8 @@ fn allow_streams(mut world: World) -> World {
 /// Returns a world, the publisher `alice`, and `bob`, who is in the group `g`.
 fn world() -> (World, Client, Client) {
     let mut world = allow_streams(World::new());
-    let (alice, bob) = (world.open("alice"), world.open_in("bob", &["g"]));
+    let alice = world.open("alice");
+    let bob = world.open_in("bob", &["g"]);
     (world, alice, bob)
 }
 
@@ -157,7 +158,8 @@ fn consecutive_parts_share_a_record_and_an_ack() {
 fn a_record_holds_at_most_256_kib_and_is_applied_in_slices() {
     let (mut world, alice, _) = streaming();
     world.shard.set_fold_steps_max(1);
-    let (logged, text) = (world.log.len(), "x".repeat(64 << 10));
+    let logged = world.log.len();
+    let text = "x".repeat(64 << 10);
     assert_eq!(
         exchange(
             &mut world,
@@ -333,10 +335,8 @@ fn a_refused_start_gets_stream_closed_and_then_its_ack() {
         world.round_trip(&alice, with_timeout(3_600_000)),
         ["next s 1", "ack 1"]
     );
-    let (longest, too_long) = (
-        "i".repeat(STREAM_ID_BYTES_MAX),
-        "i".repeat(STREAM_ID_BYTES_MAX + 1),
-    );
+    let longest = "i".repeat(STREAM_ID_BYTES_MAX);
+    let too_long = "i".repeat(STREAM_ID_BYTES_MAX + 1);
     let answers = exchange(&mut world, &alice, [start(&longest), start(&too_long)]);
     assert_eq!(
         answers,
@@ -396,10 +396,8 @@ fn a_session_has_a_limited_number_of_open_streams() {
 #[test]
 fn the_options_of_the_start_hold_for_every_part() {
     let (mut world, _, bob) = world();
-    let (carol, metadata) = (
-        world.open_in("carol", &["g"]),
-        Metadata::new([("k", "v")]).unwrap(),
-    );
+    let carol = world.open_in("carol", &["g"]);
+    let metadata = Metadata::new([("k", "v")]).unwrap();
     let start = start_with("s", None, |o| {
         (o.no_echo, o.ttl_seconds, o.metadata) = (true, 1, metadata.clone())
     });
@@ -513,10 +511,8 @@ fn a_part_that_is_not_stored_ends_the_stream_and_no_good_end_follows() {
     );
     world.send(&alice, [part("s", 3, "c"), end("s")]);
     world.fail(FailureCertainty::Definite);
-    let (s, t) = (
-        "closed s InternalServerError",
-        "closed t InternalServerError",
-    );
+    let s = "closed s InternalServerError";
+    let t = "closed t InternalServerError";
     assert_eq!(world.read_frames(&alice), [s, t, s, s]);
     world.fail(FailureCertainty::Definite);
     wait_and_commit(&mut world, 100);

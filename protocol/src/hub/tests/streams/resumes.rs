@@ -15,7 +15,8 @@ fn only_a_session_with_streams_gets_connected_again_and_before_its_messages() {
     let (mut world, alice, bob) = streaming();
     let carol = world.open_in("carol", &["g"]);
     exchange(&mut world, &carol, [start("t"), part("t", 1, "x")]);
-    let (bob, carol) = (world.resume(&bob), world.resume(&carol));
+    let bob = world.resume(&bob);
+    let carol = world.resume(&carol);
     assert_eq!(world.read_frames(&carol), ["connected", "1 t#1 x"]);
     assert_eq!(
         world.round_trip(&bob, start("u")),
@@ -134,7 +135,8 @@ fn streams_their_messages_and_their_ends_survive_a_restart() {
         );
         world.send(&alice, [part("s", 4, "lost")]);
         restart(&mut world);
-        let (alice, bob) = (world.resume(&alice), world.resume(&bob));
+        let alice = world.resume(&alice);
+        let bob = world.resume(&bob);
         let answers = exchange(
             &mut world,
             &alice,

@@ -414,7 +414,8 @@ fn while_memory_is_short_no_message_is_buffered_before_it_can_be_leased() {
         ..over("g")
     });
     world.publish_to("g", "0");
-    let (job, pull) = (world.pull_one("q"), world.start_pull("q", 1));
+    let job = world.pull_one("q");
+    let pull = world.start_pull("q", 1);
     world.commit_all();
     world
         .budget

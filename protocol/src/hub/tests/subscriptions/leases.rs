@@ -50,7 +50,8 @@ fn a_worker_that_was_overtaken_publishes_nothing() {
     let watcher = world.open_in("watcher", &["out"]);
     world.publish_to("g", "a");
     world.publish_to("g", "b");
-    let (slow, other) = (world.pull_one("q"), world.pull_one("q"));
+    let slow = world.pull_one("q");
+    let other = world.pull_one("q");
     world.pass_ms(ACK_WAIT_MS - 1);
     world.execute(other.settle(Outcome::Renew)).unwrap();
     world.pass_ms(1);
@@ -114,7 +115,8 @@ fn a_settlement_that_is_fenced_of_another_epoch_or_repeated_changes_nothing() {
 #[test]
 fn sessions_take_turns_within_their_credit() {
     let mut world = world_with(over("g"));
-    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    let alice = world.open("alice");
+    let bob = world.open("bob");
     world.add_worker("alice", 3, u64::MAX);
     world.add_worker("bob", 2, u64::MAX);
     world.publish_to("g", "1");

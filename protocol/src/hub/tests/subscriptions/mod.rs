@@ -93,10 +93,8 @@ impl Job {
 
     fn settlement(&self, outcome: Outcome) -> Settlement {
         let delivery = self.0.delivery().unwrap();
-        let (subscription, id) = (
-            name(&delivery.subscription),
-            DeliveryId::parse(&delivery.id).unwrap(),
-        );
+        let subscription = name(&delivery.subscription);
+        let id = DeliveryId::parse(&delivery.id).unwrap();
         Settlement {
             subscription,
             delivery: id,
@@ -540,10 +538,8 @@ fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
     let full: Vec<_> = (0..8)
         .map(|number| (format!("k{number}"), "v".repeat(1_022)))
         .collect();
-    let (own, full) = (
-        Metadata::new([("attempts", "old"), ("k", "v")]).unwrap(),
-        Metadata::new(full).unwrap(),
-    );
+    let own = Metadata::new([("attempts", "old"), ("k", "v")]).unwrap();
+    let full = Metadata::new(full).unwrap();
     for metadata in [own, full.clone()] {
         world
             .execute(Action::Send(Sent {

@@ -127,7 +127,8 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
             ..over("dead")
         },
     );
-    let (backoff_seconds, retention_seconds) = (BACKOFF_SECONDS.to_vec(), RETENTION_SECONDS as u32);
+    let backoff_seconds = BACKOFF_SECONDS.to_vec();
+    let retention_seconds = RETENTION_SECONDS as u32;
     let settings = SubscriptionSettings {
         deliveries_max,
         outstanding_max,
@@ -144,7 +145,8 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
     };
     let mut jobs: Vec<Job> = Vec::new();
     for step in steps {
-        let (now, lease_end) = (world.now, world.now.plus_ms(ACK_WAIT_MS));
+        let now = world.now;
+        let lease_end = world.now.plus_ms(ACK_WAIT_MS);
         match step {
             Step::Publish(count, bytes) => {
                 let texts = (queue.tasks.len()..)
@@ -167,7 +169,8 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
             }
             Step::Pull(count_max) => {
                 // A pull may get fewer messages than it asks for, but gets one if any is available.
-                let (available, pulled) = (queue.available(now), world.pull("q", count_max));
+                let available = queue.available(now);
+                let pulled = world.pull("q", count_max);
                 let numbers: Vec<usize> = pulled.iter().map(number_of).collect();
                 assert!(
                     available.starts_with(&numbers) && numbers.len() <= count_max as usize,
@@ -184,13 +187,11 @@ fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
             }
             Step::Settle(index, outcome, delay_seconds) if !jobs.is_empty() => {
                 let job = index.get(&jobs[jobs.len().saturating_sub(5)..]);
-                let (number, settlement) = (
-                    number_of(job),
-                    Settlement {
-                        delay_seconds,
-                        ..job.settlement(outcome)
-                    },
-                );
+                let number = number_of(job);
+                let settlement = Settlement {
+                    delay_seconds,
+                    ..job.settlement(outcome)
+                };
                 let task = &mut queue.tasks[number];
                 let is_current =
                     task.attempts == job.attempt() && matches!(task.state, State::LeasedUntil(_));

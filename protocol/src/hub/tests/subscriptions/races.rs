@@ -93,7 +93,8 @@ fn a_pull_fails_if_its_subscription_is_missing_or_deleted_or_its_record_is_not_s
     let mut world = world_with(over("g"));
     let not_stored = world.start_pull("q", 1);
     world.fail(crate::log::FailureCertainty::Definite);
-    let (missing, deleted) = (world.start_pull("other", 1), world.start_pull("q", 1));
+    let missing = world.start_pull("other", 1);
+    let deleted = world.start_pull("q", 1);
     world.commit_all();
     world
         .execute(Action::DeleteSubscription(name("q")))

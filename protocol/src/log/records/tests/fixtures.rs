@@ -411,7 +411,8 @@ fn other_records() -> Vec<(&'static str, Record)> {
 
 /// Records of gateways that share a log.
 fn node_records() -> Vec<(&'static str, Record)> {
-    let (c1, c2) = (ConnectionId::new("c-1"), ConnectionId::new("c-2"));
+    let c1 = ConnectionId::new("c-1");
+    let c2 = ConnectionId::new("c-2");
     let plain_record = |body| fixture_record(2, 1, None, None, body);
     let started = NodeStarted {
         node: NodeName::new("gw-1").unwrap(),
@@ -657,7 +658,8 @@ fn presence_records() -> Vec<(&'static str, Record)> {
 /// Joins with a rewind, and the deletion of history.
 fn history_records() -> Vec<(&'static str, Record)> {
     let plain_record = |body| fixture_record(2, 1, None, None, body);
-    let (connection_id, groups) = (|| ConnectionId::new("c-1"), || vec![group_name("lobby")]);
+    let connection_id = || ConnectionId::new("c-1");
+    let groups = || vec![group_name("lobby")];
     let plan = |start| {
         Some(Box::new(RewindPlan {
             start,
@@ -720,7 +722,8 @@ fn stream_records() -> Vec<(&'static str, Record)> {
         metadata,
         idle_timeout_ms: 1_000,
     };
-    let (connection_id, user_id) = (ConnectionId::new("c-1"), Some(UserId::new("ada")));
+    let connection_id = ConnectionId::new("c-1");
+    let user_id = Some(UserId::new("ada"));
     let stream = std::sync::Arc::new(Stream {
         connection_id,
         user_id,
@@ -769,10 +772,8 @@ fn stream_records() -> Vec<(&'static str, Record)> {
 
 fn subscription_records() -> Vec<(&'static str, Record)> {
     let plain_record = |body| fixture_record(2, 1, None, None, body);
-    let (name, c1) = (
-        || SubscriptionName::new("q").unwrap(),
-        || ConnectionId::new("c-1"),
-    );
+    let name = || SubscriptionName::new("q").unwrap();
+    let c1 = || ConnectionId::new("c-1");
     let settings = SubscriptionSettings {
         groups: vec!["jobs.*".to_owned()],
         ack_wait_seconds: 300,
@@ -792,13 +793,11 @@ fn subscription_records() -> Vec<(&'static str, Record)> {
             start,
         }))
     };
-    let (origin, previous) = (
-        MessageRef {
-            offset: Offset(17),
-            part: 2,
-        },
-        Offset(300),
-    );
+    let origin = MessageRef {
+        offset: Offset(17),
+        part: 2,
+    };
+    let previous = Offset(300);
     let messages = vec![QueuedMessage {
         origin,
         published_at: Time(1_000),

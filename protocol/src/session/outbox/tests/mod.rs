@@ -184,7 +184,8 @@ fn a_pong_between_two_writes_keeps_the_other_items_in_order() {
     let attach_id = outbox.attach();
     let _ = outbox.reply(connected());
     deliver(&mut outbox, ["a", "b"]);
-    let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+    let mut out = BytesMut::new();
+    let mut sent = Vec::new();
     outbox.transmit(
         attach_id,
         NOW,
@@ -206,7 +207,8 @@ fn an_older_socket_changes_nothing_and_is_aborted() {
     let mut outbox = reliable_outbox();
     let old = outbox.attach();
     deliver(&mut outbox, ["a", "b"]);
-    let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+    let mut out = BytesMut::new();
+    let mut sent = Vec::new();
     outbox.transmit(old, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
     let new = outbox.attach();
     assert!(!outbox.is_current(old) && outbox.is_current(new));
@@ -329,7 +331,8 @@ fn the_text_of_a_reply_counts_towards_the_reply_limit() {
 fn unreliable_messages_have_no_ids_and_are_freed_once_written() {
     let mut outbox = outbox(Subprotocol::Json);
     let attach_id = outbox.attach();
-    let (a, b) = (shared_message("a"), shared_message("b"));
+    let a = shared_message("a");
+    let b = shared_message("b");
     let _ = outbox.deliver(&a);
     let _ = outbox.deliver(&b);
     assert_eq!(transmit_once(&mut outbox, attach_id, 1), ["a"]);
@@ -368,7 +371,8 @@ fn unwritten_messages_are_retained_for_an_unreliable_client() {
     let mut outbox = outbox(Subprotocol::Json);
     let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b", "c"]);
-    let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+    let mut out = BytesMut::new();
+    let mut sent = Vec::new();
     outbox.transmit(
         attach_id,
         NOW,
@@ -592,7 +596,8 @@ fn a_blocked_writer_is_woken_when_it_must_abort() {
 fn a_freed_outbox_stores_nothing_but_still_assigns_ids() {
     let mut outbox = reliable_outbox();
     let attach_id = outbox.attach();
-    let (before, after) = (shared_message("before"), shared_message("after"));
+    let before = shared_message("before");
+    let after = shared_message("after");
     let _ = outbox.deliver(&before);
     let _ = outbox.reply(ack(1));
     outbox.free();

@@ -276,7 +276,8 @@ impl World {
         if self.last_transmission.is_some() {
             return;
         }
-        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut out = BytesMut::new();
+        let mut sent = Vec::new();
         let attach_id = self.attach_id();
         let progress = self.outbox.transmit(
             attach_id,
@@ -455,7 +456,8 @@ impl World {
         self.outbox.sequence_ack(attach_id, u64::MAX);
         assert!(self.outbox.pong(attach_id).is_none() && !self.outbox.detach(attach_id));
         assert!(self.outbox.should_abort_write(attach_id, Waker::noop()));
-        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut out = BytesMut::new();
+        let mut sent = Vec::new();
         let progress =
             self.outbox
                 .transmit(attach_id, self.now, 100, &mut out, &mut sent, Waker::noop());

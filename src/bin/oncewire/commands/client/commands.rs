@@ -81,11 +81,9 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
     };
     let parse_publish = |data_type, ack_id| -> Result<Upstream, ParseError> {
         let (group, data) = split_word(arguments)?;
-        let (group, payload, metadata) = (
-            GroupName::new(group)?,
-            parse_payload(data_type, data)?,
-            Metadata::default(),
-        );
+        let group = GroupName::new(group)?;
+        let payload = parse_payload(data_type, data)?;
+        let metadata = Metadata::default();
         Ok(Upstream::SendToGroup {
             group,
             payload,
@@ -110,7 +108,8 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
         "binary" => parse_publish(DataType::Binary, next_ack_id())?,
         "event" => {
             let (name, data) = split_word(arguments)?;
-            let (event, payload) = (EventName::new(name)?, parse_payload(DataType::Text, data)?);
+            let event = EventName::new(name)?;
+            let payload = parse_payload(DataType::Text, data)?;
             Upstream::Event {
                 event,
                 payload,

@@ -156,7 +156,8 @@ impl Repl {
 
     /// Opens a session, and joins the groups of the previous one.
     async fn connect(&mut self, connector: &mut Connector) -> Result<(), Failure> {
-        let (events, frames) = (self.report_sender.clone(), self.report_sender.clone());
+        let events = self.report_sender.clone();
+        let frames = self.report_sender.clone();
         let configure = |builder: Builder| {
             builder
                 .on_event(move |event| drop(events.send(Report::Event(event))))
@@ -383,10 +384,8 @@ impl Repl {
         else {
             return Ok(());
         };
-        let (id, user) = (
-            connection_id.as_str(),
-            user_id.as_ref().map(|user| user.as_str()),
-        );
+        let id = connection_id.as_str();
+        let user = user_id.as_ref().map(|user| user.as_str());
         if self.is_json {
             let object =
                 json!({"type": "system", "event": "connected", "connectionId": id, "userId": user});

@@ -155,8 +155,9 @@ impl ChildProcess {
         signals: &mut StopSignals,
         is_restart: bool,
     ) -> Result<(ChildExit, Option<Vec<String>>)> {
-        let (mut is_signal_forwarded, mut ready_addresses, mut is_socket_read) =
-            (false, None, false);
+        let mut is_signal_forwarded = false;
+        let mut ready_addresses = None;
+        let mut is_socket_read = false;
         let status = loop {
             tokio::select! {
                 // Read the socket first, so that a line sent just before the exit is not lost.

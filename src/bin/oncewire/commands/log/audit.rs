@@ -25,10 +25,8 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
         .iter()
         .map(|hub| store.file_bytes(hub))
         .sum::<Result<u64, _>>()?;
-    let (progress, mut results) = (
-        progress::new_bar("reading", bytes * (1 + FOLD_PASSES)),
-        Vec::new(),
-    );
+    let progress = progress::new_bar("reading", bytes * (1 + FOLD_PASSES));
+    let mut results = Vec::new();
     for hub in &hubs {
         let report = store.scan(hub, |item| {
             if let ScanItem::Progress(bytes) = item {
@@ -48,7 +46,8 @@ pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<
 /// Audits the hub `hub_filter`, or all hubs, in a cluster.
 pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Result<(), Failure> {
     let store = NatsStore::connect_as_tool(nats_settings(config)).await?;
-    let (mut hubs, mut results) = (store.hubs().await?, Vec::new());
+    let mut hubs = store.hubs().await?;
+    let mut results = Vec::new();
     hubs.retain(|hub| hub_filter.is_none_or(|hub_filter| hub == hub_filter));
     if let Some(hub) = hub_filter.filter(|_| hubs.is_empty()) {
         return Err(usage_failure(format!("there is no hub {hub} in NATS")));

@@ -78,13 +78,13 @@ fn restore(
     progress: &ProgressBar,
 ) -> Result<RestoredHub, CheckpointError> {
     // The default configuration suffices, because applying a record enforces no configured limit (R5).
-    let (config, budget) = (
-        shard_config(&Config::default(), hub),
-        Arc::new(MemoryBudget::new(usize::MAX)),
-    );
+    let config = shard_config(&Config::default(), hub);
+    let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let into_resolver =
         |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);
-    let (mut loader, mut resolver, mut outcome) = (CheckpointLoader::default(), None, Ok(()));
+    let mut loader = CheckpointLoader::default();
+    let mut resolver = None;
+    let mut outcome = Ok(());
     store.scan(hub, |item| match item {
         ScanItem::Progress(bytes) => progress.inc(bytes),
         _ if outcome.is_err() => {}

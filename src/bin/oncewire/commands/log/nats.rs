@@ -98,7 +98,8 @@ async fn remove(store: &NatsStore, hub: &HubName) -> anyhow::Result<()> {
 async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     let log = store.open(hub).await?;
     let checkpoints = log.load_checkpoints("").try_concat().await?;
-    let (first, mut kinds) = (log.bounds().await?.first, KindCounts::default());
+    let first = log.bounds().await?.first;
+    let mut kinds = KindCounts::default();
     let (record_count, end) = read_to_end(&*log, first, |_, record| kinds.add(&record)).await?;
     Ok(format!(
         "ok\n  epoch {:032x}\n  checkpoints: {}, {}\n  records: {}{kinds}\n  offsets {}..{}",
@@ -133,10 +134,8 @@ pub(super) async fn fold_hub(
     config: &Config,
     hub: &HubName,
 ) -> anyhow::Result<(Vec<Shard>, u64)> {
-    let (log, budget) = (
-        store.open(hub).await?,
-        Arc::new(MemoryBudget::new(usize::MAX)),
-    );
+    let log = store.open(hub).await?;
+    let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let RestoredHub {
         mut shards,
         applied,
@@ -171,8 +170,10 @@ async fn read_to_end(
     from: Offset,
     mut on_record: impl FnMut(Offset, Arc<Record>),
 ) -> anyhow::Result<(u64, Offset)> {
-    let (end, mut tail, mut next_offset, mut record_count) =
-        (log.fetch_end().await?, log.tail(from), from, 0);
+    let end = log.fetch_end().await?;
+    let mut tail = log.tail(from);
+    let mut next_offset = from;
+    let mut record_count = 0;
     let progress = progress::new_bar("reading", end.0.saturating_sub(from.0));
     while next_offset < end {
         progress.set_position(next_offset.0 - from.0);

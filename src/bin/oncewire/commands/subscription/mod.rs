@@ -167,8 +167,8 @@ async fn create(
         subscription,
     }: &CreateArgs,
 ) -> Result<(), Failure> {
-    let (ShowArgs { name, json, .. }, client) =
-        (subscription, RestClient::new(&subscription.rest)?);
+    let ShowArgs { name, json, .. } = subscription;
+    let client = RestClient::new(&subscription.rest)?;
     let body = serde_json::to_string(&CreateBody {
         settings,
         from: from.as_deref(),
@@ -266,7 +266,8 @@ async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
 /// The check comes before the first pull, because pulling an ordinary message would use up one of that
 /// message's delivery attempts, possibly the last.
 async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
-    let (client, name) = (RestClient::new(&args.rest)?, &args.name);
+    let client = RestClient::new(&args.rest)?;
+    let name = &args.name;
     let collector: Subscription = parse(&fetch(&client, name).await?)?;
     let patterns: Vec<_> = collector
         .settings
@@ -348,9 +349,8 @@ fn format_details(subscription: &Subscription) -> String {
             values.join(", ")
         }
     }
-    let (settings, count) = (&subscription.settings, |count| {
-        HumanCount(count).to_string()
-    });
+    let settings = &subscription.settings;
+    let count = |count| HumanCount(count).to_string();
     let lines = [
         ("groups", list(&settings.groups)),
         ("ack-wait-seconds", list(settings.ack_wait_seconds)),

@@ -132,7 +132,8 @@ pub(super) async fn run(
         )
         .into());
     }
-    let (mut replayed, mut outcome) = (0, Ok(true));
+    let mut replayed = 0;
+    let mut outcome = Ok(true);
     while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
         outcome = replay_next(client, args).await;
         replayed += u64::from(matches!(outcome, Ok(true)));
@@ -212,15 +213,13 @@ async fn republish(
     args: &ReplayArgs,
     letter: &DeadLetter,
 ) -> Result<(), Failure> {
-    let (
-        DeadLetter {
-            delivery,
-            data_type,
-            data,
-            metadata,
-        },
-        name,
-    ) = (letter, args.name.as_str());
+    let DeadLetter {
+        delivery,
+        data_type,
+        data,
+        metadata,
+    } = letter;
+    let name = args.name.as_str();
     let source_group = metadata.get(SOURCE_GROUP_KEY).with_context(|| {
         format!(
             "the next message in {name} is not a dead letter: name the subscription of the dead-letter group"

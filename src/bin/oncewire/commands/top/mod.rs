@@ -69,7 +69,9 @@ async fn run_interactive(
         tokio::time::sleep(REFRESH_INTERVAL).await;
         Snapshot::fetch(client, hub).await
     }));
-    let (mut view, mut is_paused, mut last_error) = (View::Overview, false, None::<String>);
+    let mut view = View::Overview;
+    let mut is_paused = false;
+    let mut last_error = None::<String>;
     loop {
         let (height, width) = terminal.size();
         let lines = screen::render(&snapshot, view, (height.saturating_sub(1), width));
