@@ -16,12 +16,12 @@ FROM rust:1-slim-bookworm AS build
 WORKDIR /source
 # The dependencies get a layer of their own, which is built again only when they change.
 COPY --from=manifests /manifests .
-RUN cargo build --locked --profile dist --package oncewire --lib \
-    && cargo clean --profile dist --package oncewire --package oncewire-client --package oncewire-protocol \
+RUN cargo build --locked --release --package oncewire --lib \
+    && cargo clean --release --package oncewire --package oncewire-client --package oncewire-protocol \
     && find . -name '*.rs' -not -path './target/*' -delete
 COPY . .
-RUN cargo rustc --locked --profile dist --package oncewire --bin oncewire -- -C target-feature=+crt-static \
-    && install -D --strip target/dist/oncewire /image/usr/bin/oncewire \
+RUN cargo rustc --locked --release --package oncewire --bin oncewire -- -C target-feature=+crt-static \
+    && install -D --strip target/release/oncewire /image/usr/bin/oncewire \
     && install -D --mode 644 /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ca-certificates.crt \
     && mkdir /empty
 

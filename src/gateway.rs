@@ -81,7 +81,7 @@ pub enum GatewayError {
     #[error(transparent)]
     BadAccessKey(#[from] AccessKeyError),
     /// The fault-injection plan in `ONCEWIRE_TEST_FAIL_APPENDS` is invalid.
-    #[cfg(feature = "fault-injection")]
+    #[cfg(debug_assertions)]
     #[error("ONCEWIRE_TEST_FAIL_APPENDS: {0}")]
     BadFaultPlan(#[from] crate::store::FaultPlanError),
 }

@@ -74,7 +74,7 @@ jobs:
         with:
           python-version: "3.12"
       - run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
-      - run: cargo check --locked --workspace --all-targets --features fault-injection
+      - run: cargo check --locked --workspace --all-targets
         env:
           RUSTFLAGS: -Dwarnings
       # The tests have never run on macOS. Remove `continue-on-error` once they pass.

@@ -71,13 +71,13 @@ impl Storage {
         .with_faults()
     }
 
-    #[cfg(not(feature = "fault-injection"))]
+    #[cfg(not(debug_assertions))]
     fn with_faults(self) -> Result<Self, GatewayError> {
         Ok(self)
     }
 
     /// Wraps the store so that appends fail according to `ONCEWIRE_TEST_FAIL_APPENDS`, if that is set.
-    #[cfg(feature = "fault-injection")]
+    #[cfg(debug_assertions)]
     fn with_faults(self) -> Result<Self, GatewayError> {
         match std::env::var("ONCEWIRE_TEST_FAIL_APPENDS") {
             Ok(plan) => {

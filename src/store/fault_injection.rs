@@ -1,5 +1,5 @@
-//! A store wrapper that fails selected appends, for tests against a real gateway. Requires the
-//! `fault-injection` feature.
+//! A store wrapper that fails selected appends, for tests against a real gateway. Release builds
+//! leave it out.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -11,7 +11,7 @@ mod cluster;
 pub(crate) mod conformance;
 mod embedded;
 mod error;
-#[cfg(feature = "fault-injection")]
+#[cfg(debug_assertions)]
 mod fault_injection;
 mod interceptor;
 mod memory;
@@ -23,7 +23,7 @@ pub use embedded::{
     ScanItem, SegmentReport, disk_usage, new_epoch, remove_hub, sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
-#[cfg(feature = "fault-injection")]
+#[cfg(debug_assertions)]
 pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};
 pub use interceptor::{Interceptor, intercept};
 pub use memory::MemoryStore;

@@ -351,7 +351,7 @@ async fn an_evicted_session_is_logged_and_counted() {
     );
 }
 
-#[cfg(feature = "fault-injection")]
+#[cfg(debug_assertions)]
 #[tokio::test]
 async fn appends_that_fail_are_one_warning_and_are_counted_by_certainty() {
     let plan = "definite:1,definite:2,indefinite:3";

@@ -188,7 +188,7 @@ async fn traced_receivers_per_message_and_traced_messages_per_receiver_are_limit
     );
 }
 
-#[cfg(feature = "fault-injection")]
+#[cfg(debug_assertions)]
 #[tokio::test]
 async fn a_failed_append_ends_its_trace_with_an_error() {
     let collector = Collector::start().await;

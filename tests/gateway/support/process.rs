@@ -47,7 +47,7 @@ impl GatewayProcess {
     }
 
     /// Starts a gateway with the in-memory store, whose appends fail according to `plan`.
-    #[cfg(feature = "fault-injection")]
+    #[cfg(debug_assertions)]
     pub async fn start_failing(plan: &str, arguments: &[&str]) -> Self {
         Self::start_limited(
             &format!("export ONCEWIRE_TEST_FAIL_APPENDS={plan} && "),

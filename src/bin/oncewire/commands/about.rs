@@ -47,15 +47,10 @@ pub static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     } else {
         "release"
     };
-    let fault_injection_note = if cfg!(feature = "fault-injection") {
-        ", with fault injection (for tests only)"
-    } else {
-        ""
-    };
     let [major, minor] = NATS_VERSION_MIN;
     format!(
         "{version}\n\
-         build:          {ARCH}-{OS}, {profile}{commit}{fault_injection_note}\n\
+         build:          {ARCH}-{OS}, {profile}{commit}\n\
          stored formats: data directory {DIRECTORY_VERSION}, NATS layout {NATS_LAYOUT_VERSION}, \
          records {RECORD_VERSION}, checkpoints {CHECKPOINT_VERSION}\n\
          REST API:       {API_SUPPORTED_VERSIONS}\n\

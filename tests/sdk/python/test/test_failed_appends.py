@@ -1,7 +1,7 @@
 """The log refuses an append behind a running gateway, with the record not stored (definite) or perhaps stored
 (indefinite, here: stored). A client that repeats under the same ack id recovers, and the subscriber sees one copy.
 
-Needs a gateway built with the feature `fault-injection`.
+Needs a debug build of the gateway, because release builds have no fault injection.
 """
 
 from support.clients import NO_RETRIES
