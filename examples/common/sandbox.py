@@ -23,8 +23,8 @@ def find_gateway():
         return Path(directory, "oncewire").resolve()
     if not shutil.which("cargo"):
         return shutil.which("oncewire") or sys.exit("Install Rust, or set ONCEWIRE_BIN_DIR to the directory of `oncewire`.")
-    print("Building the gateway. The first build takes about 8 minutes.", flush=True)
-    command = ["cargo", "build", "--release", "--bin", "oncewire", "--message-format", "json-render-diagnostics"]
+    print("Building the gateway. The first build takes a few minutes.", flush=True)
+    command = ["cargo", "build", "--bin", "oncewire", "--message-format", "json-render-diagnostics"]
     build = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
     if build.returncode != 0:
         sys.exit("The gateway could not be built.")

@@ -193,7 +193,7 @@ fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
 
 /// Returns the command that reproduces a world.
 pub fn reproduce_command(seed: u64) -> String {
-    format!("cargo run --release -p oncewire-simulation -- --seed {seed}")
+    format!("cargo run --profile sim -p oncewire-simulation -- --seed {seed}")
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ token) export ONCEWIRE_PUBLIC_URL=http://127.0.0.1:${reader.port} ;;
 esac
 exec "${gateway}" "$@"`,
     websocat: `exec "${process.execPath}" "${repositoryFile("tests/sdk/js/support/websocat.js")}" "$@"`,
-    cargo: `[ "$*" != "run --release -- dev" ] || exec oncewire dev
+    cargo: `[ "$*" != "run -- dev" ] || exec oncewire dev
 [ "$*" = "install --locked --path ." ]`,
     npm: `case "$1" in
 init) printf '{ "name": "empty", "version": "1.0.0", "main": "index.js" }\\n' > package.json ;;
