@@ -1,12 +1,6 @@
 //! Structural rules that the compiler does not enforce: the direction of imports, the length of files, and the
 //! boundaries inside the protocol crate.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a file that can't be read fails the test"
-)]
-
-#[path = "architecture/cycles.rs"]
 mod cycles;
 
 use std::fs;

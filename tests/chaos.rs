@@ -1,7 +1,7 @@
 //! Runs a cluster under faults for about a minute, and validates the history with the checker. Use
 //! `oncewire-soak --cluster` for longer runs.
 //!
-//! This is a separate test binary, so that it does not share the machine with the servers of other tests.
+//! `tests/run` runs it alone, so that it does not share the machine with the servers of other Rust tests.
 
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{FeatureLoad, GatewayCommand};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::*;
+use super::*;
 
 /// Writes a self-signed certificate and its key to the named files.
 fn write_pair(directory: &Path, certificate: &str, key: &str) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use oncewire_proxy::Direction;
 
-use crate::support::{Hub, Process, Setup, numbers, size, soon, texts_until_end};
+use super::support::{Hub, Process, Setup, numbers, size, soon, texts_until_end};
 
 scenarios!(
     producer_crash_before_send,

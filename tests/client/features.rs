@@ -9,8 +9,8 @@ use oncewire_client::{Acknowledge, Client, Content, Error, ErrorName, Event, Fil
 use oncewire_proxy::{Action, Direction};
 use serde_json::{Value, json};
 
-use crate::support::{Events, Hub, Setup, numbers, run, soon, texts_until_end};
-use crate::token::Token;
+use super::support::{Events, Hub, Setup, numbers, run, soon, texts_until_end};
+use crate::support::Token;
 
 scenarios!(
     content_arrives_unchanged_and_an_id_is_published_once,

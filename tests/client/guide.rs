@@ -1,6 +1,6 @@
 //! Runs the programs of docs/start/rust.md and of the crate's README.
 
-use crate::support::{Setup, run, soon};
+use super::support::{Setup, run, soon};
 
 /// Compiles each sample as a module, and defines `SAMPLES` and `run_sample`.
 macro_rules! samples {

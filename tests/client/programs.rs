@@ -4,13 +4,13 @@ use std::io::Write as _;
 
 use oncewire_client::{Acknowledge, Builder, Content, FileStore, Protocol};
 
-use crate::support::builder;
+use super::support::builder;
 
 /// Runs a program, given as its name and an argument.
 pub fn run(program: &str, protocol: Protocol) {
     let (name, argument) = program.split_once(' ').unwrap_or((program, ""));
     if name == "sample" {
-        return crate::guide::run_sample(argument);
+        return super::guide::run_sample(argument);
     }
     let urls = std::env::var("URLS")
         .unwrap()

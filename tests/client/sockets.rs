@@ -11,7 +11,7 @@ use oncewire_client::{
 use oncewire_proxy::{Action, Direction};
 use oncewire_soak::send_signal;
 
-use crate::support::{Events, Hub, Setup, numbers, size, soon, texts_until_end};
+use super::support::{Events, Hub, Setup, numbers, size, soon, texts_until_end};
 
 scenarios!(
     an_idle_socket_is_pinged_and_kept,

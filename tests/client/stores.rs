@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use oncewire_client::{Acknowledge, Direction, Error, Event, FileStore, Protocol, Store};
 use parking_lot::Mutex;
 
-use crate::support::{Events, Hub, Setup, numbers, run, soon, texts_until_end};
+use super::support::{Events, Hub, Setup, numbers, run, soon, texts_until_end};
 
 #[derive(Clone, Default)]
 struct TestStore {

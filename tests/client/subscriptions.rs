@@ -8,8 +8,8 @@ use oncewire_proxy::{Action, Direction};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use crate::support::{Events, Hub, numbers, size, soon, texts_until_end};
-use crate::token::Token;
+use super::support::{Events, Hub, numbers, size, soon, texts_until_end};
+use crate::support::Token;
 
 scenarios!(
     jobs_are_completed_abandoned_and_dead_lettered,

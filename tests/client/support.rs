@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::token::Token;
+use crate::support::Token;
 
 /// Turns a hang into a failure. No passing test waits this long for one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,7 +36,7 @@ pub enum Setup {
 /// Runs a scenario, or else the program that this process was started for.
 pub fn run(setup: Setup, scenario: impl AsyncFnOnce(&mut Hub)) {
     if let Ok(program) = std::env::var("PROGRAM") {
-        return crate::programs::run(&program, protocol(setup));
+        return super::programs::run(&program, protocol(setup));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -14,8 +14,8 @@ use oncewire_test_nats::Nats;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use crate::nodes::*;
-use crate::operator::Operator;
+use super::nodes::*;
+use super::operator::Operator;
 use crate::support::*;
 
 /// Keeps sessions and sockets through slow steps.

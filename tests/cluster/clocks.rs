@@ -1,6 +1,6 @@
 //! A gateway whose wall clock differs from that of NATS.
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 /// An event handler that records each event's name, user and id. It never responds to the first event named

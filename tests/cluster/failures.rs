@@ -6,7 +6,7 @@ use oncewire_proxy::Direction;
 use oncewire_test_nats::Nats;
 use rustix::process::Signal;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 #[tokio::test]

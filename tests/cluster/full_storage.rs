@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use oncewire_test_nats::Nats;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 const FULL: &str = r#"{"status":"full"}"#;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rustix::process::Signal;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! `oncewire log` on NATS.
 
-use crate::nodes::*;
+use super::nodes::*;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]

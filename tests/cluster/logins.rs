@@ -9,8 +9,8 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::nodes::*;
-use crate::operator::Operator;
+use super::nodes::*;
+use super::operator::Operator;
 use crate::support::*;
 
 /// Keeps an overloaded server from ending slow logins.

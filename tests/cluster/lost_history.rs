@@ -3,7 +3,7 @@
 use oncewire_test_nats::Nats;
 use rustix::process::Signal;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 const CHAT_IS_DAMAGED: &str = r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#;

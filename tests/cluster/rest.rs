@@ -5,7 +5,7 @@ use std::time::Instant;
 use oncewire_proxy::Direction;
 use serde_json::json;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 fn send(node: &Node, id: usize, text: &str) -> HttpRequest {

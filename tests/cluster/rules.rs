@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::process::Command;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 pub const IDS: &str = "message_id_metadata = 'Message-Id'\n";

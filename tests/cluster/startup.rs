@@ -12,7 +12,7 @@ use oncewire_protocol::wire::{HubName, UserId};
 use oncewire_test_nats::Nats;
 use serde_json::Value;
 
-use crate::nodes::*;
+use super::nodes::*;
 use crate::support::*;
 
 async fn engine_in_this_process(cluster: &Cluster, checkpoints: CheckpointConfig) -> Engine {

@@ -1,6 +1,6 @@
 //! `oncewire cluster status`.
 
-use crate::nodes::*;
+use super::nodes::*;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]

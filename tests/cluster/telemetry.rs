@@ -1,6 +1,6 @@
 //! Metrics and traces of a message that crosses gateways.
 
-use crate::nodes::{Cluster, publish_no_echo};
+use super::nodes::{Cluster, publish_no_echo};
 use crate::support::*;
 
 #[tokio::test]

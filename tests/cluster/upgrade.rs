@@ -10,8 +10,8 @@ use oncewire_protocol::client::{ClientSettings, Outcome, Output};
 use oncewire_protocol::wire::{GroupName, Metadata, Payload, PayloadKind, Upstream};
 use tempfile::TempDir;
 
-use crate::nodes::*;
-use crate::rules::{ConfigFile, IDS, deduplicates};
+use super::nodes::*;
+use super::rules::{ConfigFile, IDS, deduplicates};
 use crate::support::*;
 
 const NEW: &str = env!("CARGO_BIN_EXE_oncewire");

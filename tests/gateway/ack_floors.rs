@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::crashes::CrashFixture;
+use crate::gateway::crashes::CrashFixture;
 use crate::support::*;
 
 /// The maximum number of messages in an outbox.

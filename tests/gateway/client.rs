@@ -7,8 +7,8 @@ use oncewire_protocol::client::{ClientSettings, Outcome, Output};
 use oncewire_protocol::wire::{AckId, GroupName, Metadata, Payload, PayloadKind, Upstream};
 use oncewire_proxy::{Action, Proxy, RandomFaults};
 
+use crate::gateway::tls::TlsFixture;
 use crate::support::*;
-use crate::tls::TlsFixture;
 
 fn group() -> GroupName {
     GroupName::new("g").unwrap()

@@ -9,7 +9,7 @@ use oncewire_soak::GatewayCommand;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::crashes::resume;
+use crate::gateway::crashes::resume;
 use crate::support::*;
 
 /// Longer than the time-to-live of the messages that should expire.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use oncewire::demo::BODY_BYTES_MAX;
 use serde_json::{Value, json};
 
+use crate::gateway::tls::TlsFixture;
 use crate::support::*;
-use crate::tls::TlsFixture;
 
 const DEMO_HUB: &str = "demo";
 

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::crashes::resume;
+use crate::gateway::crashes::resume;
 use crate::support::*;
 
 /// The fixed access key that `dev` prints.

@@ -8,9 +8,9 @@ use oncewire::config::{Config, Durability};
 use oncewire::store::{EmbeddedStore, Store};
 use serde_json::{Value, json};
 
+use crate::gateway::tls::TlsFixture;
 use crate::support::protobuf::{embedded, field, integer};
 use crate::support::*;
-use crate::tls::TlsFixture;
 
 /// One of the demo's hubs. It has no history, so its frames have no positions or revisions.
 const DEMO_HUB: &str = "demo_guard_off";

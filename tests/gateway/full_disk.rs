@@ -7,8 +7,8 @@ use oncewire_soak::GatewayCommand;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::crashes::resume;
-use crate::rest::subscriptions::Api;
+use crate::gateway::crashes::resume;
+use crate::gateway::rest::subscriptions::Api;
 use crate::support::*;
 
 /// A payload size large enough for a few messages to fill the disk.
@@ -242,7 +242,7 @@ async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
     }
     std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
     let target = format!("/api/hubs/{HUB}/groups/g/messages?last=8");
-    let page = crate::rest::signed_at(gateway.address, "GET", &target)
+    let page = crate::gateway::rest::signed_at(gateway.address, "GET", &target)
         .send()
         .await
         .json();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::startup::{log_output, serve};
+use crate::gateway::startup::{log_output, serve};
 use crate::support::*;
 
 const OTHER: &str = "other";

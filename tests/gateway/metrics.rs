@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use crate::diagnostics::{LoggedGateway, wait_for_metric_at};
-use crate::rest::signed_at;
+use crate::gateway::diagnostics::{LoggedGateway, wait_for_metric_at};
+use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 /// Waits for each of these metric lines, given without the `oncewire_` prefix.

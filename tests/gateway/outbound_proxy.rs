@@ -12,7 +12,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
-use crate::diagnostics::LoggedGateway;
+use crate::gateway::diagnostics::LoggedGateway;
 use crate::support::*;
 
 /// A forward proxy that sends everything to one server, whatever host is requested.

@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::diagnostics::{LogLines, LoggedGateway, wait_for_metric_at};
+use crate::gateway::diagnostics::{LogLines, LoggedGateway, wait_for_metric_at};
 use crate::support::*;
 
 /// Asserts that `warning` was logged once, and that the `end` line has a count of at least `count_min`.

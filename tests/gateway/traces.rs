@@ -11,8 +11,8 @@ use prost::Message as _;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::diagnostics::LoggedGateway;
-use crate::rest::signed_at;
+use crate::gateway::diagnostics::LoggedGateway;
+use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 const TRACE: &str = "0123456789abcdef0123456789abcdef";

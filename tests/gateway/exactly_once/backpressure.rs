@@ -8,7 +8,7 @@ use super::client::{Client, outcome};
 use super::deployment::{Deployment, Store};
 use super::scaled_count;
 use super::workers::{commit, create, settle, subscribe, wait_for, worker_token};
-use crate::rest::signed_at;
+use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 /// Sends a request until it succeeds, for a gateway that may not have seen the last settlement yet.

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::client::{Client, Encoding};
 use super::handler::Handler;
-use crate::rest::signed_at;
+use crate::gateway::rest::signed_at;
 use crate::support::*;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 /// Defines a module with one test of `$scenario` for each store.
 macro_rules! on_every_store {
     ($name:ident, $scenario:path) => {
-        $crate::exactly_once::on_every_store!($name, $scenario, "");
+        $crate::gateway::exactly_once::on_every_store!($name, $scenario, "");
     };
     ($name:ident, $scenario:path, $settings:literal) => {
         mod $name {

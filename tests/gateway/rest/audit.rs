@@ -16,7 +16,7 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::HubName;
 
 use super::*;
-use crate::diagnostics::wait_for_metric_at;
+use crate::gateway::diagnostics::wait_for_metric_at;
 
 /// Returns a balanced audit with these sums. The others are 0.
 fn balanced(sums: Value) -> Value {

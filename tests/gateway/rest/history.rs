@@ -19,7 +19,7 @@ use oncewire_test_nats::Nats;
 use tempfile::TempDir;
 
 use super::*;
-use crate::diagnostics::LoggedGateway;
+use crate::gateway::diagnostics::LoggedGateway;
 
 const MESSAGES: &str = "groups/g/messages";
 const COMPACTED: &str = "410 Error.History.Compacted";

@@ -1,7 +1,7 @@
 //! Deduplication of sends by the message id in their metadata.
 
 use super::*;
-use crate::diagnostics::LoggedGateway;
+use crate::gateway::diagnostics::LoggedGateway;
 
 const SETTINGS: &str = "message_id_metadata = 'Message-Id'\nhub_shards = 3";
 const DUPLICATE: &str = "202 duplicate";

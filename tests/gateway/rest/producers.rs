@@ -7,7 +7,7 @@ use oncewire_protocol::log::{Producer, ProducerName};
 use oncewire_protocol::wire::HubName;
 
 use super::*;
-use crate::diagnostics::LoggedGateway;
+use crate::gateway::diagnostics::LoggedGateway;
 
 const FENCED: &str = "409 Error.Producer.Fenced";
 const REQUEST_ID: &str = "x-ms-client-request-id";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::diagnostics::LoggedGateway;
+use crate::gateway::diagnostics::LoggedGateway;
 
 fn to_all(texts: impl IntoIterator<Item = impl Into<String>>) -> Value {
     let messages = texts

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
 use super::*;
-use crate::exactly_once::scaled_count;
+use crate::gateway::exactly_once::scaled_count;
 
 const GROUP: &str = "room.busy";
 /// The number of publishes that are sent together, once every 10 ms.

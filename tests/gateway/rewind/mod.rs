@@ -8,14 +8,14 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use crate::exactly_once::client::{Client, outcome, with};
-use crate::exactly_once::deployment::{Deployment, Store};
+use crate::gateway::exactly_once::client::{Client, outcome, with};
+use crate::gateway::exactly_once::deployment::{Deployment, Store};
 use crate::support::*;
 
 /// Defines one test of `$scenario` for each store, with history in some groups.
 macro_rules! with_history {
     ($name:ident, $scenario:path) => {
-        crate::exactly_once::on_every_store!(
+        crate::gateway::exactly_once::on_every_store!(
             $name,
             $scenario,
             "hubs_max = 2\nhub_shards = 2\nhistory_bytes_max = 8388608\nhistory = [\

@@ -4,8 +4,8 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::exactly_once::deployment::{Deployment, Store};
-use crate::exactly_once::scaled_count;
+use crate::gateway::exactly_once::deployment::{Deployment, Store};
+use crate::gateway::exactly_once::scaled_count;
 
 /// Defines a module with one test of `$scenario` for each store.
 macro_rules! on_every_store {

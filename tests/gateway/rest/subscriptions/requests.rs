@@ -1,7 +1,7 @@
 //! The statuses and bodies of the operations, for valid and invalid requests.
 
 use super::*;
-use crate::diagnostics::LoggedGateway;
+use crate::gateway::diagnostics::LoggedGateway;
 
 /// Sends a request, and asserts that it gets 400 with a message that contains `hint`.
 async fn expect_bad_request(request: HttpRequest, hint: &str) {

@@ -1,8 +1,5 @@
 //! Tests of the `oncewire` command: flags, environment variables, exit codes and output.
 
-// Clippy allows these in tests, but doesn't treat the helpers of an integration test as test code.
-#![allow(clippy::unwrap_used, clippy::panic)]
-
 mod client;
 mod configuration;
 mod event_handlers;

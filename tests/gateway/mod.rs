@@ -3,15 +3,6 @@
 //! The tests follow the Web PubSub client specification, not the implementation: messages are written as
 //! literal JSON, and tokens are built by hand.
 
-// Test helpers panic on failure, like the tests themselves.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-#[cfg_attr(
-    not(target_os = "linux"),
-    allow(dead_code, reason = "some helpers serve only tests that need Linux")
-)]
-mod support;
-
 mod ack_floors;
 mod acks;
 mod appends;

@@ -3,19 +3,13 @@
 //! A client that a test kills is a process too: this program again, started by `support::Hub::spawn`. With
 //! `ONCEWIRE_FULL_SIZE=1`, the tests that kill at random run at their full size.
 
-// Test helpers panic on failure, like the tests themselves.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stdout
-)]
+#![allow(clippy::print_stdout, reason = "the programs report to their test")]
 
 /// Defines a module for each scenario, which runs it in both encodings on one gateway, and across three.
 macro_rules! scenarios {
     ($($name:ident),+ $(,)?) => {$(
         mod $name {
-            use $crate::support::{Setup, run};
+            use $crate::client::support::{Setup, run};
 
             #[test]
             fn json() {
@@ -44,8 +38,3 @@ mod sockets;
 mod stores;
 mod subscriptions;
 mod support;
-#[allow(dead_code, reason = "the gateway's tests use the rest")]
-#[path = "../gateway/support/token.rs"]
-mod token;
-
-const ACCESS_KEY: &str = oncewire_soak::ACCESS_KEY;

@@ -17,6 +17,7 @@ pub use connector::{Connector, Refused};
 pub use driver::Driver;
 pub use gateway::Gateway;
 pub use http::{HttpRequest, HttpResponse};
+pub use oncewire_soak::ACCESS_KEY;
 pub use pausable_store::{Failure, PausableStore};
 pub use process::GatewayProcess;
 pub use socket::{Event, Identity, RawFrame, Socket};
@@ -29,8 +30,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The access key of gateways in tests.
-pub const ACCESS_KEY: &str = "an access key for tests, which is long enough";
 /// The secondary access key.
 pub const SECONDARY_KEY: &str = "another access key for tests, long enough too";
 /// The default test hub.

@@ -1,0 +1,22 @@
+//! End-to-end tests of several gateway processes on NATS.
+//!
+//! With `ONCEWIRE_FULL_SIZE=1`, scaled tests use three NATS servers instead of one and run their full counts.
+//! `--nocapture` shows their timings.
+
+mod accounts;
+mod clocks;
+mod events;
+mod failures;
+mod full_storage;
+mod handoff;
+mod log;
+mod logins;
+mod lost_history;
+mod nodes;
+mod operator;
+mod rest;
+mod rules;
+mod startup;
+mod status;
+mod telemetry;
+mod upgrade;
